@@ -3,8 +3,7 @@ a client with one small put at a time waits beside it.
 
 Turns are measured in CPU time, by members that measure themselves (metered_member.py), so other load on the machine
 changes little. The wait is real time, of usual members, and compares with etcd. Every call that a client can make is
-here, and what
-members do by themselves, with ordinary amounts of data and with ten times as much.
+here, and what members do by themselves, with ordinary amounts of data and with ten times as much.
 """
 
 import asyncio

@@ -36,6 +36,8 @@ def request_of(path):
         return pb.MemberAddRequest(peerURLs=["http://127.0.0.1:1"])
     if path.endswith("/MemberUpdate"):
         return pb.MemberUpdateRequest(ID=1, peerURLs=["http://127.0.0.1:1"])
+    if path.endswith("/Cutover"):
+        return pb.AlarmRequest(action="ACTIVATE", alarm="CUTOVER")
     request = REQUESTS[path]()
     for field, value in FIELDS:
         if field in request.DESCRIPTOR.fields_by_name:

@@ -18,7 +18,8 @@ from tests.unit.readiness.test_docker import document
 class SilentEngine:
     """Runs one container, and never sends an event. streams: how many times events were asked for."""
 
-    def __init__(self):
+    def __init__(self, container=None):
+        self.container = container or document()
         self.streams = 0
 
     async def answer(self, request):
@@ -29,9 +30,9 @@ class SilentEngine:
             await asyncio.sleep(60)
             return response
         if request.path.endswith("/containers/json"):
-            return web.json_response([document()])
+            return web.json_response([self.container])
         if request.path.endswith("/json"):
-            return web.json_response(document())
+            return web.json_response(self.container)
         return web.json_response({"ApiVersion": "1.41", "SystemTime": "2026-01-31T12:00:00.0+00:00"})
 
 
