@@ -168,8 +168,8 @@ verify-simulation: $(STAMP) ## raft/ under a simulator of every fault, 20,000 sc
 	$(call search,simulation long_life)
 	$(PYTEST) tests/simulation
 
-verify-members: $(STAMP) ## whole members under a simulator, 1,000 schedules, and the checkers of what clients saw
-	$(call search,whole_member)
+verify-members: $(STAMP) ## whole members under a simulator, 1,000 schedules and a day of each fault, and the checkers of what clients saw
+	$(call search,whole_member soak)
 	$(PYTEST) tests/whole_member tests/checkers $(ALL_CORES)
 
 verify-bugs: $(STAMP) ## every seeded bug must be found

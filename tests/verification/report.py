@@ -101,6 +101,16 @@ def _long_life(runs):
     return f"{years:.1f} simulated cluster-years, {counted}. The clock jumps over quiet hours"
 
 
+def _soak(runs):
+    shown = {
+        "seeds": "days",
+        "incidents": "periods of faults",
+        "operations": "operations",
+        "starts": "starts",
+    }
+    return f"{_counted(runs, shown)}. The clock jumps over quiet minutes"
+
+
 def _mutants(runs):
     """Of the last run."""
     schedules = runs[-1]["counts"]["schedules"].values()
@@ -142,6 +152,7 @@ ROWS = {
         "simulated members",
         lambda runs: _counted(runs, {"seeds": "schedules", "operations": "operations", "crashes": "crashes"}),
     ),
+    "soak": ("simulated days of members, each with one kind of fault", _soak),
     "mutants": ("seeded bugs", _mutants),
     "crash": ("power cuts of the log", lambda runs: _counted(runs, {"states": "crash states"})),
     "chaos": ("real clusters under faults", _chaos),
@@ -153,6 +164,7 @@ SUBJECTS = {
     "simulation": "raft/*.py",
     "long_life": "raft/*.py",
     "whole_member": "raft/*.py kvstore/member/*.py",
+    "soak": "raft/*.py kvstore/member/*.py",
     "mutants": "raft/*.py kvstore/member/*.py",
     "crash": "kvstore/member/wal/*.py",
     "chaos": "raft/*.py kvstore/*.py",

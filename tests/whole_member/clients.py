@@ -21,6 +21,7 @@ class Clients:
         return b"v%d" % self._values + b"." * self.simulator.random.randint(0, self.options.value_bytes)
 
     def start(self):
+        self.is_stopping = False
         for number, workload in enumerate(self.options.workloads[: self.options.sessions]):
             self._run(f"c{number}-{workload}", workload)
         if self.options.compaction_s:

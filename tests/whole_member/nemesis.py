@@ -16,7 +16,7 @@ class Nemesis:
         self._is_stopped = False
 
     def start(self):
-        options = self._options
+        options, self._is_stopped = self._options, False
         faults = [
             (options.crash_rate, self._crash),
             (options.torn_write_rate, self._crash_while_writing),
@@ -97,12 +97,15 @@ class Nemesis:
             self._simulator.trace(f"n{link[0]} -> n{link[1]} {state}")
 
     def _slow_down_disk(self, member):
+        self.counts["slow_disks"] += 1
         member.slow_disk_until = self._simulator.now + self._random.uniform(0.1, self._options.slow_disk_s)
 
     def _fail_disk(self, member):
         if member.process is not None:
+            self.counts["disk_errors"] += 1
             member.disk.fail_at[member.disk.steps + self._random.randint(1, 4)] = EIO
 
     def _transfer_leadership(self, member):
         if member.process is not None and member.driver.is_leader:
+            self.counts["transfers"] += 1
             member.driver.transfer_leadership(self._random.choice(list(self._members)))

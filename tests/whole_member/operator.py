@@ -25,6 +25,7 @@ class Operator:
         self.removed = 0
 
     def start(self):
+        self._stopped = False
         self._simulator.schedule(self._random.uniform(0, 0.5), self._step)
 
     def stop(self):

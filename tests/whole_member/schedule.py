@@ -82,21 +82,30 @@ class Schedule:
             try:
                 for member in self.members.values():
                     member.start()
-                self.clients.start()
-                if self.options.has_operator:
-                    self.operator.start()
-                self.nemesis.start()
-                self.simulator.run_until(self.options.duration_s)
-                self._heal()
-                if self.options.comes_back:
-                    self._bring_back()
-                self._settle()
-                if self._backup is not None:
-                    self._restore_backup(*self._backup)
+                self._run_phases()
             finally:
                 for member in self.members.values():
                     member.crash()
         self.check()
+
+    def _run_phases(self):
+        self._run_faults()
+        if self.options.comes_back:
+            self._bring_back()
+        self._settle()
+        self._finish_watches()
+        if self._backup is not None:
+            self._restore_backup(*self._backup)
+
+    def _run_faults(self):
+        """Starts clients and faults, and heals the faults after their time."""
+        self._is_healed = self.network.is_healed = False
+        self.clients.start()
+        if self.options.has_operator:
+            self.operator.start()
+        self.nemesis.start()
+        self.simulator.run_until(self.simulator.now + self.options.duration_s)
+        self._heal()
 
     def check(self):
         """Runs the checkers on the history, and counts what was done. Raises Violation."""
@@ -241,6 +250,10 @@ class Schedule:
         self.history.healthy_since_s = simulator.now
         simulator.run_until(simulator.now + LEASES_EXPIRE_S)
         self._check_equal_state()
+
+    def _finish_watches(self):
+        """Waits until open watches have all events."""
+        simulator = self.simulator
         deadline = simulator.now + CATCH_UP_S
         while simulator.now < deadline and (
             any(stream.is_behind for stream in self.clients.streams)
@@ -351,13 +364,13 @@ class Schedule:
             raise Violation("progress", f"n{other.id} answers {replies} after n{member.id} has stopped")
 
 
-def run_schedule(seed, on_trace=None, *, options=None, histories=None):
+def run_schedule(seed, on_trace=None, *, options=None, histories=None, kind=Schedule):
     """on_trace: called with each line of the trace. Without it, there is none. histories: the history is added
     here."""
     trace = Trace(on_trace)
     memory = MEMORY_FOLDER if os.path.isdir(MEMORY_FOLDER) else None
     with tempfile.TemporaryDirectory(prefix="whole-", dir=memory, ignore_cleanup_errors=True) as directory:
-        schedule = Schedule(seed, directory, on_trace=trace if on_trace else None, options=options)
+        schedule = kind(seed, directory, on_trace=trace if on_trace else None, options=options)
         outcome = outcome_of(seed, schedule, trace)
     if histories is not None:
         histories.append(schedule.history)

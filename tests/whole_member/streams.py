@@ -58,7 +58,7 @@ class WatchClient:
         if response.canceled:
             del self._by_id[response.watch_id]
             if response.compact_revision and not self._by_id and not self._waiting:
-                self._close()
+                self.close()
         for event in response.events:
             if event.type:
                 self._mod_revisions.pop(event.kv.key, None)
@@ -92,9 +92,9 @@ class WatchClient:
 
     def maybe_close(self):
         if self.session.random.random() < 0.6 and not self.session.clients.is_stopping:
-            self._close()
+            self.close()
 
-    def _close(self):
+    def close(self):
         if not self.ended:
             self.ended = True
             self._stream.close()
