@@ -2,6 +2,7 @@
 
 import datetime
 import ipaddress
+import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -9,6 +10,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from kvstore.transport.tls.verification import with_rules_of_go
 
 DAY = datetime.timedelta(days=1)
 BOTH = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
@@ -91,6 +94,11 @@ class Authority:
         path = self.folder / f"{name}.crl"
         path.write_bytes(made.public_bytes(PEM if pem else serialization.Encoding.DER))
         return path
+
+
+def trusting(ca_file):
+    """An ssl.SSLContext for a client."""
+    return with_rules_of_go(ssl.create_default_context(cafile=str(ca_file)))
 
 
 def _builder(subject, issuer, key, begins, ends):

@@ -2,8 +2,8 @@
 with each CPython, such as 3.12. Writes docs/versions.md.
 
 Each environment has the product alone. It runs the examples of README.md and docs/python.md, and `kvctl check
-guarantees` on a member of its own. The first failure ends the program. `uv` has to be on PATH: pip cannot choose the
-lowest releases. It also brings the CPythons that are not here.
+guarantees` on a member of its own. With the newest releases, the unit tests follow. The first failure ends the program.
+`uv` has to be on PATH: pip cannot choose the lowest releases. It also brings the CPythons that are not here.
 """
 
 import datetime
@@ -20,6 +20,7 @@ from tests.installed import copy_tracked, run_examples
 ROOT = Path(__file__).parent.parent
 PAGE = ROOT / "docs/versions.md"
 RESOLUTIONS = {"lowest": "lowest-direct", "newest": "highest"}
+UNIT_TESTS = "-q -n auto --dist worksteal tests/unit tests/released --ignore tests/unit/benchmarks".split()
 GUARANTEES = """
 from kvstore.testing import running_member
 import subprocess
@@ -52,6 +53,9 @@ def main(*pythons):
                 _run("python", "-c", GUARANTEES, env=environment)
                 frozen = _run("uv", "pip", "freeze", "--quiet", "--python", place / "venv").lower()
                 chosen[version, name] = dict(re.findall(r"^([\w-]+)==(.*)", frozen, re.MULTILINE))
+                if name == "newest":
+                    _run(*install, "--requirements", ROOT / "pyproject.toml", "--extra", "light")
+                    _run(place / "venv/bin/python", "-m", "pytest", *UNIT_TESTS, cwd=ROOT)
     PAGE.write_text(page(chosen))
 
 
@@ -69,7 +73,8 @@ def page(chosen):
         "# Versions that are tested\n\n"
         "`make versions` writes this page. It installs kvstore twice with each of these releases of CPython: with the "
         "lowest allowed releases of its dependencies that have a wheel for it, and with the newest. Then it runs the "
-        "examples of the README and of the [Python client](python.md), and `kvctl check guarantees`.\n\n"
+        "examples of the README and of the [Python client](python.md), and `kvctl check guarantees`; with the newest "
+        "releases the unit tests, too.\n\n"
         f"Last run: {datetime.date.today()}.\n\n{table}"
     )
 

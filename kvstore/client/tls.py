@@ -7,6 +7,7 @@ import logging
 import os
 import ssl
 import stat
+import sys
 from dataclasses import dataclass
 
 log = logging.getLogger(__name__)
@@ -86,8 +87,11 @@ class TlsContext:
 @functools.cache
 def _copy(path: str) -> str:
     """What a pipe gives, as in --cacert=<(pass show ca), can be read once: this is where it stays in memory."""
-    with open(path, "rb") as pipe:
+    if hasattr(os, "memfd_create"):
         copy = os.memfd_create("tls")
+    else:  # Pythons that are built for old systems, such as conda's
+        copy = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
+    with open(path, "rb") as pipe:
         os.write(copy, pipe.read())
     return f"/proc/self/fd/{copy}"
 
@@ -95,7 +99,7 @@ def _copy(path: str) -> str:
 def _readable(path: str) -> str:
     """A path with what is in the file. Raises ValueError."""
     try:
-        if stat.S_ISFIFO(os.stat(path).st_mode) and hasattr(os, "memfd_create"):
+        if stat.S_ISFIFO(os.stat(path).st_mode) and sys.platform == "linux":
             return _copy(path)
         with open(path, "rb") as file:
             file.read()

@@ -10,7 +10,7 @@ import pytest
 from cryptography import x509
 
 from kvstore.client import Client, PermissionDenied, Tls
-from tests.certificates import Authority
+from tests.certificates import Authority, trusting
 from tests.lab.members import QUICK_ELECTIONS, Member, running_cluster
 from tests.lab.programs import free_ports, port_of, program_path
 from tests.lab.waiting import wait_for
@@ -155,7 +155,7 @@ async def test_auto_tls():
         pinned = Tls(str(member.data_dir / "fixtures" / "client" / "cert.pem"))
         async with Client(f"https://localhost:{secure}", tls=pinned) as client:
             await client.put("k", "v")
-        trusted = ssl.create_default_context(cafile=pinned.ca_file)
+        trusted = trusting(pinned.ca_file)
         url = f"https://localhost:{metrics}/metrics"
         page = await asyncio.to_thread(urllib.request.urlopen, url, timeout=10, context=trusted)
         assert b"etcd_server_has_leader 1" in page.read()

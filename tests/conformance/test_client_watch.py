@@ -162,5 +162,6 @@ async def test_a_forgotten_watch_is_cancelled(client):
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(anext(watch), 0.01)
     del watch
+    await asyncio.sleep(0)  # from Python 3.12 on, this task holds the cancelled frames until it waits again
     gc.collect()
     assert client.caller.streams == set()

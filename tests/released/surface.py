@@ -7,6 +7,7 @@ python -m tests.released.surface > tests/released/surface.json
 import importlib
 import inspect
 import json
+from enum import Enum
 
 import click
 
@@ -43,7 +44,7 @@ def of_object(value):
             if (not name.startswith("_") or name == "__init__")
             and callable(getattr(value, name, None))
             and not inspect.isclass(getattr(value, name))
-            and not (name == "__init__" and value.__name__ in MADE_BY_CLIENT)
+            and not (name == "__init__" and (value.__name__ in MADE_BY_CLIENT or issubclass(value, Enum)))
         }
         fields = [*getattr(value, "__dataclass_fields__", ()), *getattr(value, "__members__", ())]
         return {"methods": {k: v for k, v in methods.items() if v is not None}, "fields": sorted(fields)}

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import shutil
-import ssl
 
 import aiohttp
 import pytest
@@ -14,7 +13,7 @@ from kvstore.services.routing.ejection import EjectionPolicy
 from kvstore.services.routing.retry import Fault, RetryBudget
 from kvstore.services.routing.status import StatusServer
 from kvstore.shared.instance import Instance
-from tests.certificates import Authority
+from tests.certificates import Authority, trusting
 from tests.lab.programs import need
 from tests.lab.waiting import until
 from tests.routing.instances import accepts_and_closes, echo, head, named, proxying, serving
@@ -198,7 +197,7 @@ async def test_tls_with_a_renewed_certificate(env, backends, tmp_path):
         assert (await curl("--cacert", str(second.cert), url))[0] != 0
         refused, _ = await curl("--cacert", str(first.cert), "--tls-max", "1.1", url)
         assert refused == 35
-        context = ssl.create_default_context(cafile=str(first.cert))
+        context = trusting(first.cert)
         async with aiohttp.ClientSession() as session, session.ws_connect(url, ssl=context) as socket:
             await socket.send_str("hello")
             assert await socket.receive_str() == "hello"

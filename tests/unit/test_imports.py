@@ -16,10 +16,14 @@ IDLE = set(
     "array asyncio atexit base64 binascii bisect collections concurrent contextlib contextvars copy copyreg "
     "dataclasses datetime dis errno fcntl fnmatch gc heapq importlib inspect json logging math ntpath opcode pathlib "
     "pkgutil pwd queue random re resource select selectors shlex signal socket string struct subprocess termios "
-    "textwrap threading token traceback typing urllib warnings weakref zlib".split()
+    "textwrap threading token traceback typing urllib warnings weakref zlib "
+    # which Python imports at its start in some environments
+    "functools io itertools keyword operator reprlib".split()
 )
 """What members with nothing to do have imported. Each module takes memory on every host: import another one where it is
 used, if it stands alone (docs/architecture.md)."""
+if sys.version_info >= (3, 13):
+    IDLE |= {"annotationlib", "ast", "codeop", "glob", "grp"}  # by the standard library itself
 MEMBER = """#!{python}
 import os, signal, sys
 before = set(sys.modules)

@@ -20,7 +20,7 @@ from aiodocker import Docker, DockerError
 
 from kvstore.services.readiness.docker import Containers, network_container
 from kvstore.services.readiness.docker_labels import SERVICE
-from kvstore.transport.tls.verification import https_context
+from kvstore.transport.tls.verification import https_context, with_rules_of_go
 
 RETRY_S, MAX_RETRY_S = 0.1, 2.0
 LOG_INTERVAL_S = 30.0  # between log lines about the same failure
@@ -79,8 +79,7 @@ class Engine:
         if isinstance(connector, aiohttp.TCPConnector) and docker.docker_host.startswith("https:"):
             # aiodocker makes the context, from Docker's variables and settings, and lets nobody change it.
             context = connector._ssl if isinstance(connector._ssl, ssl.SSLContext) else https_context()
-            context.hostname_checks_common_name = False
-            connector._ssl = context
+            connector._ssl = with_rules_of_go(context)
         return docker
 
     async def _follow(self, docker: Docker) -> str:

@@ -138,6 +138,12 @@ def new_context(protocol: ssl._SSLMethod) -> ssl.SSLContext:
 
 def https_context() -> ssl.SSLContext:
     """For HTTP clients: trusts the system's CAs."""
-    context = ssl.create_default_context()
+    return with_rules_of_go(ssl.create_default_context())
+
+
+def with_rules_of_go(context: ssl.SSLContext) -> ssl.SSLContext:
+    """Changes a context of ssl.create_default_context(), and returns it. From Python 3.13 on, that refuses certificates
+    that Go and curl accept, such as those without an authority key identifier."""
     context.hostname_checks_common_name = False
+    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     return context

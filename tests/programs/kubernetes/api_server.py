@@ -15,7 +15,6 @@ import http.client
 import json
 import os
 import shutil
-import ssl
 import subprocess
 import sys
 import tempfile
@@ -26,7 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.certificates import Authority
+from tests.certificates import Authority, trusting
 from tests.conformance.test_there_and_back import cutover, restored
 from tests.lab.members import running_cluster
 from tests.lab.programs import Process, command_line, free_ports, run_kvctl
@@ -88,7 +87,7 @@ class Api:
 
     def __init__(self, port, authority, user):
         self._port = port
-        self._trust = ssl.create_default_context(cafile=str(authority))
+        self._trust = trusting(authority)
         self._trust.load_cert_chain(user.cert, user.key)
         self._thread = threading.local()
 

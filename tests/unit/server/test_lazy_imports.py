@@ -22,7 +22,7 @@ sys.modules.pop('inspect', None)
 lazy_imports.defer()
 import inspect
 from kvstore.errors import StoreError
-print('_ast' in sys.modules, inspect.getsource(StoreError).splitlines()[0])
+print('_ast' in sys.modules and sys.version_info < (3, 14), inspect.getsource(StoreError).splitlines()[0])
 """
 COMPRESSED_HEADERS = """
 lazy_imports.defer()

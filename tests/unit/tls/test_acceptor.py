@@ -14,6 +14,7 @@ from dns import resolver
 
 from kvstore.transport.tls.acceptor import TlsAcceptor
 from kvstore.transport.tls.reloader import CertificateReloader
+from tests.certificates import trusting
 from tests.lab.waiting import until
 
 BIG = bytes(range(256)) * 4096 * 16  # 16 MiB
@@ -107,7 +108,7 @@ async def serving(settings, *, optional=False, **bounds):
 
 
 def client(authority, pair=None):
-    context = ssl.create_default_context(cafile=str(authority.cert))
+    context = trusting(authority.cert)
     if pair is not None:
         context.load_cert_chain(pair.cert, pair.key)
     return context

@@ -167,8 +167,11 @@ async def test_renewed_files_are_read_for_the_next_connection(mutual, authority,
             await asked_anew(client)
 
 
-def test_files_may_be_pipes(authority, alice, tmp_path):
+@pytest.mark.parametrize("as_conda", [False, True])
+def test_files_may_be_pipes(authority, alice, tmp_path, monkeypatch, as_conda):
     """As in --cacert=<(pass show ca): what a pipe gives can be read once, and each connection needs it."""
+    if as_conda:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
     paths = []
     for source in (authority.cert, alice.cert, alice.key):
         pipe = tmp_path / source.name

@@ -12,7 +12,7 @@ from kvstore.transport.tls.contexts import load
 from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.tls.settings import TlsSettings
-from tests.certificates import Pair
+from tests.certificates import Pair, trusting
 from tests.unit.tls.test_verification import shake_hands
 
 
@@ -23,7 +23,7 @@ def settings_of(pair, **more):
 
 def serial_of(reloader, authority):
     """The serial number of the server's current certificate, by a handshake in memory."""
-    client = ssl.create_default_context(cafile=str(authority.cert))
+    client = trusting(authority.cert)
     shown = shake_hands(reloader.current().server, client, "localhost")
     return int(str(shown["serialNumber"]), 16)
 

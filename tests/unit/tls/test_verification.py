@@ -15,7 +15,7 @@ import kvstore
 from kvstore.client.tls import Tls
 from kvstore.transport.tls.contexts import load
 from kvstore.transport.tls.settings import TlsSettings
-from kvstore.transport.tls.verification import https_context
+from kvstore.transport.tls.verification import https_context, with_rules_of_go
 from tests.certificates import BOTH, SERVER_ONLY, Authority
 
 ANY = (ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE,)
@@ -55,6 +55,17 @@ def test_a_common_name_is_no_host_name(authority, monkeypatch):
             server = load(TlsSettings("client", str(pair.cert), str(pair.key))).server
             with contextlib.nullcontext() if is_accepted else pytest.raises(ssl.SSLError, match="mismatch"):
                 shake_hands(server, client, "localhost")
+
+
+def test_http_clients_accept_with_each_python_what_go_accepts(authority):
+    """The certificates of the tests have no authority key identifier, as those of many a guide."""
+    pair = authority.issue("server", cn="server")
+    server = load(TlsSettings("client", str(pair.cert), str(pair.key))).server
+    strict = ssl.create_default_context(cafile=str(authority.cert))
+    strict.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on
+    with pytest.raises(ssl.SSLError, match="Missing Authority Key Identifier"):
+        shake_hands(server, strict, "localhost")
+    shake_hands(server, with_rules_of_go(strict), "localhost")
 
 
 def test_no_other_module_makes_contexts_for_clients():
