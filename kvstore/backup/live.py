@@ -220,7 +220,7 @@ class Migration:
             await asyncio.shield(self._source.set_read_only(False))
             raise
         if has_successor:
-            await self._source.lead_on()
+            await self._source.forward_clients()
         return self._journal.revision
 
     async def _apply(self, batch: WatchBatch) -> None:

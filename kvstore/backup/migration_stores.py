@@ -209,7 +209,7 @@ class MigrationStore:
             return False
         return bool(found.alarms)
 
-    async def lead_on(self) -> None:
+    async def forward_clients(self) -> None:
         """Has the members lead all clients there. One that has done so already leads this request to etcd, too."""
         member_id = (await self.header()).member_id
         request = pb.AlarmRequest(action="ACTIVATE", memberID=member_id, alarm="CUTOVER")

@@ -38,7 +38,7 @@ class Cutover:
 
     def _asked(self, call: UnaryCall, request: pb.AlarmRequest) -> None:
         """GET: whether this member knows a successor. Otherwise it raises the alarm CUTOVER, as Maintenance/Alarm does.
-        But a repeated request may be led on to etcd, which would end at an alarm that it does not know."""
+        But a repeated request may be forwarded to etcd, which would end at an alarm that it does not know."""
         if request.action != pb.AlarmRequest.GET:
             MaintenanceService(self._context).alarm(call, request)
         elif not os.path.exists(self._path):
@@ -63,7 +63,7 @@ class Cutover:
                 log.warn("another cluster has taken over: all clients are led there", successor=self._path)
                 self._ending = asyncio.gather(
                     *(
-                        server.lead_on(partial(self._forwarding, server.is_secure), GRACE_S)
+                        server.switch_protocol(partial(self._forwarding, server.is_secure), GRACE_S)
                         for server in servers
                     ),
                     http.close(),
@@ -81,11 +81,11 @@ class Cutover:
         try:
             await self._gateway(is_secure).serve(reader, writer)
         except (OSError, ValueError) as problem:
-            log.error("no client can be led on", error=str(problem))
+            log.error("cannot forward a client", error=str(problem))
             writer.close()
 
     def _gateway(self, is_secure: bool | None = None) -> Gateway:
-        """Raises OSError, ValueError. Members that lead nobody on are spared the imports."""
+        """Raises OSError, ValueError. Members that forward nobody are spared the imports."""
         from kvstore.client.endpoints import parse_endpoints
         from kvstore.client.tcp_gateway import Gateway
 

@@ -7,7 +7,6 @@ import contextlib
 import os
 import socket
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -27,36 +26,53 @@ BACKLOG: Final = 4096
 same."""
 
 
-@dataclass(slots=True)
 class Server:
-    """A listening server; close() ends it. factory: one that makes the protocol of each connection."""
+    """Serves the clients of one socket, from listen() until close()."""
 
-    server: asyncio.Server
-    sock: socket.socket
-    connections: set[WireProtocol]
-    factory: list[Callable[[], asyncio.Protocol]]
-    is_secure: bool
+    def __init__(
+        self,
+        sock: socket.socket,
+        connections: set[WireProtocol],
+        make_protocol: Callable[[], asyncio.Protocol],
+        *,
+        is_secure: bool,
+    ) -> None:
+        self._sock = sock
+        self._connections = connections
+        self._make_protocol = make_protocol
+        self._socket_file = str(sock.getsockname()) if sock.family == socket.AF_UNIX else ""
+        self.is_secure = is_secure
+
+    async def listen(self) -> None:
+        loop, sock = asyncio.get_running_loop(), self._sock
+        if sock.family == socket.AF_UNIX:
+            self._server = await loop.create_unix_server(self._protocol, sock=sock, backlog=BACKLOG)
+        else:
+            self._server = await loop.create_server(self._protocol, sock=sock, backlog=BACKLOG)
+
+    def _protocol(self) -> asyncio.Protocol:
+        return self._make_protocol()
 
     async def close(self, grace_s: float = 1.0) -> None:
         """Stops listening, sends GOAWAY, waits up to grace_s for open calls, then closes all connections."""
-        if self.sock.family == socket.AF_UNIX:
+        self._server.close()
+        if self._socket_file:
             with contextlib.suppress(FileNotFoundError):
-                os.unlink(str(self.sock.getsockname()))
-        self.server.close()
+                os.unlink(self._socket_file)
         await self._end_connections(grace_s)
 
-    async def lead_on(self, factory: Callable[[], asyncio.Protocol], grace_s: float) -> None:
-        """Goes on listening for clients of somebody else, and ends all connections as close() does."""
-        self.factory[:] = [factory]
+    async def switch_protocol(self, make_protocol: Callable[[], asyncio.Protocol], grace_s: float) -> None:
+        """New connections get another protocol. The open ones are ended as close() does."""
+        self._make_protocol = make_protocol
         await self._end_connections(grace_s)
 
     async def _end_connections(self, grace_s: float) -> None:
-        for connection in list(self.connections):
+        for connection in list(self._connections):
             connection.begin_close()
         deadline = asyncio.get_running_loop().time() + grace_s
-        while self.connections and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110
+        while self._connections and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        for connection in list(self.connections):
+        for connection in list(self._connections):
             connection.abort()
 
 
@@ -82,9 +98,7 @@ async def serve(
         AddressPenalties(limits.penalty_s),
     )
     protocol = partial(WireProtocol, shared)
-    factory = [protocol if add_tls is None else add_tls(protocol)]
-    if sock.family == socket.AF_UNIX:
-        server = await loop.create_unix_server(lambda: factory[0](), sock=sock, backlog=BACKLOG)
-    else:
-        server = await loop.create_server(lambda: factory[0](), sock=sock, backlog=BACKLOG)
-    return Server(server, sock, shared.connections, factory, add_tls is not None)
+    make_protocol = protocol if add_tls is None else add_tls(protocol)
+    server = Server(sock, shared.connections, make_protocol, is_secure=add_tls is not None)
+    await server.listen()
+    return server

@@ -42,7 +42,7 @@ def test_names_tell_what_there_is():
     assert [each.name[:4] for each in both] == ["2026", "2027"]
 
 
-def test_pieces_that_overlap_lead_on():
+def test_pieces_that_overlap_forward_clients():
     needed = [piece(1, 5), piece(4, 9), piece(8, 12), piece(13, 13)]
     found = chain(*needed, piece(1, 3), piece(6, 7))
     assert found.after(0) == (needed, 13)

@@ -52,7 +52,7 @@ async def test_a_cluster_that_is_away_for_a_moment_ends_no_cutover(monkeypatch, 
     async def knows_successor():
         return True
 
-    async def lead_on():
+    async def forward_clients():
         states.append("lead on")
 
     async def follow(self, *_, **__):
@@ -67,7 +67,9 @@ async def test_a_cluster_that_is_away_for_a_moment_ends_no_cutover(monkeypatch, 
     for made in (auth_revision, copy_auth):
         monkeypatch.setattr(live, made.__name__, made)
     leases = SimpleNamespace(is_lost=False, copied=contextlib.nullcontext, copy=done, renew_short=done)
-    source = SimpleNamespace(set_read_only=set_read_only, knows_successor=knows_successor, lead_on=lead_on)
+    source = SimpleNamespace(
+        set_read_only=set_read_only, knows_successor=knows_successor, forward_clients=forward_clients
+    )
     migration = Migration(source, None, leases, Journal("", 1, 2), print)
     migration.following = True  # as after the first copy
     assert (await migration.run(asyncio.Event(), follow=False, cutover=True)).equal
