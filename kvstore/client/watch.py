@@ -39,7 +39,7 @@ class Watch:
         self._batches: deque[WatchBatch] = deque()
         self._failure: ClientError | None = None
         self._canceled = False
-        self._tried_token = ""  # fetched because the one before was refused
+        self._tried_token = ""  # fetched because the one before was refused, and not accepted yet
         self._token = ""  # what the present stream showed
         self._fruitless_count = 0  # streams lost in a row before the server had confirmed the watch
         self._complains_at = 0.0  # 0: a member serves it; infinity: the log has said that none does
@@ -126,7 +126,7 @@ class Watch:
                 step = self._state.feed(await self._stream.read(self._answer_limit_s()))
                 if step.failure is not None:
                     raise step.failure
-                self._fruitless_count = 0
+                self._fruitless_count, self._tried_token = 0, ""
                 if self._complains_at == math.inf:
                     log.info("a member serves the watch of %r again", to_text(self._state.request.key))
                 self._complains_at = 0.0

@@ -37,8 +37,8 @@ CHECK_S = 10 + 0.2 * MEGABYTES  # about as long as both ways take
 class Load:
     """One program counts, the other watches. pauses_s: the longest time without a write, since the last look."""
 
-    def __init__(self, endpoints, stack, tls=None):
-        self._client = stack.enter_context(Client(endpoints, tls=tls, timeout_s=1.0))
+    def __init__(self, endpoints, stack, **options):
+        self._client = stack.enter_context(Client(endpoints, timeout_s=1.0, **options))
         self._watch = stack.enter_context(self._client.watch("counter"))
         self._stop, self.written, self.pause_s = threading.Event(), 0, 0.0
         self.seen = []  # (revision, value)

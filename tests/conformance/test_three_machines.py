@@ -1,10 +1,12 @@
-"""The commands of docs/from-etcd.md for three machines with TLS, pasted as they stand there, while a program writes."""
+"""The commands of docs/from-etcd.md for three machines with TLS and users, pasted as they stand there, while a
+program writes."""
 
 import contextlib
 import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -24,6 +26,11 @@ SYSTEMCTL = """\
 #!/bin/sh
 # Knows one unit and one command.
 case "$*" in "kill -s KILL etcd") kill -KILL "$(cat ~/pid)" ;; esac
+"""
+USERS = """\
+etcdctl user add root:secret && etcdctl user grant-role root root &&
+etcdctl role add counting && etcdctl role grant-permission counting readwrite counter &&
+etcdctl user add program:word && etcdctl user grant-role program counting && etcdctl auth enable
 """
 NAMES = ("m1", "m2", "m3")
 
@@ -110,12 +117,15 @@ def change(folder):
     with contextlib.ExitStack() as stack:
         machines = [Machine(number, folder, authority, stack) for number in range(3)]
         tls = Tls(str(authority.cert), str(client.cert), str(client.key))
-        for machine in machines:  # while nobody writes: this etcd may save a snapshot that lacks a write
+        for machine in machines:
             machine.paste(settings)
+        machines[0].paste(replace(settings, text=USERS))
+        for machine in machines:  # while nobody writes: this etcd may save a snapshot that lacks a write
+            machine.paste(replace(settings, text="export ETCDCTL_USER=root:secret"))
             machine.paste(follow)
         for machine in machines:
             machine.wait_said("level with etcd")
-        load = Load([machine.url for machine in machines], stack, tls)
+        load = Load([machine.url for machine in machines], stack, tls=tls, user="program", password="word")
         first = next(machine for machine in machines if machine.paste(status).split(", ")[4] == "false")
         load.goes_on()
         load.take_pause()
