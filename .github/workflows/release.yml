@@ -24,8 +24,11 @@ jobs:
     container:
       image: debian:12 # whose Python the Debian package is for
       options: --privileged # the package is tried in namespaces of its own
+      volumes:
+        - /usr/bin/docker:/usr/bin/docker # the client that fits the runner's engine
     permissions:
       contents: write
+      packages: write
     steps:
       - run: apt-get update -q && apt-get install -q -y ca-certificates curl gcc gh git iproute2 make python3-dev python3-venv
       - uses: actions/checkout@v6
@@ -38,22 +41,10 @@ jobs:
       - run: gh release create "$GITHUB_REF_NAME" --notes-file CHANGELOG.md dist/kvstore-*/*
         env:
           GH_TOKEN: ${{ github.token }}
-  image:
-    needs: release
-    runs-on: ubuntu-24.04
-    permissions:
-      contents: read
-      packages: write
-    env:
-      GH_TOKEN: ${{ github.token }}
-    steps:
-      - uses: actions/checkout@v6
-      - run: gh release download "$GITHUB_REF_NAME" --pattern '*-cp311-*x86_64.whl' --dir wheels # of the image's Python
       - run: |
-          image="ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}"
-          docker build --tag "$image" .
-          docker run --detach --name one "$image"
-          timeout 30 sh -c 'until docker exec one kvctl put greeting hello; do sleep 1; done'
-          docker exec one kvctl get greeting
-          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          image=$(echo "ghcr.io/$GITHUB_REPOSITORY:${GITHUB_REF_NAME#v}" | tr '[:upper:]' '[:lower:]')
+          docker tag "kvstore:${GITHUB_REF_NAME#v}" "$image"
+          echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
           docker push "$image"
+        env:
+          GH_TOKEN: ${{ github.token }}
