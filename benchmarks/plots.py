@@ -30,16 +30,22 @@ def draw(figures, folder):
     """Returns the files written. Raises ImportError without matplotlib."""
     prepare()
     folder.mkdir(parents=True, exist_ok=True)
-    compared = [one for one in figures if one.advantage and not one.stated]
+    compared = [one for one in figures if one.advantage and not (one.stated or _is_over_time(one))]
     paths = [_overview(compared, folder / "overview.svg")] if compared else []
     groups = defaultdict(list)
     for figure in figures:
         if figure.load is not None:
             groups[figure.group].append(figure)
+    if slow := {group: groups.pop(group) for group in list(groups) if _is_over_time(groups[group][0])}:
+        paths.append(_over_time(slow, folder / "slow-machine.svg"))
     for group, rows in groups.items():
         if len(rows) > 2:
             paths.append(_growth(group, rows, folder / f"{_file_name(group)}.svg"))
     return paths
+
+
+def _is_over_time(figure):
+    return figure.load is not None and figure.group.startswith("slow ")
 
 
 def prepare():
@@ -95,6 +101,29 @@ def _growth(group, rows, path):
         highest = [max(one.values[server]) for one in there]
         axes.fill_between(loads, lowest, highest, color=COLOURS[server], alpha=0.15, linewidth=0)
     _scales(axes, group, rows[0].unit)
+    return save(canvas, path)
+
+
+def _over_time(groups, path):
+    """A panel for each group. Their loads are seconds since an event."""
+    from matplotlib import pyplot
+
+    lines = -(-len(groups) // 3)
+    canvas, panels = pyplot.subplots(
+        lines, 3, figsize=(9, 2.4 * lines), sharex=True, sharey=True, squeeze=False, layout="constrained"
+    )
+    for axes, (group, rows) in zip(panels.flat, groups.items()):
+        for server in rows[0].values:
+            values = [one.of(server) for one in rows]
+            axes.plot([one.load for one in rows], values, ".-", color=COLOURS[server], label=server)
+        axes.axvline(0, color=WORSE, linewidth=0.8)
+        axes.set_yscale("log")
+        axes.yaxis.set_major_formatter(lambda value, _: f"{value:,g}")
+        axes.grid(alpha=0.25, linewidth=0.5)
+        axes.set_title(group, loc="left")
+    panels[0, 0].legend(frameon=False)
+    canvas.supxlabel("seconds since the machine became slow", fontsize=9)
+    canvas.supylabel("p99 of puts, ms", fontsize=9)
     return save(canvas, path)
 
 

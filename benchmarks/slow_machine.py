@@ -25,8 +25,8 @@ DISK_GROUPS = Path("/sys/fs/cgroup/blkio")
 SETTLED_S = 12.0
 """After the start, until a leader may hand over."""
 BEFORE_S, SLOW_S = 5.0, 20.0
-SHOWN = (1, 2, 3, 5, 10, 15)
-"""Seconds after the machine became slow."""
+SECONDS = range(-2, 19)
+"""Their ends, from when the machine became slow."""
 
 
 @dataclass
@@ -91,18 +91,18 @@ async def measure(bench):
                 samples, event = await load_beside(bench, server, slow_down, who)
                 found = recovered(samples, event, event + SLOW_S - 2 * WINDOW_S)
                 seconds[server] = [SLOW_S if found is None else found]
-                p99[server] = [p99_ms(samples, event + second - 1) for second in (0, *SHOWN)]
+                p99[server] = [p99_ms(samples, event + second - 1) for second in SECONDS]
                 bench.say(f"{name}, {server}: {seconds[server][0]:.2f} s")
             figures.append(Figure(name, "until put p99 is at most twice its normal", "s", seconds))
             figures += [
                 Figure(
                     name,
-                    f"put p99, second {second}" if second else "put p99 before",
+                    f"put p99, second {second}",
                     "ms",
                     {server: [each[at]] for server, each in p99.items()},
-                    load=float(second) or None,
+                    load=second,
                 )
-                for at, second in enumerate((0, *SHOWN))
+                for at, second in enumerate(SECONDS)
             ]
     return figures
 
