@@ -203,7 +203,7 @@ async def renew(scene):
 
 async def expire(scene):
     """As many leases as there are, with a key each, end at the same time."""
-    first, ttl_s = 1 << 40, 10
+    first, ttl_s = 1 << 40, 10 + scene.sizes.leases // 3_000  # until all have their key
     await grant_leases([scene.connection], first, scene.sizes.leases, ttl_s)
     puts = (
         pb.PutRequest(key=b"ending/%d" % n, value=b"v", lease=first + n) for n in range(scene.sizes.leases)

@@ -14,7 +14,7 @@ from kvstore.member.commands import Kind
 from kvstore.member.state import ranges
 from kvstore.member.state.lessor import SORTED_AT_ONCE, Lease, Lessor, keys_in_order
 from kvstore.member.state.mvcc import DELETED_AT_ONCE
-from kvstore.member.state.ranges import Pieces, finish
+from kvstore.member.state.ranges import Pieces
 from kvstore.member.state.records import LEASE_KEYS, LEASES, SHORT_MAX, place_of_name
 from kvstore.member.state.tables import lease_place
 from kvstore.member.state.write_buffer import WriteBuffer
@@ -72,8 +72,7 @@ class LeaseCommands:
         self._write_buffer.filling.operations[LEASES, lease_place(lease.id)] = record.SerializeToString()
 
     def _revoke(self, payload: bytes) -> Pieces[bytes]:
-        yield from self._end_lease(pb.LeaseRevokeRequest.FromString(payload).ID)
-        return b""
+        return self._end_lease(pb.LeaseRevokeRequest.FromString(payload).ID)
 
     def _expire(self, payload: bytes) -> Pieces[bytes]:
         """Revokes expired leases, the keys of each in one revision, as in etcd. Does nothing if the proposing leader's
@@ -106,8 +105,8 @@ class LeaseCommands:
                 self._store_lease(lease)
         return b""
 
-    def _end_lease(self, lease_id: int) -> Pieces[None]:
-        """Deletes the keys of the lease, and then removes it. Raises LeaseNotFound."""
+    def _end_lease(self, lease_id: int, reply: bytes = b"") -> Pieces[bytes]:
+        """Deletes the keys of the lease, removes it, and returns `reply`. Raises LeaseNotFound."""
         lease = self._lessor.get(lease_id)
         if lease is None:
             raise errors.LeaseNotFound
@@ -128,10 +127,11 @@ class LeaseCommands:
         operations[LEASES, place] = None
         self._lessor.revoke(lease_id)
         self._meter.leases_revoked += 1
+        return reply
 
     # Instances
 
-    def _announce(self, payload: bytes) -> bytes:
+    def _announce(self, payload: bytes) -> bytes | Pieces[bytes]:
         """Creates the instance's lease and key in one revision, or gives an existing lease to the new stream. Writes no
         revision if the same instance returns within its grace period: routers need not hear of it."""
         request, lessor = Announce.FromString(payload), self._lessor
@@ -154,28 +154,27 @@ class LeaseCommands:
         has_key = before is not None and before.version and old_lease_id == lease.id
         if not has_key or ranges.value_of(before) != request.value:
             self._keys.write_put(pb.PutRequest(key=request.key, value=request.value, lease=lease.id))
+        reply = AnnounceResponse(lease_id=lease.id, ttl_ms=lease.ttl_ms).SerializeToString()
         if old_lease is not None and old_lease.session:
-            finish(self._end_lease(old_lease.id))  # deletes the other keys attached to it as well
-        reply = AnnounceResponse(lease_id=lease.id, ttl_ms=lease.ttl_ms)
-        return reply.SerializeToString()
+            return self._end_lease(old_lease.id, reply)  # deletes the other keys attached to it as well
+        return reply
 
     def _belongs_to(self, lease: Lease, request: Announce) -> bool:
         """Whether the lease is that of the announced instance. It may have other keys, but no other instance."""
         return not lease.keys or request.key in lease.keys or lease.session == request.session
 
-    def _announce_end(self, payload: bytes) -> bytes:
+    def _announce_end(self, payload: bytes) -> bytes | Pieces[bytes]:
         """Ignored unless the ended stream still holds the lease."""
         request = AnnounceEnd.FromString(payload)
         lease = self._lessor.get(request.lease_id)
         if lease is None or lease.session != request.session:
             return b""
-        if request.grace_ms:
-            self._store_lease(self._lessor.begin_grace(lease.id, request.grace_ms))
-        else:
-            finish(self._end_lease(lease.id))
+        if not request.grace_ms:
+            return self._end_lease(lease.id)
+        self._store_lease(self._lessor.begin_grace(lease.id, request.grace_ms))
         return b""
 
-    def announce_without_space(self, payload: bytes) -> bytes:
+    def announce_without_space(self, payload: bytes) -> bytes | Pieces[bytes]:
         """The effect of an announcement while the alarm NOSPACE is on: only known instances are accepted."""
         if self._lessor.get(Announce.FromString(payload).lease_id) is None:
             raise errors.NoSpace

@@ -13,6 +13,7 @@ clock, so a lease granted while this member leads starts to run at the next sche
 from __future__ import annotations
 
 import heapq
+from array import array
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -87,7 +88,7 @@ class Lessor:
         self._former: list[list[tuple[float, int]]] = []
         """Heaps of earlier terms. To free one at once would take long."""
         self.leading = False
-        self._starting: list[Lease] | None = None
+        self._starting: array[int] | None = None
         """While this member becomes leader: those that have no deadline yet."""
         self._checkpoints = LeaseCheckpoints(self._leases.get)
 
@@ -160,12 +161,16 @@ class Lessor:
     def leases(self) -> list[int]:
         return sorted(self._leases)
 
+    def _ids(self) -> array[int]:
+        """Not a list, which the garbage collector would go through several times: 10 ms each for 100,000."""
+        return array("q", list(self._leases))
+
     def by_expiry(self, now: float) -> Pieces[Sorted]:
         """Every lease, the first to expire first. In order of ids where this member does not lead and keeps no time."""
         if self.leading:
             self.schedule(now)
         ordered, forever, leading = Sorted(), float("inf"), self.leading
-        ids = list(self._leases)
+        ids = self._ids()
         for start in range(0, len(ids), SORTED_AT_ONCE):
             if start:
                 yield
@@ -189,10 +194,10 @@ class Lessor:
         some are left for the next call."""
         if self._starting is None:
             self.demote()
-            self._starting = list(self._leases.values())
+            self._starting = self._ids()
         some = self._starting[-LEASES_AT_ONCE:]
         del self._starting[-LEASES_AT_ONCE:]
-        for lease in some:
+        for lease in filter(None, map(self._leases.get, some)):
             left_s = min(lease.span_s, lease.remaining_ms / 1000) if lease.remaining_ms else lease.span_s
             lease.deadline = lease.queued = now + left_s
             lease.checkpoint_ms, lease.renewed = lease.remaining_ms, not lease.remaining_ms

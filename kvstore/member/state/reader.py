@@ -215,10 +215,10 @@ class Reader:
         reached. Raises LongKeys if the range has a bucket. start has at most SHORT_MAX bytes. highest: the position at
         which to read; None: the newest. as_of: finds a key's version there, from its newest record."""
         if highest is not None:
-            return self._read(start, end, limit, bounds, lambda record: as_of(record, highest))
+            return self._read(start, end, limit, bounds, highest, as_of)
         found = self._cache.find(start, end, limit, bounds)
         if found is None:
-            found = self._read(start, end, limit, bounds, None)
+            found = self._read(start, end, limit, bounds, None, as_of)
             self._cache.offer(start, end, found)
         return found
 
@@ -228,7 +228,8 @@ class Reader:
         end: bytes | None,
         limit: int,
         bounds: Bounds,
-        then: Callable[[Buffer], Buffer] | None,
+        highest: bytes | None,
+        as_of: Callable[[Buffer, bytes], Buffer],
     ) -> Pairs:
         pairs = Pairs([], [], None)
         cursor = self._copying.cursor(self._keys)
@@ -253,10 +254,12 @@ class Reader:
                 raise LongKeys
             records: list[Buffer] = list(map(_RECORD_OF, items))
             kv_of, whole = _STORED_KV_OF, b"".join(records)
-            if then is not None or not all(records) or _crc32_of(whole):
+            # A record begins with its position. Most keys have not changed since the revision that is read.
+            is_changed = highest is not None and max(map(_RECORD_OF, items), default=b"")[:12] > highest
+            if is_changed or not all(records) or _crc32_of(whole):
                 records, kv_of = list(map(self._whole, records)), _KV_OF
-                if then is not None:
-                    records = list(map(then, records))
+                if highest is not None:
+                    records = [as_of(record, highest) for record in records]
             if any(map(_FLAGS_OF, records)):
                 keys = [key for key, record in zip(keys, records, strict=True) if not record[FLAGS_AT]]
                 records = [record for record in records if not record[FLAGS_AT]]

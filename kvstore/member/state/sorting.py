@@ -11,6 +11,8 @@ from typing import Any, Final, cast
 
 MERGED_AT_ONCE: Final = 500
 """Items: half a millisecond."""
+RUN_MIN: Final = 2_500
+"""A shorter run takes the next items, too: the first step of a merge visits every run, 5 ms for a thousand."""
 _SORT_KEY: Final = itemgetter(0)
 
 
@@ -33,7 +35,7 @@ class Sorted:
     def add(self, items: list[tuple[Any, Any]]) -> None:
         """Adds some, at most a few thousand. Takes the list over. With a small limit no more than that are kept."""
         runs, limit = self._runs, self._limit
-        if runs and 0 < limit <= MERGED_AT_ONCE:
+        if runs and len(runs[-1]) < RUN_MIN:
             items = runs.pop() + items
         items.sort(key=_SORT_KEY, reverse=self._descending)
         if limit:

@@ -169,7 +169,9 @@ class Sender:
             self.emit(frame(h2.HEADERS, h2.END_HEADERS, stream.number, REPLY_HEADERS))
         self.ping_strikes = 0
         size = len(framed)
-        room = min(self._window, stream.window, self.frame_bytes)
+        room = min(
+            self._window, stream.window, self.frame_bytes, self._limits.sent_bytes - self._output_bytes
+        )
         if size <= room and not self._is_socket_full and not stream.pending:
             self._window -= size
             stream.window -= size

@@ -6,7 +6,7 @@ from kvstore import errors
 from kvstore.member.commands import Kind
 from kvstore.member.state import ranges
 from kvstore.pb import etcdserverpb_pb2 as pb
-from kvstore.pb.internal_pb2 import LeaseExpire
+from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, LeaseExpire
 from kvstore.pb.mvccpb_pb2 import Event
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tests.pieces import PIECES
@@ -129,6 +129,24 @@ def test_a_crash_within_a_large_command_leaves_nothing_of_it(filled, commands):
     replica.reopen(crash=False)
     assert replica.range(*ALL) == expected.range(*ALL)
     assert replica.machine.hash_kv() == expected.machine.hash_kv()
+
+
+@pytest.mark.parametrize(
+    ("command", "left"),
+    [
+        ((Kind.ANNOUNCE_END, AnnounceEnd(lease_id=8, session=1)), 0),
+        ((Kind.ANNOUNCE, Announce(lease_id=9, ttl_ms=1, session=2, key=b"i", take_over=True)), 1),
+    ],
+    ids=["ends", "is taken over"],
+)
+def test_the_keys_of_an_instance_go_in_pieces(filled, command, left):
+    replica, seen = filled("instance"), []
+    replica.do(Kind.ANNOUNCE, Announce(lease_id=8, ttl_ms=1, session=1, key=b"i"))
+    for number in range(9):
+        replica.put(b"i%d" % number, lease=8)
+    replica.apply(command, between=lambda: seen.append(replica.range(b"i", b"j").count))
+    assert set(seen) == {10}
+    assert replica.range(b"i", b"j").count == left
 
 
 def test_an_entry_of_many_commands_is_applied_in_pieces(filled):

@@ -17,12 +17,14 @@ from kvstore.member.state.sorting import Sorted
 def test_equals_sorted(runs, limit, descending, at_once):
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(sorting, "MERGED_AT_ONCE", at_once)
+        patched.setattr(sorting, "RUN_MIN", at_once + 1)
         found, items = Sorted(descending=descending, limit=limit), list[tuple[int, int]]()
         for run in runs:
             added = [(key, len(items) + number) for number, key in enumerate(run)]
             items += added
             found.add(added[:])
             assert not 0 < limit <= at_once or sum(map(len, found._runs)) <= limit
+            assert all(len(each) > at_once for each in found._runs[:-1])
         wanted = [item for _, item in sorted(items, key=lambda each: each[0], reverse=descending)]
         pieces = list(found.pieces())
     assert [item for piece in pieces for item in piece] == (wanted[:limit] if limit else wanted)

@@ -222,6 +222,20 @@ def test_a_large_reply_is_copied_once(peer):
     assert max(map(len, parts)) <= Limits().sent_bytes, "so much is sent in one turn"
 
 
+def test_a_large_reply_in_small_parts_is_sent_in_turns(peer):
+    """As the names of a million keys are."""
+    widest(peer)
+    peer.call(1, b"", HOLD)
+    pieces = [bytes((number % 251,)) * 5_000 for number in range(1_000)]
+    peer.service.held[0][0].reply_in_parts(pieces)
+    parts = [peer.replies()[1][0]]
+    while peer.connection.needs_resume:
+        peer.connection.resume()
+        parts += [reply[0] for reply in peer.replies().values()]
+    assert b"".join(parts)[5:] == b"".join(pieces)
+    assert max(map(len, parts)) <= Limits().sent_bytes
+
+
 def test_large_reply_in_tiny_windows_is_copied_once():
     """CVE-2019-9511: the window is opened byte by byte."""
     peer = Peer(window=0)
