@@ -5,7 +5,6 @@ from kvstore.member.state import apply, lease_commands, lessor, txn, watch_hub, 
 PIECES = [
     (apply, "COMMANDS_AT_ONCE"),
     (apply, "VISITED_AT_ONCE"),
-    (apply, "DELETED_AT_ONCE"),
     (lease_commands, "DELETED_AT_ONCE"),
     (lease_commands, "LEASES_AT_ONCE"),
     (lease_commands, "SORTED_AT_ONCE"),

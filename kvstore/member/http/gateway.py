@@ -281,6 +281,7 @@ async def _response(request: web.Request, parts: Sequence[bytes]) -> web.StreamR
     await response.prepare(request)
     for part in parts:
         await response.write(part)
+        await asyncio.sleep(0)  # write() does not wait for a client that reads fast enough
     await response.write_eof()
     return response
 

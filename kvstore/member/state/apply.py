@@ -42,7 +42,7 @@ from kvstore.member.state.key_ranges import key_range
 from kvstore.member.state.lease_commands import LeaseCommands
 from kvstore.member.state.lessor import Lessor
 from kvstore.member.state.member_commands import MemberCommands
-from kvstore.member.state.mvcc import DELETED_AT_ONCE, Keyspace, lease_of
+from kvstore.member.state.mvcc import Keyspace, lease_of
 from kvstore.member.state.protobuf import field, plain_put, varint
 from kvstore.member.state.quota_commands import QuotaCommands
 from kvstore.member.state.quotas import Quotas
@@ -83,7 +83,8 @@ COMMANDS_AT_ONCE: Final = 50
 """Commands, or records that they write, in one step: half a millisecond."""
 _PREV_KV, _DELETED, _PREV_KVS = b"\x12", b"\x10", b"\x1a"
 """The tags of PutResponse.prev_kv, DeleteRangeResponse.deleted and .prev_kvs."""
-VISITED_AT_ONCE: Final = 500
+VISITED_AT_ONCE: Final = 400
+"""Keys of a range that is deleted, in one step."""
 
 
 class Applier:
@@ -442,32 +443,23 @@ class KeyCommands:
         return _deleted(1, [field(_PREV_KVS, before.record[KV_AT:])] if prev_kv else [])
 
     def write_range_delete(self, request: DeleteRangeRequest) -> Pieces[bytes]:
-        """Finds all keys before it deletes the first, because each write invalidates the order of the write buffer.
-        Keeps plain tuples of bytes, because Python's garbage collector would visit anything else again and again."""
         self._meter.deletes += 1
         at, end = key_range(request.key, request.range_end)
-        doomed: list[tuple[bytes, bytes]] = []
+        count, parts = 0, list[bytes]()
         while True:
             found, rest = self.keyspace.existing(at, end, VISITED_AT_ONCE)
-            doomed += found
-            if rest is None:
-                break
-            at = rest
-            yield
-        count, parts = len(doomed), list[bytes]()
-        doomed.reverse()
-        while doomed:  # frees each at once: to free all at the end would take long
-            some = doomed[: -DELETED_AT_ONCE - 1 : -1]
-            del doomed[-DELETED_AT_ONCE:]
-            keys, records = [key for key, _ in some], [record for _, record in some]
+            keys, records = [key for key, _ in found], [record for _, record in found]
             self.keyspace.delete(keys, records)
+            count += len(keys)
             for key, lease in zip(keys, map(lease_of, records)):
                 if lease:
                     self._move_to_lease(key, lease, 0)
             if request.prev_kv:
-                parts += [field(_PREV_KVS, record[KV_AT:]) for record in records]
-            if doomed:
-                yield
+                parts.append(b"".join([field(_PREV_KVS, record[KV_AT:]) for record in records]))
+            if rest is None:
+                break
+            at = rest
+            yield
         return _deleted(count, parts) if count else b""
 
     def _move_to_lease(self, key: bytes, old_lease: int, lease: int) -> None:

@@ -132,8 +132,11 @@ class MemTable:
                 for key in fresh:
                     bisect.insort(ordered, key)
             else:
+                fresh.sort()
+                come_last = not ordered or ordered[-1] < fresh[0]  # as while a long range is deleted
                 ordered += fresh
-                ordered.sort()
+                if not come_last:
+                    ordered.sort()
             self._unsorted = []
         low = bisect.bisect_left(ordered, start)
         high = len(ordered) if end is None else bisect.bisect_left(ordered, end)
