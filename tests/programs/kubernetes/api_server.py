@@ -7,6 +7,7 @@ the nodes go on, and etcd again.
 
 build.sh beside this file builds a kube-apiserver from Debian's source package. build_newest.sh builds the newest API
 server that Debian has all parts of, apiextensions-apiserver: it serves objects of kinds that its users define.
+conda-forge's package kubernetes-server has a recent kube-apiserver.
 """
 
 import base64
@@ -398,6 +399,13 @@ class Story:
     def succession(self):
         """The API server is not restarted, and a watch of its goes on."""
         watched = self.api.watch(self.things, resourceVersion=version_of(self.api("GET", self.things)))
+        names = (event["object"]["metadata"]["name"] for event in watched)
+
+        def check_watch(name):
+            self.api("POST", self.things, named(name, **self.kind))
+            assert name in names, "the watch has ended"
+
+        check_watch("zzz-before")  # which opens it
         successors = self._successors.enter_context(following(self.cluster))
 
         def succeed():
@@ -407,15 +415,13 @@ class Story:
         def go_back():
             subprocess.run(cutover(successors, self.cluster, folder), check=True)
 
-        names = (event["object"]["metadata"]["name"] for event in watched)
         said = []
         folder = successors.members[0].data_dir.parent / "back"
         for change, name in ((succeed, "zzz-kvstore"), (go_back, "zzz-etcd")):
             if change is go_back:
                 self.cluster = restored(successors, folder, self._successors, self.store.secure)
             said.append(self.heartbeats_during(change))
-            self.api("POST", self.things, named(name, **self.kind))
-            assert name in names, "the watch has ended"
+            check_watch(name)
         assert self.server.process.is_running
         return ", back: ".join(said)
 
@@ -475,12 +481,15 @@ class Story:
         return f"healthy {seconds:.1f} s after the members"
 
     def _is_watched(self, name):
-        """Whether a new watch is told of a change of this ConfigMap. It is not if its start is compacted just then."""
+        """Whether a new watch is told of a change of this ConfigMap. It is not if its start is compacted just then,
+        or while the API server fills its cache."""
         watched = self.api.watch(self.things, resourceVersion=version_of(self.api("GET", self.things)))
         patch = {"data": {"at": str(time.time())}}
         self.api("PATCH", f"{self.things}/{name}", patch, "application/merge-patch+json")
-        event = next(watched)
-        return event["type"] == "MODIFIED" and event["object"]["metadata"]["name"] == name
+        with contextlib.suppress(Refused):
+            event = next(watched)
+            return event["type"] == "MODIFIED" and event["object"]["metadata"]["name"] == name
+        return False
 
     def read_again(self, path):
         return wait_for(lambda: self.api.tried("GET", path), path, LIMIT_S)
