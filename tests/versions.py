@@ -66,6 +66,8 @@ def page(chosen):
     head = ["dependency", "allowed", *(f"lowest, CPython {version}" for version in versions), "newest"]
     rows = [head, ["---"] * len(head)]
     for needed in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]:
+        if "python_version" in needed:  # a higher bound with one CPython, which its column shows
+            continue
         name, allowed = re.match(r"([\w-]+)(?:\[\w+\])?([^;]*)", needed).groups()
         rows.append([name, f"`{allowed}`", *(chosen[column][name.lower()] for column in columns)])
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
