@@ -109,7 +109,9 @@ def _learn_commit(raft: Raft, index: int) -> None:
     acknowledged, so a shorter log means that the node has lost entries. Raises EntriesLost."""
     if index > raft.log.last_index:
         raise EntriesLost(index, raft.log.last_index)
-    commit(raft, index)
+    # Only then is this log sure to be the leader's. Any other one is still sent entries, with the commit index.
+    if raft.log.last_term == raft.term:
+        commit(raft, index)
 
 
 def commit(raft: Raft, index: int) -> None:

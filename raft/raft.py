@@ -27,7 +27,7 @@ from raft.messages import (
 )
 from raft.progress import Progress
 from raft.reads import LeaderReads, ReadState
-from raft.types import NOBODY, ConfState, Index, NodeID, Role, SnapshotMeta, StoredEntries, Term
+from raft.types import NOBODY, ConfState, EntriesLost, Index, NodeID, Role, SnapshotMeta, StoredEntries, Term
 
 
 @dataclass(frozen=True)
@@ -289,6 +289,9 @@ class Raft:
             return True
         if isinstance(message, PreVoteResponse) and message.granted:
             return True
+        if isinstance(message, Heartbeat) and message.commit > self.log.committed:
+            # This node has acknowledged entries in that term, so its disk had the term.
+            raise EntriesLost(message.commit, self.log.last_index)
         from_leader = isinstance(message, AppendEntries | Heartbeat | InstallSnapshot)
         self.become_follower(message.term, message.sender if from_leader else NOBODY)
         return True

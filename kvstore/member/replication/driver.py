@@ -311,7 +311,7 @@ class Driver:
                 step(message)
         except EntriesLost as lost:
             raise OlderDataDirectory(
-                f"its log ends at entry {lost.last}, and {lost.acknowledged} is acknowledged"
+                f"it has acknowledged entry {lost.acknowledged}, which its log does not have"
             ) from None
         if self.node.is_leader:
             self.wake()  # the same turn also handles other followers' and clients' messages

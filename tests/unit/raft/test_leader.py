@@ -1,11 +1,12 @@
 """When a leader ends, whose acknowledgements count, and followers that have lost what they acknowledged."""
 
+import contextlib
 from copy import deepcopy
 from dataclasses import replace
 
 import pytest
 
-from raft import NOBODY, AppendResponse, Change, ChangeKind, EntriesLost, TimeoutNow
+from raft import NOBODY, AppendResponse, Change, ChangeKind, EntriesLost, HardState, TimeoutNow
 from tests.unit.raft.scripted_cluster import ScriptedCluster, led_cluster
 
 
@@ -74,6 +75,30 @@ def test_node_with_an_older_copy_of_its_disk_raises_entries_lost():
     with pytest.raises(EntriesLost) as lost:
         cluster.run(3, 1)
     assert (lost.value.acknowledged, lost.value.last) == (3, 2)
+
+
+@pytest.mark.parametrize("has_term", [False, True])
+def test_older_copy_of_a_disk_with_a_longer_log_commits_none_of_it(has_term):
+    """It is of a former leader, whose last entries were replaced after the copy was made."""
+    cluster = led_cluster(3)
+    cluster.isolated = {1}
+    cluster.propose(1, *"abcde")
+    cluster.crash(1)
+    older = deepcopy(cluster.disks[1])
+    cluster.run(60)
+    leader = next(raw for raw in cluster.nodes.values() if raw.is_leader)
+    cluster.isolated = set()
+    cluster.start(1)
+    cluster.run(5)
+    assert cluster.nodes[1].commit == leader.commit == 2
+    cluster.crash(1)
+    if has_term:
+        older.hard_state = HardState(leader.term, NOBODY, older.hard_state.commit)
+    cluster.disks[1] = older
+    cluster.start(1)
+    with contextlib.nullcontext() if has_term else pytest.raises(EntriesLost):
+        cluster.run(5)
+    assert cluster.nodes[1].commit < 2
 
 
 def test_entries_that_are_only_on_the_disk_are_read_for_a_follower():
