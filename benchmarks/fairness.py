@@ -7,6 +7,7 @@ here, and what members do by themselves, with ordinary amounts of data and with 
 """
 
 import asyncio
+import contextlib
 import itertools
 import re
 import struct
@@ -20,6 +21,7 @@ from benchmarks.bench import leader_of
 from benchmarks.figures import KVSTORE, Figure
 from benchmarks.leases import grant_leases
 from benchmarks.light_client import LightClient
+from benchmarks.load import LoadFailed
 from benchmarks.raw_client import CallFailed, RawConnection
 from benchmarks.unary import TXN, group_in_txns, pipeline
 from benchmarks.watch import WATCH, EventCounter
@@ -427,8 +429,9 @@ async def measure_calls(bench, cluster, sizes, meters, on_etcd):
                 meters.reset()
             try:
                 await call.work(scene)
-            except (CallFailed, TimeoutError) as problem:
+            except (CallFailed, LoadFailed, TimeoutError) as problem:
                 bench.say(f"{call.name}: {type(problem).__name__}: {problem}")
+                await until_it_writes(scene)
             await asyncio.sleep(0.2)
             busy_ms = meters.longest_ms() if meters is not None else 0.0
         before, term = term, await term_of(scene)
@@ -438,6 +441,15 @@ async def measure_calls(bench, cluster, sizes, meters, on_etcd):
         )
         yield call.name, busy_ms, 1e3 * beside.longest_s
     await beside.stop()
+
+
+async def until_it_writes(scene):
+    """A server may go on with a call that has timed out, and the next row must not pay for that."""
+    async with asyncio.timeout(LIMIT_S):
+        while True:
+            with contextlib.suppress(CallFailed):
+                return await scene.ask(KV + "Put", PUT_OP.request_put, pb.PutResponse)
+            await asyncio.sleep(0.1)
 
 
 async def term_of(scene):
