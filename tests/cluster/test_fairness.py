@@ -9,7 +9,7 @@ from tools.programs import Programs
 ROWS = ("range: ten by value", "range: all by value", "range: names only", "leases: list", "hash of the keys")
 SIZES = fairness.Sizes(keys=100_000, leases=50_000, watchers=0, users=0)
 TURN_MAX_MS = 25
-"""Turns take some 4 ms, and each of these calls in one piece 100 ms or more."""
+"""Well above the turns of docs/performance.md, so that a slow machine passes."""
 TRIES = 3
 
 
