@@ -58,6 +58,7 @@ class Clock:
     wall_s: Callable[[], float]  # since 1970
     call_soon: Callable[[Callable[[], None]], object]
     call_later: Callable[[float, Callable[[], None]], object]
+    scheduled_s: Callable[[], tuple[float, float]]  # how long the thread has run, and waited for a processor
 
 
 class Snapshots(Protocol):
@@ -207,7 +208,7 @@ def assemble(
         call_later=clock.call_later,
         timeout_s=timeout_s,
     )
-    delays = MemberDelays(driver, peers, log.sync_seconds, clock.precise)
+    delays = MemberDelays(driver, peers, log.sync_seconds, clock.precise, clock.scheduled_s)
     slow_leader = SlowLeader(driver, delays, enabled=config.slow_leader_transfer)
     context = Context(
         config=config,

@@ -182,6 +182,7 @@ class SimulatedMember:
                 wall_s=lambda: self.simulator.now,
                 call_soon=lambda call: process.schedule(self.random.uniform(0, TURN_MAX_S), call),
                 call_later=process.call_later,
+                scheduled_s=lambda: (0.0, 0.0),
             ),
             random=self.random,
             machine=self.machine,

@@ -1,4 +1,4 @@
-"""A leader whose disk is slow hands over within seconds, and only once."""
+"""A leader whose disk is slow hands over within a second, and only once."""
 
 from dataclasses import replace
 
@@ -15,7 +15,7 @@ def test_a_leader_with_a_slow_disk_hands_over_once(tmp_path):
     cluster.write(PAUSE_S + 2, 20)
     assert leaders(cluster) == [cluster.leader.id]
     cluster.leader.slow_disk_until = cluster.schedule.simulator.now + 60
-    cluster.write(5, 20)
+    cluster.write(1, 20)
     (successor,) = leaders(cluster)
     assert successor != cluster.leader.id
     cluster.write(2 * PAUSE_S, 20)

@@ -1,15 +1,17 @@
 """Measures what a write waits for on this member's machine, and tells the other members.
 
 All members write and apply the same entries, so the figures compare, whoever leads. What a leader does for its clients
-hardly counts: an event loop may be late by a turn, and of a few pings, the shortest met no long one.
+hardly counts: the wait for a processor is set against the time on it, an event loop may be late by a turn, and of a few
+pings, the shortest met no long one.
 """
 
 from __future__ import annotations
 
+import math
 import struct
 from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
 from typing import Final
 
 from kvstore.member.peers.transport import PeerTransport
@@ -18,17 +20,21 @@ from kvstore.shared.meters import Histogram
 
 PING: Final = 41
 """Request between members: nothing -> the sum of the receiver's delays as a f32; older versions answer with nothing."""
-INTERVAL_S: Final = 0.5
+INTERVAL_S: Final = 0.09
+"""Between two measurements while there are writes: each heartbeat of the usual 100 ms. Only the leader pings so often."""
+IDLE_INTERVAL_S: Final = 0.49
 TIMEOUT_S: Final = 5.0
 PINGS: Final = 3  # of which the shortest counts
 TURN_S: Final = 0.01  # by which the event loop may be late
+LATE_TICKS: Final = 30  # of which the median counts
+USUAL_S: Final = 0.002  # what a write takes anyway
 _SECONDS: Final = struct.Struct(">f")
-_UNKNOWN: Final = (float("inf"),)
+_UNKNOWN: Final = (math.inf,)
 
 
 @dataclass(frozen=True, slots=True)
 class Delay:
-    """In seconds. disk: a sync of the log. processor: until the event loop runs what is due. network: to the nearest
+    """In seconds. disk: a sync of the log. processor: a write's wait for it. network: to the nearest
     members that are a majority with this one, and back."""
 
     disk: float
@@ -42,23 +48,31 @@ class Delay:
 
 class MemberDelays:
     def __init__(
-        self, driver: Driver, peers: PeerTransport, sync_seconds: Histogram, clock: Callable[[], float]
+        self,
+        driver: Driver,
+        peers: PeerTransport,
+        sync_seconds: Histogram,
+        clock: Callable[[], float],
+        scheduled_s: Callable[[], tuple[float, float]],
     ) -> None:
-        """clock: monotonic seconds, more precise than the event loop's milliseconds."""
+        """clock: monotonic seconds, more precise than the event loop's milliseconds. scheduled_s: see thread_times()."""
         self._driver = driver
         self._peers = peers
         self._sync_seconds = sync_seconds
         self._clock = clock
+        self._scheduled_s = scheduled_s
         self._round_trips: dict[int, deque[float]] = {}
         self._asked: set[int] = set()  # members that have not answered the last ping yet
         self._synced = 0, 0.0  # how many syncs there were, and their seconds, at the last interval
+        self._scheduled = scheduled_s()
         self._written = 0, 0.0
         """Up to where the log is durable, and since when it has been that with more to write."""
-        self._late: list[float] = []
-        self._due = 0.0
+        self._late: deque[float] = deque([0.0] * LATE_TICKS, LATE_TICKS)
+        self._measured_at = self._all_pinged_at = -math.inf
+        self._last_sync_s = 0.0
         self.own = Delay(*_UNKNOWN, 0.0, 0.0)
         self.others: dict[int, float] = {}
-        """The sum of each member's delays, as it has told with its last response."""
+        """The sum of each member's delays, as it has told with its last response. Who compares them takes them out."""
         self.told_at_least = 0.0
         """Others are told this much, even if less is measured."""
 
@@ -69,24 +83,38 @@ class MemberDelays:
         self._late.append(max(0.0, late_s - TURN_S))
         if driver.persisted_to != self._written[0] or driver.persisted_to == driver.submitted_to:
             self._written = driver.persisted_to, now
-        if now < self._due:
+        is_writing = self._sync_seconds.count > self._synced[0] or self._written[1] < now
+        if now - self._measured_at < (INTERVAL_S if is_writing else IDLE_INTERVAL_S):
             return False
-        self._due = now + INTERVAL_S
-        (count, seconds), meter = self._synced, self._sync_seconds
-        self._synced = meter.count, meter.sum
-        sync_s = (meter.sum - seconds) / (meter.count - count) if meter.count > count else 0.0
-        self.own = Delay(
-            max(sync_s, now - self._written[1]), sum(self._late) / len(self._late), self._majority_s()
-        )
-        self._late.clear()
+        self._measured_at = now
+        self.own = Delay(self._disk_s(now), self._processor_s(), self._majority_s())
+        pinged: Iterable[int] = driver.node.conf.voters if driver.is_leader else ()
+        if now - self._all_pinged_at >= IDLE_INTERVAL_S:
+            self._all_pinged_at, pinged = now, self._peers.peer_ids
         for node_id in self._peers.peer_ids:
-            if node_id not in self._asked:
+            if node_id in pinged and node_id not in self._asked:
                 self._ping(node_id)
         return True
 
     def response(self) -> bytes:
-        """To a ping."""
-        return _SECONDS.pack(max(self.own.total, self.told_at_least))
+        """To a ping. A disk that had nothing to write is not quicker for that."""
+        own = replace(self.own, disk=max(self.own.disk, self._last_sync_s))
+        return _SECONDS.pack(max(own.total, self.told_at_least))
+
+    def _disk_s(self, now: float) -> float:
+        (count, seconds), meter = self._synced, self._sync_seconds
+        self._synced, sync_s = (meter.count, meter.sum), 0.0
+        if meter.count > count:
+            sync_s = self._last_sync_s = (meter.sum - seconds) / (meter.count - count)
+        return max(sync_s, now - self._written[1])
+
+    def _processor_s(self) -> float:
+        """A thread that waits ten times as long as it runs makes a write wait so too. A late event loop also shows
+        what the system does not count, such as swapping. It may be the leader's own work, so it counts only if it
+        lasts."""
+        before, self._scheduled = self._scheduled, self._scheduled_s()
+        ran_s, waited_s = self._scheduled[0] - before[0], self._scheduled[1] - before[1]
+        return max(USUAL_S * waited_s / max(ran_s, USUAL_S), sorted(self._late)[LATE_TICKS // 2])
 
     def _majority_s(self) -> float:
         own, voters = self._driver.member_id, self._driver.node.conf.voters
@@ -110,3 +138,14 @@ class MemberDelays:
                 (self.others[node_id],) = _SECONDS.unpack(payload)
 
         self._peers.request(node_id, PING, b"", TIMEOUT_S, answered)
+
+
+def thread_times() -> tuple[float, float]:
+    """The seconds that this thread has run, and that it has waited for a processor: behind other processes, or because
+    its control group was throttled. Zeroes where the system does not tell."""
+    try:
+        with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
+            ran_ns, waited_ns = file.read(100).split()[:2]
+    except (OSError, ValueError):
+        return 0.0, 0.0
+    return int(ran_ns) / 1e9, int(waited_ns) / 1e9

@@ -20,6 +20,7 @@ from kvstore.member.peers.snapshot_transfer import SnapshotTransfers
 from kvstore.member.peers.transport import PeerCallbacks, PeerTransport
 from kvstore.member.replication.driver import DriverOptions
 from kvstore.member.replication.leaderless import LeaderlessWarning
+from kvstore.member.replication.member_delays import thread_times
 from kvstore.member.replication.recovery import OlderDataDirectory, Start
 from kvstore.member.replication.snapshots import SnapshotExchange
 from kvstore.member.server import fatal
@@ -130,6 +131,7 @@ class Replica:
                 wall_s=time.time,
                 call_soon=loop.call_soon,
                 call_later=loop.call_later,
+                scheduled_s=thread_times,
             ),
             random=entropy,
             machine=machine,

@@ -1,16 +1,21 @@
 """When a leader hands over to a quicker member, and what members measure and tell one another for that."""
 
 import math
+import os
+import struct
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
 
-from kvstore.member.replication.member_delays import INTERVAL_S, PINGS, MemberDelays
+from kvstore.member.replication.member_delays import LATE_TICKS, PINGS, MemberDelays, thread_times
 from kvstore.member.replication.slow_leader import PAUSE_S, REMEMBERED_S, SLOW_INTERVALS, SlowLeader
 from kvstore.shared.meters import DISK_SECONDS, Histogram, PeerMeter
 from raft import ConfState
 
 SLOW, QUICK = 0.050, 0.002
+TICK_S = 0.125
 
 
 class Peers:
@@ -20,7 +25,9 @@ class Peers:
         self.peer_ids = [2, 3]
         self.clock = 0.0
         self.round_trip_s = {2: QUICK, 3: QUICK}
-        self.response = b""
+        self.responses = {2: struct.pack(">f", 2 * QUICK), 3: struct.pack(">f", QUICK)}
+        self.pings = 0
+        self.answer = True
         self.problem = None
         self.meters = {2: PeerMeter(), 3: PeerMeter()}
 
@@ -29,11 +36,13 @@ class Peers:
 
     def request(self, to_id, kind, payload, timeout_s, done):
         self.clock += self.round_trip_s[to_id]
-        done(None, self.problem) if self.problem else done(self.response, None)
+        self.pings += 1
+        if self.answer:
+            done(None, self.problem) if self.problem else done(self.responses[to_id], None)
 
 
 class Member:
-    """Member 1 of three, which leads. All figures are those of two measured seconds."""
+    """Member 1 of three, which leads."""
 
     def __init__(self, *, enabled=True):
         self.transfers = []
@@ -53,15 +62,18 @@ class Member:
             node=self.node,
             transfer_leadership=self.transfers.append,
         )
-        peers = self.peers
-        self.delays = MemberDelays(self.driver, peers, self.sync_seconds, lambda: self.peers.clock)
+        self.ran_s = self.waited_s = 0.0
+        clocks = lambda: self.peers.clock, lambda: (self.ran_s, self.waited_s)
+        self.delays = MemberDelays(self.driver, self.peers, self.sync_seconds, *clocks)
         self.slow_leader = SlowLeader(self.driver, self.delays, enabled=enabled)
 
-    def run(self, seconds, *, sync_s=QUICK, late_s=0.0):
-        for _ in range(round(seconds / INTERVAL_S)):
-            self.now += INTERVAL_S
-            self.sync_seconds.observe(sync_s)
-            self.delays.others = {2: 2 * QUICK, 3: QUICK}
+    def run(self, seconds, *, sync_s=QUICK, late_s=0.0, ran_s=0.005, waited_s=0.001):
+        """sync_s: None without writes. The others: in each tick."""
+        for _ in range(round(seconds / TICK_S)):
+            self.now += TICK_S
+            if sync_s is not None:
+                self.sync_seconds.observe(sync_s)
+            self.ran_s, self.waited_s = self.ran_s + ran_s, self.waited_s + waited_s
             self.slow_leader.tick(self.now, late_s)
 
 
@@ -73,29 +85,70 @@ def member():
     return member
 
 
-@pytest.mark.parametrize("slow", [{"sync_s": SLOW}, {"late_s": SLOW}])
+@pytest.mark.parametrize("slow", [{"sync_s": SLOW}, {"waited_s": 0.080}])
 def test_a_slow_leader_hands_over_to_the_quickest_member(member, slow):
-    member.run((SLOW_INTERVALS - 1) * INTERVAL_S, **slow)
+    member.run((SLOW_INTERVALS - 1) * TICK_S, **slow)
     assert member.transfers == []
-    member.run(INTERVAL_S, **slow)
+    member.run(TICK_S, **slow)
     assert member.transfers == [3]
-    member.run(PAUSE_S - INTERVAL_S, **slow)
+    member.run(PAUSE_S - TICK_S, **slow)
     assert member.transfers == [3]
-    member.run(INTERVAL_S, **slow)
+    member.run(TICK_S, **slow)
     assert len(member.transfers) == member.slow_leader.transfers == 2
 
 
 @pytest.mark.parametrize(
     "phases",
     [
-        [((SLOW_INTERVALS - 1) * INTERVAL_S, SLOW), (SLOW_INTERVALS * INTERVAL_S, QUICK)],
-        [(2 * PAUSE_S, 1.5 * QUICK)],
+        [((SLOW_INTERVALS - 1) * TICK_S, {"sync_s": SLOW}), (SLOW_INTERVALS * TICK_S, {})],
+        [(TICK_S, {"sync_s": SLOW}), (5, {"sync_s": None})],
+        [(2 * PAUSE_S, {"sync_s": 1.5 * QUICK})],
+        [(2 * PAUSE_S, {"ran_s": 0.060, "waited_s": 0.060})],  # uses all of its half core
+        [(1, {"late_s": SLOW}), (3, {})],  # a burst of calls
     ],
 )
-def test_moments_and_small_differences_change_nothing(member, phases):
-    for seconds, sync_s in 20 * phases:
-        member.run(seconds, sync_s=sync_s)
+def test_moments_small_differences_and_work_change_nothing(member, phases):
+    for seconds, delays in 20 * phases:
+        member.run(seconds, **delays)
     assert member.transfers == []
+
+
+def test_an_event_loop_that_stays_late_hands_over(member):
+    member.run((LATE_TICKS // 2 + SLOW_INTERVALS) * TICK_S, late_s=SLOW)
+    assert member.transfers == [3]
+
+
+def test_members_that_stop_answering_are_not_taken_for_quick(member):
+    """Their disks may hang too."""
+    member.peers.answer = False
+    member.run(PAUSE_S, sync_s=SLOW)
+    assert member.transfers == []
+
+
+def test_only_a_leader_with_writes_pings_at_each_tick(member):
+    def pings(**options):
+        before = member.peers.pings
+        member.run(10, **options)
+        return member.peers.pings - before
+
+    assert (pings(), pings(sync_s=None)) == (160, 40)
+    member.driver.is_leader = False
+    assert pings() == 40
+
+
+@pytest.mark.skipif(not thread_times()[0], reason="this system does not count waits for a processor")
+def test_the_wait_behind_another_process_is_counted():
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(cores)})
+    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as other:
+        try:
+            ran_s, waited_s = thread_times()
+            while thread_times()[0] < ran_s + 0.1:
+                pass
+            assert thread_times()[1] > waited_s + 0.02
+        finally:
+            other.kill()
+            os.sched_setaffinity(0, cores)
 
 
 def test_a_leader_with_a_slow_network_hands_over(member):
@@ -104,14 +157,14 @@ def test_a_leader_with_a_slow_network_hands_over(member):
     member.run(10)
     assert member.transfers == []
     member.peers.round_trip_s[3] = SLOW
-    member.run((SLOW_INTERVALS + PINGS) * INTERVAL_S)
+    member.run((SLOW_INTERVALS + PINGS) * TICK_S)
     assert member.transfers == [3]
 
 
 def test_a_disk_that_hangs_counts_before_it_has_answered(member):
     member.driver.submitted_to += 1
     for _ in range(2 * SLOW_INTERVALS):
-        member.now += INTERVAL_S
+        member.now += TICK_S
         member.slow_leader.tick(member.now, 0.0)
     assert member.transfers == [3]
 
@@ -129,17 +182,23 @@ def test_who_has_handed_over_is_told_to_be_slow_for_a_while(member):
 
     def told():
         other = Member()
-        other.peers.response = member.delays.response()
+        other.peers.responses[2] = member.delays.response()
         other.delays.tick(1.0, 0.0)
         return other.delays.others[2]
 
     assert told() < SLOW
-    member.run(SLOW_INTERVALS * INTERVAL_S, sync_s=SLOW)
+    member.run(SLOW_INTERVALS * TICK_S, sync_s=SLOW)
     member.driver.is_leader = False
     member.run(REMEMBERED_S - 10)
     assert told() > SLOW
     member.run(20)
     assert told() < SLOW
+
+
+def test_a_disk_without_writes_is_told_as_it_last_was(member):
+    member.run(TICK_S, sync_s=SLOW)
+    member.run(5, sync_s=None)
+    assert struct.unpack(">f", member.delays.response())[0] > SLOW
 
 
 def test_the_flag_switches_it_off():
