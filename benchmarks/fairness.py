@@ -205,7 +205,7 @@ async def renew(scene):
 
 async def expire(scene):
     """As many leases as there are, with a key each, end at the same time."""
-    first, ttl_s = 1 << 40, 10 + scene.sizes.leases // 3_000  # until all have their key
+    first, ttl_s = 1 << 40, 10 + scene.sizes.leases // 1_000  # until all have their key
     await grant_leases([scene.connection], first, scene.sizes.leases, ttl_s)
     puts = (
         pb.PutRequest(key=b"ending/%d" % n, value=b"v", lease=first + n) for n in range(scene.sizes.leases)
@@ -277,6 +277,17 @@ async def compact(scene):
 async def rewrite(scene):
     await fill_keys(scene.connection, scene.sizes.keys // 10)
     await asyncio.sleep(6)
+
+
+async def delete_watched(scene):
+    """A tenth of the keys. The reply has their values, and so has a watcher of the range."""
+    tenth = {"key": b"k/", "range_end": b"k/%08d" % (scene.sizes.keys // 10)}
+    create = pb.WatchRequest(create_request=pb.WatchCreateRequest(**tenth, prev_kv=True))
+    watched = asyncio.ensure_future(scene.stream(WATCH, create, messages=2))
+    await asyncio.sleep(0.1)
+    await unary(KV + "DeleteRange", pb.DeleteRangeRequest(**tenth, prev_kv=True))(scene)
+    await watched
+    await asyncio.sleep(1)
 
 
 async def wait(scene):
@@ -358,7 +369,8 @@ CALLS = (
         "the console's overview", lambda scene: scene.stream(OVERVIEW, OverviewRequest(), messages=1), False
     ),
     Call("JSON: all keys", page("/v3/kv/range", '{"key": "ay8=", "range_end": "azA="}')),
-    Call("delete of all keys", unary(KV + "DeleteRange", pb.DeleteRangeRequest(**ALL))),
+    Call("delete of a tenth, watched, with values", delete_watched),
+    Call("delete of all other keys", unary(KV + "DeleteRange", pb.DeleteRangeRequest(**ALL))),
 )
 
 

@@ -253,6 +253,17 @@ class PrefixQuotaExceeded(StoreError, status=Status.RESOURCE_EXHAUSTED):
         self.text = f"kvstore: {reason}"
 
 
+class DeletionTooLarge(StoreError, status=Status.RESOURCE_EXHAUSTED):
+    """keys: the memory is used up with this many."""
+
+    def __init__(self, keys: int, memory_bytes: int) -> None:
+        super().__init__(keys)
+        self.text = (
+            f"kvstore: to delete {keys:,} or more of these keys at once takes more than the member's"
+            f" {memory_bytes >> 20} MiB of memory; delete them in parts, by longer prefixes"
+        )
+
+
 class InvalidQuota(InvalidRequest):
     def __init__(self, reason: str) -> None:
         super().__init__(reason)

@@ -130,6 +130,9 @@ class StreamCall(Protocol):
     def send(self, message: bytes) -> None:
         """Queues one encoded message. Does nothing after cancellation."""
 
+    def send_in_parts(self, parts: Sequence[bytes]) -> None:
+        """As send(), for a message in parts that follow one another. A large one is not copied as a whole."""
+
     def send_all(self, messages: Sequence[bytes | bytearray]) -> None:
         """Queues several encoded messages at once, for less than send() takes for each."""
 

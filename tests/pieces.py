@@ -1,6 +1,6 @@
 """The limits of what a member does in one iteration of its event loop. Tests lower them, to need little data."""
 
-from kvstore.member.state import apply, lease_commands, lessor, txn, watch_hub, write_buffer
+from kvstore.member.state import apply, lease_commands, lessor, mvcc, txn, watch_hub, write_buffer
 
 PIECES = [
     (apply, "COMMANDS_AT_ONCE"),
@@ -9,7 +9,10 @@ PIECES = [
     (lease_commands, "LEASES_AT_ONCE"),
     (lease_commands, "SORTED_AT_ONCE"),
     (lessor, "LEASES_AT_ONCE"),
+    (mvcc, "CHANGES_AT_ONCE"),
     (txn, "AT_ONCE_MAX"),
+    (watch_hub, "JOINED_BYTES_MAX"),
+    (watch_hub, "MERGED_BYTES_MAX"),
     (watch_hub, "READ_AT_ONCE"),
     (watch_hub, "DELIVERED_AT_ONCE"),
     (write_buffer, "KEYS_MAX"),

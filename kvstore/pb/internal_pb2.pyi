@@ -97,6 +97,14 @@ class QuotaCount(_message.Message):
     bytes: int
     def __init__(self, revision: _Optional[int] = ..., keys: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
+class ComparedRange(_message.Message):
+    __slots__ = ("revision", "rest")
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    REST_FIELD_NUMBER: _ClassVar[int]
+    revision: int
+    rest: bytes
+    def __init__(self, revision: _Optional[int] = ..., rest: _Optional[bytes] = ...) -> None: ...
+
 class LeaseRecord(_message.Message):
     __slots__ = ("ID", "ttl_ms", "session", "grace_ms", "remaining_ms", "grant_index")
     ID_FIELD_NUMBER: _ClassVar[int]

@@ -189,10 +189,10 @@ class RelayedWatch:
     def ready(self, watcher: Watcher) -> bool:
         return self._call.buffered_bytes < BUFFER_BYTES_MAX
 
-    def events(self, watcher: Watcher, revision: int, encoded: bytes, count: int) -> None:
+    def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
         if self.source is not None and watcher is self.watcher:
             head = self.source.encoded_header(max(revision, self.source.store_revision))
-            self._call.send(head + self._encoded_id + encoded)
+            self._call.send_in_parts([head, self._encoded_id, *parts])
 
     def compacted(self, watcher: Watcher, compact_revision: int) -> None:
         """The source's log does not have the events that this watcher needs, but the cluster may."""

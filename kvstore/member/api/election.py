@@ -191,13 +191,13 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
     def ready(self, watcher: Watcher) -> bool:
         return self._call.buffered_bytes < BUFFER_BYTES_MAX
 
-    def events(self, watcher: Watcher, revision: int, encoded: bytes, count: int) -> None:
+    def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
         if watcher is not self._watcher:
             return
         if not self._leader:
             self._observe_again()  # the first of them leads if it still exists
             return
-        for event in WatchResponse.FromString(encoded).events:
+        for event in WatchResponse.FromString(b"".join(parts)).events:
             if event.type == Event.DELETE:
                 self._observe_again()
                 return

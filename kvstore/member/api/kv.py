@@ -12,6 +12,7 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.errors import fail
+from kvstore.member.api import long_ranges
 from kvstore.member.api.context import Context, Reply, decoded
 from kvstore.member.api.large_writes import LARGE_COST, LargeWrites
 from kvstore.member.api.range_stream import RangeStream
@@ -66,7 +67,16 @@ class KvService:
         checks.check_delete(request)
         if self._quotas.rated:
             self._count(request.key)
-        self._context.write(call, Kind.DELETE_RANGE, data, Reply(self._context, call))
+        context = self._context
+        if not request.range_end:
+            context.write(call, Kind.DELETE_RANGE, data, Reply(context, call))
+            return
+
+        def propose() -> Pieces[None]:
+            yield from long_ranges.check_memory(context.machine, [request])
+            context.write(call, Kind.DELETE_RANGE, data, Reply(context, call))
+
+        context.long_calls.run(call, propose, partial(fail, call))
 
     def compact(self, call: UnaryCall, request: pb.CompactionRequest) -> None:
         reply = Reply(self._context, call)
@@ -112,6 +122,7 @@ class KvService:
         cost = None if self._quotas.rated else checks.plain_write_cost(data, self._max_txn_ops)
         if cost is None:
             request = decoded(pb.TxnRequest, data)
+            request.DiscardUnknownFields()  # they could be marks of compares
             checks.check_txn(request, self._max_txn_ops)
             if self._quotas.rated:
                 self._count(*txn_keys(request))
@@ -119,6 +130,24 @@ class KvService:
                 self._read(call, request, is_serializable=checks.is_serializable(request))
                 return
             cost = checks.put_cost(request)
+            if long_ranges.has_ranges(request):
+                self._prepare_txn(call, request, cost)
+                return
+        self._write_txn(call, data, cost)
+
+    def _prepare_txn(self, call: UnaryCall, request: pb.TxnRequest, cost: int) -> None:
+        context, unmarked = self._context, request.SerializeToString()
+
+        def propose() -> Pieces[None]:
+            yield from long_ranges.prepare(context.machine, request)
+            marked = request.SerializeToString()
+            self._write_txn(
+                call, marked if len(marked) <= context.config.max_request_bytes else unmarked, cost
+            )
+
+        context.long_calls.run(call, propose, partial(context.refuse, call))
+
+    def _write_txn(self, call: UnaryCall, data: bytes, cost: int) -> None:
         if cost:
             self._space.admit(cost)
         if cost >= LARGE_COST:

@@ -224,7 +224,7 @@ class Waiter(KeyObserver):
     def ready(self, watcher: Watcher) -> bool:
         return True
 
-    def events(self, watcher: Watcher, revision: int, encoded: bytes, count: int) -> None:
+    def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
         self._observe_again()
 
     def compacted(self, watcher: Watcher, compact_revision: int) -> None:

@@ -21,7 +21,7 @@ from kvstore import errors
 from kvstore.errors import status_of
 from kvstore.member.api.context import Context
 from kvstore.member.state.auth import Access, Identity
-from kvstore.member.state.protobuf import end_of_field, varint
+from kvstore.member.state.protobuf import varint
 from kvstore.member.state.watch_hub import Watcher
 from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
@@ -148,7 +148,7 @@ class Watch:
     def ready(self, watcher: Watcher) -> bool:
         return self._call.buffered_bytes < BUFFER_BYTES_MAX
 
-    def events(self, watcher: Watcher, revision: int, encoded: bytes, count: int) -> None:
+    def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
         service = self._service
         if self.progress_at is not None:
             self.progress_at = service.progress_after(service.context.now())
@@ -158,23 +158,28 @@ class Watch:
             revision = service.context.machine.revision
         service.sends += 1
         began = 0.0 if service.sends % SENDS_PER_SAMPLE else perf_counter()
-        if self.fragment and len(encoded) > service.fragment_bytes:
-            *pieces, last = _fragments(encoded, service.fragment_bytes)
-            for piece in pieces:
-                self._call.send(service.response(self.id, revision, _FRAGMENT + piece))
-            self._call.send(service.response(self.id, revision, last))
+        if len(parts) > 1:
+            self._send_large(revision, parts)
         elif (
-            encoded is service.last_events
+            parts[0] is service.last_events
             and self.id == service.last_id
             and revision == service.last_revision
         ):
             self._call.send(service.last_response)
         else:
-            self._call.send(service.response(self.id, revision, encoded))
+            self._call.send(service.response(self.id, revision, parts[0]))
         if began:
             seconds = perf_counter() - began
             service.meter.events.observe(seconds, SENDS_PER_SAMPLE)
             service.meter.per_event.observe(seconds / max(1, count), SENDS_PER_SAMPLE)
+
+    def _send_large(self, revision: int, parts: list[bytes]) -> None:
+        service = self._service
+        head = service.response(self.id, revision, b"")
+        *fragments, last = _fragments(parts, service.fragment_bytes) if self.fragment else (parts,)
+        for fragment in fragments:
+            self._call.send_in_parts([head + _FRAGMENT, *fragment])
+        self._call.send_in_parts([head, *last])
 
     def compacted(self, watcher: Watcher, compact_revision: int) -> None:
         self._stream.compacted(self, compact_revision)
@@ -343,14 +348,12 @@ class WatchStream:
         self.watches.clear()
 
 
-def _fragments(encoded: bytes, size_max: int) -> Iterator[bytes]:
-    """Splits concatenated events into pieces of at most size_max bytes. Only a single larger event exceeds that."""
-    start = at = 0
-    while at < len(encoded):
-        following = end_of_field(encoded, at)
-        assert following > at, f"no whole event at {at}"
-        if at > start and following - start > size_max:
-            yield encoded[start:at]
-            start = at
-        at = following
-    yield encoded[start:]
+def _fragments(parts: list[bytes], size_max: int) -> Iterator[list[bytes]]:
+    """At most size_max bytes each. Only a single larger event exceeds that."""
+    start = size = 0
+    for at, part in enumerate(parts):
+        if size and size + len(part) > size_max:
+            yield parts[start:at]
+            start, size = at, 0
+        size += len(part)
+    yield parts[start:]

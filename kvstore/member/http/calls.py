@@ -116,6 +116,9 @@ class StreamHttpCall(HttpCall):
             self._has_room.clear()
         self._has_work.set()
 
+    def send_in_parts(self, parts: Sequence[bytes]) -> None:
+        self.send(b"".join(parts))
+
     def send_all(self, messages: Sequence[bytes | bytearray]) -> None:
         for message in messages:
             self.send(bytes(message))

@@ -21,7 +21,7 @@ from kvstore.shared.meters import Histogram
 PING: Final = 41
 """Request between members: nothing -> the sum of the receiver's delays as a f32; older versions answer with nothing."""
 INTERVAL_S: Final = 0.09
-"""Between two measurements while there are writes: each heartbeat of the usual 100 ms. Only the leader pings so often."""
+"""Between two measurements while there are writes: each heartbeat of 100 ms. Only the leader pings so often."""
 IDLE_INTERVAL_S: Final = 0.49
 TIMEOUT_S: Final = 5.0
 PINGS: Final = 3  # of which the shortest counts
@@ -55,7 +55,7 @@ class MemberDelays:
         clock: Callable[[], float],
         scheduled_s: Callable[[], tuple[float, float]],
     ) -> None:
-        """clock: monotonic seconds, more precise than the event loop's milliseconds. scheduled_s: see thread_times()."""
+        """clock: monotonic seconds, more precise than the event loop's. scheduled_s: as thread_times()."""
         self._driver = driver
         self._peers = peers
         self._sync_seconds = sync_seconds

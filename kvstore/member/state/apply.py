@@ -83,7 +83,8 @@ COMMANDS_AT_ONCE: Final = 50
 """Commands, or records that they write, in one step: half a millisecond."""
 _PREV_KV, _DELETED, _PREV_KVS = b"\x12", b"\x10", b"\x1a"
 """The tags of PutResponse.prev_kv, DeleteRangeResponse.deleted and .prev_kvs."""
-VISITED_AT_ONCE: Final = 400
+_DELETED_ONE: Final = _DELETED + b"\x01"
+VISITED_AT_ONCE: Final = 500
 """Keys of a range that is deleted, in one step."""
 
 
@@ -280,7 +281,8 @@ class Applier:
             return
         if self.level < AUTHORS_LEVEL:
             self.record_level(AUTHORS_LEVEL)
-        filling.add_authors(before, revision, payload)
+        for memtable in self._write_buffer.numbered(filling.number):
+            memtable.add_authors(before, revision, payload)
 
     def _count_revisions(self, payload: bytes) -> bytes:
         """Replaces the number of commands that each author sent by the number of revisions that these made."""
@@ -428,8 +430,13 @@ class KeyCommands:
     def _delete_range(self, payload: bytes) -> bytes | Pieces[bytes | txn.LateReply]:
         request = DeleteRangeRequest.FromString(payload)
         if request.range_end:
-            return self.write_range_delete(request)
+            return self._answer_range_delete(request)
         return self.write_delete(request.key, request.prev_kv)
+
+    def _answer_range_delete(self, request: DeleteRangeRequest) -> Pieces[Body]:
+        reply = LateReply()
+        reply.parts += yield from self.write_range_delete(request)
+        return reply.body()
 
     def write_delete(self, key: bytes, prev_kv: bool) -> bytes:
         """Deletes a single key."""
@@ -440,15 +447,14 @@ class KeyCommands:
         self.keyspace.delete([key], [before.record])
         if before.lease:
             self._move_to_lease(key, before.lease, 0)
-        return _deleted(1, [field(_PREV_KVS, before.record[KV_AT:])] if prev_kv else [])
+        return _DELETED_ONE + field(_PREV_KVS, before.record[KV_AT:]) if prev_kv else _DELETED_ONE
 
-    def write_range_delete(self, request: DeleteRangeRequest) -> Pieces[bytes]:
+    def write_range_delete(self, request: DeleteRangeRequest) -> Pieces[ranges.Parts]:
         self._meter.deletes += 1
         at, end = key_range(request.key, request.range_end)
         count, parts = 0, list[bytes]()
         while True:
-            found, rest = self.keyspace.existing(at, end, VISITED_AT_ONCE)
-            keys, records = [key for key, _ in found], [record for _, record in found]
+            keys, records, rest = self.keyspace.existing(at, end, VISITED_AT_ONCE)
             self.keyspace.delete(keys, records)
             count += len(keys)
             for key, lease in zip(keys, map(lease_of, records)):
@@ -460,7 +466,7 @@ class KeyCommands:
                 break
             at = rest
             yield
-        return _deleted(count, parts) if count else b""
+        return [_DELETED + varint(count), *parts] if count else []
 
     def _move_to_lease(self, key: bytes, old_lease: int, lease: int) -> None:
         """Detaches the key from its old lease and attaches it to another one. 0 stands for no lease."""
@@ -494,7 +500,3 @@ class KeyCommands:
         if checks.put_cost(TxnRequest.FromString(payload)):
             raise errors.NoSpace
         return self._txn(payload)
-
-
-def _deleted(count: int, previous: list[bytes]) -> bytes:
-    return b"".join((_DELETED, varint(count), *previous))

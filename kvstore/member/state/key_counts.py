@@ -10,7 +10,7 @@ Measured, 10,000 keys, "the first ten of all" (2026-11, one core): 6 ms by looki
 
 from __future__ import annotations
 
-from bisect import bisect_right, insort
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final
@@ -36,10 +36,15 @@ class KeyCounts:
         if fence in self._counts:
             self._counts[fence] += 1
 
-    def removed(self, key: bytes) -> None:
-        fence = self._fences[bisect_right(self._fences, key) - 1]
-        if fence in self._counts:
-            self._counts[fence] -= 1
+    def removed(self, keys: list[bytes]) -> None:
+        """keys: in order."""
+        fences, at = self._fences, 0
+        while at < len(keys):
+            following = bisect_right(fences, keys[at])
+            end = bisect_left(keys, fences[following], at) if following < len(fences) else len(keys)
+            if fences[following - 1] in self._counts:
+                self._counts[fences[following - 1]] -= end - at
+            at = end
 
     def copy(self) -> KeyCounts:
         made = KeyCounts(self._segment_keys, self._fences_max)

@@ -13,7 +13,6 @@ from kvstore import errors
 from kvstore.member.commands import Kind
 from kvstore.member.state import ranges
 from kvstore.member.state.lessor import SORTED_AT_ONCE, Lease, Lessor, keys_in_order
-from kvstore.member.state.mvcc import DELETED_AT_ONCE
 from kvstore.member.state.ranges import Pieces
 from kvstore.member.state.records import LEASE_KEYS, LEASES, SHORT_MAX, place_of_name
 from kvstore.member.state.tables import lease_place
@@ -27,6 +26,8 @@ if TYPE_CHECKING:
 
 LEASES_AT_ONCE: Final = 100
 """Of those that expire together, in one step: 1 ms."""
+DELETED_AT_ONCE: Final = 200
+"""Keys of a lease, in one step: 1 ms."""
 
 
 class LeaseCommands:
@@ -111,7 +112,6 @@ class LeaseCommands:
         if lease is None:
             raise errors.LeaseNotFound
         lease.is_ending = True
-        operations = self._write_buffer.filling.operations
         keys: Iterable[bytes] = sorted(lease.keys) if len(lease.keys) <= SORTED_AT_ONCE else ()
         if not keys:
             keys = chain.from_iterable((yield from keys_in_order(lease)).pieces())
@@ -119,12 +119,12 @@ class LeaseCommands:
         while some := list(islice(left, DELETED_AT_ONCE)):
             self._keyspace.delete(some, self._keyspace.newest(some))
             attached = [(LEASE_KEYS, place_of_name(place, key, SHORT_MAX)) for key in some]
-            operations.update(dict.fromkeys(attached))
+            self._write_buffer.filling.operations.update(dict.fromkeys(attached))
             for key in some:
                 del lease.keys[key]  # to free all at the end would take long
             if len(some) == DELETED_AT_ONCE:
                 yield
-        operations[LEASES, place] = None
+        self._write_buffer.filling.operations[LEASES, place] = None
         self._lessor.revoke(lease_id)
         self._meter.leases_revoked += 1
         return reply

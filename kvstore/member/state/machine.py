@@ -115,6 +115,7 @@ class StateMachine:
         if backend not in ("lmdb", "sync"):
             raise ValueError(f"backend is 'lmdb' or 'sync', not {backend!r}")
         self.map_bytes = map_bytes
+        self.memory_bytes = memory_bytes
         self._directory = directory
         self._on_failure = on_failure
         self.wake = wake
@@ -201,7 +202,7 @@ class StateMachine:
         if outcomes is None:
             self.keyspace.suspend()
             self._write_buffer.is_partial = True
-            self._write_buffer.filling.split()
+            self._write_buffer.split()
         else:
             self._write_buffer.is_partial = False
             self._applier.log_authors()

@@ -22,7 +22,7 @@ from typing import Final
 from kvstore.member.state.key_counts import KeyCounts
 from kvstore.member.state.key_ranges import UNBOUNDED, Bounds
 from kvstore.member.state.meters import StateMeter
-from kvstore.member.state.protobuf import PAIR_HEADS, varint
+from kvstore.member.state.protobuf import PAIR_HEADS, field, varint
 from kvstore.member.state.quotas import Quotas
 from kvstore.member.state.reader import Reader
 from kvstore.member.state.records import (
@@ -52,8 +52,7 @@ UNDONE_MAX: Final = 2_000
 """A past revision is counted from the current counts if there are at most this many changes in between. Each takes 2
 us."""
 PAST_COUNTS_MAX: Final = 4
-DELETED_AT_ONCE: Final = 200
-"""Keys, in one step: a millisecond."""
+CHANGES_AT_ONCE: Final = 200
 UNBOUNDED_KEYS: Final = 1 << 62
 UNSTORED_MAX: Final = 500
 """If the write buffer has more keys of a range than this, it should be stored soon, for the next reader."""
@@ -149,8 +148,8 @@ class Keyspace:
             self.listener(main, key, record[KV_AT:], previous, False)
 
     def delete(self, keys: list[bytes], records: Sequence[bytes]) -> None:
-        """Writes a tombstone for each key. records: the newest of each, which must not be tombstones. Each step is done
-        for all of them at once, because a range may have a million keys."""
+        """Writes a tombstone for each key. keys: in order. records: the newest of each, which must not be tombstones.
+        Each step is done for all of them at once, because a range may have a million keys."""
         main, first = self.revision + 1, self._sub
         mod = _MOD_REVISION + varint(main)
         tombstones = [
@@ -160,7 +159,7 @@ class Keyspace:
                     own := old[:12],
                     old[ANCHOR_AT:DEPTH_AT] if (depth := old[DEPTH_AT]) else own,
                     _AFTER[depth],
-                    old[KV_AT : KV_AT + len(key) + (2 if len(key) < 0x80 else 1 + len(varint(len(key))))],
+                    old[KV_AT : KV_AT + 2 + size] if (size := len(key)) < 0x80 else field(_KEY, key),
                     mod,
                 )
             )
@@ -170,11 +169,9 @@ class Keyspace:
         self._sub += len(keys)
         self.key_count -= len(keys)
         if self.quotas is not None:
-            for key, old in zip(keys, records, strict=True):
-                self.quotas.delete(key, len(KeyValue.FromString(old[KV_AT:]).value))
+            self.quotas.delete(keys, records)
         if self._counts is not None:
-            for key in keys:
-                self._counts.removed(key)
+            self._counts.removed(keys)
         if self.listener is not None:
             for key, old, tombstone in zip(keys, records, tombstones, strict=True):
                 self.listener(main, key, tombstone[KV_AT:], old[KV_AT:], True)
@@ -357,13 +354,13 @@ class Keyspace:
 
     def existing(
         self, start: bytes, end: bytes | None, keys_max: int
-    ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """(key, newest record) of those of the next keys_max keys that exist; and the key where to continue, None at
-        the end."""
-        newest = self._newest(start, end)
-        found = [(key, bytes(record)) for key, record in islice(newest, keys_max) if not record[FLAGS_AT]]
-        following = next(newest, None)
-        return found, None if following is None else following[0]
+    ) -> tuple[list[bytes], list[bytes], bytes | None]:
+        """Those of the next keys_max keys that exist, their newest records, and the key where to continue: None at the
+        end."""
+        items = list(islice(self._newest(start, end), keys_max + 1))
+        rest = items.pop()[0] if len(items) > keys_max else None
+        found = [item for item in items if not item[1][FLAGS_AT]]
+        return [item[0] for item in found], [bytes(item[1]) for item in found], rest
 
     def version(self, position: bytes) -> bytes | None:
         """The record at a position; None if it has been removed."""
@@ -379,6 +376,17 @@ class Keyspace:
             for own, rest in self._store.history(position):
                 yield b"".join((own, rest))
         yield from self._write_buffer.history(position)
+
+    def changes(self, since: int, now: int) -> Iterator[list[bytes]]:
+        """The records after a revision, up to one that is held, a few hundred at a time. Others may write in
+        between."""
+        main, sub, highest = since + 1, 0, bound(now)
+        while records := [
+            record for record in islice(self.history(main, sub), CHANGES_AT_ONCE) if record[:12] <= highest
+        ]:
+            yield records
+            main, sub = REVISION.unpack_from(records[-1])
+            sub += 1
 
     def before(self, record: bytes) -> bytes | None:
         """KeyValue bytes of the version that `record` replaced (etcd's prev_kv). None for a creation, or if the
@@ -433,7 +441,7 @@ def _undo(counts: KeyCounts, records: Iterable[bytes]) -> None:
         if was and not is_there[key]:
             counts.added(key)
         elif is_there[key] and not was:
-            counts.removed(key)
+            counts.removed([key])
 
 
 def lease_of(record: bytes) -> int:

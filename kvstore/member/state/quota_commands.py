@@ -7,17 +7,15 @@ members add what has changed since. Changing a quota's limits does not count aga
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import islice
-from typing import Final
 
 from kvstore import errors
 from kvstore.member.commands import Kind
 from kvstore.member.state import ranges
 from kvstore.member.state.key_ranges import prefix_range
-from kvstore.member.state.mvcc import Keyspace
+from kvstore.member.state.mvcc import CHANGES_AT_ONCE, Keyspace
 from kvstore.member.state.quotas import PREFIX_BYTES_MAX, QUOTAS_MAX, Quota, Quotas
 from kvstore.member.state.ranges import Pieces
-from kvstore.member.state.records import QUOTAS, REVISION, Buffer, key_of
+from kvstore.member.state.records import QUOTAS, Buffer, key_of
 from kvstore.member.state.write_buffer import WriteBuffer
 from kvstore.pb.internal_pb2 import QuotaCount
 from kvstore.pb.mvccpb_pb2 import KeyValue
@@ -27,8 +25,6 @@ from kvstore.pb.quota_pb2 import (
     QuotaSetRequest,
     QuotaSetResponse,
 )
-
-CHANGES_AT_ONCE: Final = 200
 
 
 class QuotaCommands:
@@ -116,11 +112,9 @@ def count(keyspace: Keyspace, prefix: bytes) -> Pieces[QuotaCount]:
 def _add_changes(keyspace: Keyspace, prefix: bytes, counted: QuotaCount) -> Pieces[None]:
     """Brings what was counted at an earlier revision up to date."""
     changed: dict[bytes, None] = {}
-    revision, position = counted.revision, (counted.revision + 1, 0)
-    while records := list(islice(keyspace.history(*position), CHANGES_AT_ONCE)):
+    revision = counted.revision
+    for records in keyspace.changes(revision, keyspace.revision):
         changed |= dict.fromkeys(key for key in map(key_of, records) if key.startswith(prefix))
-        main, sub = REVISION.unpack(records[-1][:12])
-        position = main, sub + 1
         yield
     for number, key in enumerate(changed, 1):
         before, after = keyspace.get(key, revision), keyspace.get(key)

@@ -11,13 +11,13 @@ allowed, even if the prefix is above its limit. Requests per second are limited 
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore import errors
-from kvstore.member.state.key_ranges import key_range
+from kvstore.member.state.key_ranges import key_range, prefix_range
 from kvstore.member.state.records import KV_AT, QUOTAS, Buffer
 from kvstore.member.state.write_buffer import Latest
 from kvstore.pb.internal_pb2 import QuotaRecord
@@ -153,10 +153,18 @@ class Quotas:
         if quota is not None:
             self._count(quota, *growth(key, value_size, before))
 
-    def delete(self, key: bytes, value_size: int) -> None:
-        quota = self.innermost(key)
-        if quota is not None:
-            self._count(quota, -1, -(len(key) + value_size))
+    def delete(self, keys: list[bytes], records: Sequence[bytes]) -> None:
+        """keys: in order. records: the newest of each. Counts together all those that are under the same quotas."""
+        at = 0
+        while at < len(keys):
+            quota, following = self.innermost(keys[at]), bisect_right(self._order, keys[at])
+            end = bisect_left(keys, self._order[following], at) if following < len(self._order) else len(keys)
+            if quota is not None:
+                beyond = prefix_range(quota.prefix)[1]
+                end = end if beyond is None else bisect_left(keys, beyond, at, end)
+                size = sum(map(len, keys[at:end])) + sum(map(value_size_of, records[at:end]))
+                self._count(quota, at - end, -size)
+            at = end
 
     def _count(self, quota: Quota | None, keys: int, size: int) -> None:
         if not keys and not size:

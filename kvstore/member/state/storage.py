@@ -140,8 +140,8 @@ class Storage:
         """Starts to commit the first memtable, unless a commit is under way."""
         if self.is_committing:
             return
-        first = self.write_buffer.memtables[0]
-        if first is self.write_buffer.filling:
+        first = self.write_buffer.numbered(self.write_buffer.memtables[0].number)
+        if first[-1] is self.write_buffer.filling:
             self.seal()
         self.write_buffer.waiting_since = None
         self.is_committing = True
@@ -159,8 +159,8 @@ class Storage:
         self._meter.commit_seconds.observe(self._meter.clock() - self._committing_since)
         self._renew_reader(number)
         spent = self.write_buffer.drop_first(number)
-        self.spent.append(spent)
-        self._on_committed(spent)
+        self.spent += spent
+        self._on_committed(spent[-1])
 
     def _renew_reader(self, number: int) -> None:
         """Now and then maps the file again, which releases the memory of the pages that were read."""
@@ -185,12 +185,13 @@ class Storage:
             return written
 
 
-def _encoded(memtable: MemTable, change_log: ChangeLog) -> bytes:
+def _encoded(memtables: list[MemTable], change_log: ChangeLog) -> bytes:
     """Runs on another thread than the event loop's."""
-    change_log.pack(memtable)
-    return encode_frame(
-        memtable.number, memtable.records, memtable.drops, memtable.forgets, memtable.operations
-    )
+    frames = []
+    for each in memtables:
+        change_log.pack(each)
+        frames.append(encode_frame(each.number, each.records, each.drops, each.forgets, each.operations))
+    return b"".join(frames)
 
 
 def _is_read_by_others(readers: str) -> bool:

@@ -12,8 +12,8 @@ directory's lock, so no second member can open the directory meanwhile.
     reply := status u8 | number u64 | text length u32 | text
              OK: frame `number` is committed, 0: the database is open; WORKING: it is being checked, `number` percent
 
-On the socket each frame is preceded by its length, u64. Tests and simulations call commit() in their own process
-(backend.py), so they write the same bytes.
+On the socket the frames of a batch, usually one, are preceded by their length, u64. Tests and simulations call commit()
+in their own process (backend.py), so they write the same bytes.
 """
 
 from __future__ import annotations
@@ -60,7 +60,6 @@ OPERATION = struct.Struct(">BII")
 ABSENT = 0xFFFF_FFFF
 REPLY = struct.Struct(">BQI")
 SIZE = struct.Struct(">Q")
-ENCODED_AT_ONCE = 5_000
 STORED_AT_ONCE = 500
 """Records: few, because each takes memory."""
 META_BYTES = 2 * 4096  # at least: LMDB's first two pages, which hold no data
@@ -117,9 +116,7 @@ def encode_frame(
 ) -> bytes:
     """forgets: (key, own) pairs; operations: (table, key) -> value, None to delete."""
     parts = [HEAD.pack(number, len(records), len(drops), len(forgets), len(operations))]
-    for at in range(0, len(records), ENCODED_AT_ONCE):  # other threads run in between
-        some = records[at : at + ENCODED_AT_ONCE]
-        parts.append(struct.pack(f">{len(some)}I", *map(len, some)))
+    parts.append(struct.pack(f">{len(records)}I", *map(len, records)))
     parts += records
     parts += drops
     for key, own in forgets:
@@ -130,42 +127,52 @@ def encode_frame(
     return b"".join(parts)
 
 
-def commit(env: Any, tables: list[Any], frame: memoryview) -> int:
-    """Stores a frame in one transaction and returns its number. After an error nothing of it is stored."""
-    number, records, drops, forgets, operations = HEAD.unpack_from(frame)
+def commit(env: Any, tables: list[Any], frames: memoryview) -> int:
+    """Stores frames in one transaction and returns their number. After an error nothing of them is stored."""
+    number = HEAD.unpack_from(frames)[0]
     with env.begin(write=True) as txn:
         sums = load_sums(txn, tables)
-        at, latest, added = _store_history(txn, tables, frame, records)
-        sums[HISTORY] += added
-        for _ in range(drops):
-            own = frame[at : at + 12]
-            sums[HISTORY] -= _sum_of_one(own, txn.pop(own, db=tables[HISTORY]))
-            txn.delete(own, db=tables[CHECKS])
-            at += 12
-        gone: dict[bytes, bytes] = {}
-        for _ in range(forgets):
-            size, own = FORGET.unpack_from(frame, at)
-            at += FORGET.size
-            gone[bytes(frame[at : at + size])] = own
-            at += size
-        sums[KEYS] += store_latest(txn, tables[KEYS], latest, gone)
-        for _ in range(operations):
-            table, key_size, value_size = OPERATION.unpack_from(frame, at)
-            at += OPERATION.size
-            key = frame[at : at + key_size]
-            at += key_size
-            if value_size == ABSENT:
-                before = txn.pop(key, db=tables[table])
-            else:
-                value = frame[at : at + value_size]
-                before = txn.replace(key, value, db=tables[table])
-                sums[table] += _sum_of_one(key, value)
-                at += value_size
-            sums[table] -= _sum_of_one(key, before)
-        if at != len(frame):
-            raise BadFrame(f"frame of {len(frame)} bytes, {at} understood")
+        while frames:
+            if len(frames) < HEAD.size or HEAD.unpack_from(frames)[0] != number:
+                raise BadFrame(f"{len(frames)} bytes after frame {number} are not understood")
+            frames = frames[_store(txn, tables, frames, sums) :]
         store_sums(txn, tables, sums)
     return int(number)
+
+
+def _store(txn: Any, tables: list[Any], frame: memoryview, sums: list[int]) -> int:
+    """Stores the first frame, adds to the sums of the tables, and returns where it ends."""
+    _, records, drops, forgets, operations = HEAD.unpack_from(frame)
+    at, latest, added = _store_history(txn, tables, frame, records)
+    sums[HISTORY] += added
+    for _ in range(drops):
+        own = frame[at : at + 12]
+        sums[HISTORY] -= _sum_of_one(own, txn.pop(own, db=tables[HISTORY]))
+        txn.delete(own, db=tables[CHECKS])
+        at += 12
+    gone: dict[bytes, bytes] = {}
+    for _ in range(forgets):
+        size, own = FORGET.unpack_from(frame, at)
+        at += FORGET.size
+        gone[bytes(frame[at : at + size])] = own
+        at += size
+    sums[KEYS] += store_latest(txn, tables[KEYS], latest, gone)
+    for _ in range(operations):
+        table, key_size, value_size = OPERATION.unpack_from(frame, at)
+        at += OPERATION.size
+        key = frame[at : at + key_size]
+        at += key_size
+        if value_size == ABSENT:
+            before = txn.pop(key, db=tables[table])
+        else:
+            value = frame[at : at + value_size]
+            before = txn.replace(key, value, db=tables[table])
+            sums[table] += _sum_of_one(key, value)
+            at += value_size
+        sums[table] -= _sum_of_one(key, before)
+    if at > len(frame):
+        raise BadFrame(f"frame of {len(frame)} bytes, {at} expected")
+    return at
 
 
 def _sum_of_one(key: Buffer, value: Buffer | None) -> int:

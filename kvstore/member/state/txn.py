@@ -10,15 +10,13 @@ All others run in pieces.
 
 from __future__ import annotations
 
-import operator
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import repeat
-from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore import errors
 from kvstore.member.state import ranges
+from kvstore.member.state.compares import all_true, is_plain_true, is_true
 from kvstore.member.state.key_ranges import key_range, overlap
 from kvstore.member.state.mvcc import Keyspace
 from kvstore.member.state.protobuf import (
@@ -36,9 +34,7 @@ from kvstore.member.state.protobuf import (
     varint,
 )
 from kvstore.member.state.ranges import Parts, Pieces
-from kvstore.member.state.write_buffer import Latest
-from kvstore.pb.etcdserverpb_pb2 import Compare, RangeRequest, RangeResponse, TxnRequest
-from kvstore.pb.mvccpb_pb2 import KeyValue
+from kvstore.pb.etcdserverpb_pb2 import RangeRequest, TxnRequest
 
 if TYPE_CHECKING:
     from kvstore.member.state.apply import KeyCommands
@@ -46,8 +42,6 @@ if TYPE_CHECKING:
 _HEADER, _EMPTY_HEADER = b"\x0a", b"\x0a\x00"
 _SUCCEEDED, _RESPONSES = b"\x10\x01", b"\x1a"
 _RANGE, _PUT, _DELETE, _TXN = b"\x0a", b"\x12", b"\x1a", b"\x22"
-_VERSION, _CREATE, _MOD, _VALUE = 0, 1, 2, 3
-"""Compare's results and targets. They are slow as attributes of protobuf's class."""
 RANGE_COST: Final = 16 << 10
 """Counted for each range on top of the bytes of its reply, to limit how many are read in one event-loop iteration."""
 AT_ONCE_MAX: Final = 200
@@ -65,19 +59,23 @@ class LateRange(NamedTuple):
     def in_pieces(self, keyspace: Keyspace, revision: int) -> Pieces[Parts]:
         now = revision if self.now is None else self.now
         _, body = yield from ranges.in_pieces(keyspace, self.request, now)
-        return nested(
-            _RESPONSES, nested(_RANGE, [field(_HEADER, b"\x18" + varint(self.header_revision)), *body])
-        )
+        return _response_in_parts(_RANGE, self.header_revision, body)
 
 
 class LateReply:
-    """A TxnResponse without its header, whose ranges are still to be read. Only the member that answers does that, and
-    others go on meanwhile."""
+    """A response without its header that is too large to be joined, or whose ranges are still to be read. Only the
+    member that answers does that, and others go on meanwhile."""
 
     __slots__ = ("parts",)
 
     def __init__(self) -> None:
         self.parts: list[bytes | LateRange | LateReply] = []
+
+    def body(self) -> bytes | LateReply:
+        """The encoded response if it is complete and small, else itself."""
+        done = [part for part in self.parts if isinstance(part, bytes)]
+        is_small = len(done) == len(self.parts) and sum(map(len, done)) <= ranges.AT_ONCE_BYTES
+        return b"".join(done) if is_small else self
 
     def oldest(self, revision: int) -> int:
         """The oldest revision that it reads. revision: that of the transaction."""
@@ -148,7 +146,7 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
         key, target, result, wanted, at = plain_compare(payload, at)
         if succeeded:
             compared, latest = key, keyspace.current(key)
-            succeeded = _is_plain_true(latest, target, result, wanted)
+            succeeded = is_plain_true(latest, target, result, wanted)
     branch = SUCCESS
     if not succeeded:
         branch = FAILURE
@@ -186,7 +184,7 @@ def _run(writer: KeyCommands, request: TxnRequest) -> bytes | Pieces[bytes | Lat
     for compare in request.compare:
         if compare.range_end:
             return _in_pieces(writer, request)
-        if succeeded and not _is_true(keyspace, compare):
+        if succeeded and not is_true(keyspace, compare):
             succeeded = False
     ops = request.success if succeeded else request.failure
     if len(ops) > AT_ONCE_MAX:
@@ -208,40 +206,23 @@ def _run(writer: KeyCommands, request: TxnRequest) -> bytes | Pieces[bytes | Lat
 
 
 def _in_pieces(writer: KeyCommands, request: TxnRequest) -> Pieces[bytes | LateReply]:
-    path = yield from _decide(writer.keyspace, request)
+    path = yield from decide(writer.keyspace, request, writer.keyspace.revision)
     _check(writer, list(path.operations()))
-    reply = yield from _PathRunner(writer, path).run(path)
-    return (
-        reply
-        if any(not isinstance(part, bytes) for part in reply.parts)
-        else b"".join(cast(Parts, reply.parts))
-    )
+    return (yield from _PathRunner(writer, path).run(path)).body()
 
 
-def _decide(keyspace: Keyspace, request: TxnRequest) -> Pieces[Path]:
-    succeeded = yield from _all_true(keyspace, request.compare, keyspace.revision)
+def decide(keyspace: Keyspace, request: TxnRequest, now: int, *, marks: bool = False) -> Pieces[Path]:
+    """What runs at a revision. marks: see compares.py."""
+    succeeded = yield from all_true(keyspace, request.compare, now, marks=marks)
     steps: list[tuple[str, Any]] = []
     for op in request.success if succeeded else request.failure:
         kind = op.WhichOneof("request")
         if kind == "request_txn":
-            nested = yield from _decide(keyspace, op.request_txn)
+            nested = yield from decide(keyspace, op.request_txn, now, marks=marks)
             steps.append((kind, nested))
         elif kind is not None:
             steps.append((kind, getattr(op, kind)))
     return Path(succeeded, steps)
-
-
-def _all_true(keyspace: Keyspace, compares: Iterable[Compare], now: int) -> Pieces[bool]:
-    """Whether all compares are true at a revision."""
-    for compare in compares:
-        if compare.range_end:
-            is_true = yield from _is_true_in_range(keyspace, compare, now)
-        else:
-            kv = keyspace.get(compare.key, ranges.past(keyspace, now))
-            is_true = _is_true_of(compare, None if kv is None else KeyValue.FromString(bytes(kv)))
-        if not is_true:
-            return False
-    return True
 
 
 def read_only(keyspace: Keyspace, request: TxnRequest) -> Pieces[tuple[int, Parts]]:
@@ -250,7 +231,7 @@ def read_only(keyspace: Keyspace, request: TxnRequest) -> Pieces[tuple[int, Part
     now = held = keyspace.revision
     keyspace.hold(held)
     try:
-        succeeded = yield from _all_true(keyspace, request.compare, now)
+        succeeded = yield from all_true(keyspace, request.compare, now)
         ops = request.success if succeeded else request.failure
         _check_ranges(keyspace, (op.request_range.revision for op in ops))
         keyspace.meter.ranges += len(ops)
@@ -311,27 +292,27 @@ class _PathRunner:
             if kind == "request_txn":
                 reply.parts.append((yield from self.run(step)))
             elif kind == "request_range" and step.range_end:
-                reply.parts.append((yield from self._range(step)))
+                reply.parts += yield from self._range(step)
             else:
                 self._written += kind != "request_range"
                 if kind == "request_delete_range" and step.range_end:
                     body = yield from self._writer.write_range_delete(step)
-                    reply.parts.append(_response(_DELETE, keyspace.read_revision, body))
+                    reply.parts += _response_in_parts(_DELETE, keyspace.read_revision, body)
                 else:
                     reply.parts.append(_run_step(self._writer, kind, step))
             if not number % AT_ONCE_MAX:
                 yield
         return reply
 
-    def _range(self, request: RangeRequest) -> Pieces[bytes | LateRange]:
+    def _range(self, request: RangeRequest) -> Pieces[Sequence[bytes | LateRange]]:
         keyspace, keys = self._writer.keyspace, key_range(request.key, request.range_end)
         keyspace.meter.ranges += 1
         if not any(overlap(keys, write) for write in self._writes[: self._written]):
-            return LateRange(request, self._now, keyspace.read_revision)
+            return [LateRange(request, self._now, keyspace.read_revision)]
         if not any(overlap(keys, write) for write in self._writes[self._written :]):
-            return LateRange(request, None, keyspace.read_revision)
+            return [LateRange(request, None, keyspace.read_revision)]
         _, body = yield from ranges.in_pieces(keyspace, request)
-        return _response(_RANGE, keyspace.read_revision, b"".join(body))
+        return _response_in_parts(_RANGE, keyspace.read_revision, body)
 
 
 def _run_step(writer: KeyCommands, kind: str, step: Any) -> bytes:
@@ -355,6 +336,10 @@ def _response(kind: bytes, revision: int, body: bytes) -> bytes:
     return field(_RESPONSES, field(kind, field(_HEADER, b"\x18" + number) + body))
 
 
+def _response_in_parts(kind: bytes, revision: int, body: Parts) -> Parts:
+    return nested(_RESPONSES, nested(kind, [field(_HEADER, b"\x18" + varint(revision)), *body]))
+
+
 def nested(tag: bytes, parts: Parts) -> Parts:
     """field() for a message in parts."""
     return [tag + varint(sum(map(len, parts))), *parts]
@@ -367,97 +352,3 @@ _WITHOUT_BODY: Final = {
     for kind in (_RANGE, _PUT, _DELETE)
 }
 """All but the revision, which is at the end, by the size of that."""
-
-
-def _number_of(latest: Latest | None, target: int) -> int:
-    """The version, create revision, mod revision or lease, as the target says; 0 for a missing key."""
-    if latest is None or not latest.version:
-        return 0
-    if target == _MOD:
-        return int.from_bytes(latest.record[:8], "big")
-    if target == _VERSION:
-        return latest.version
-    return latest.create_revision if target == _CREATE else latest.lease
-
-
-def _is_plain_true(latest: Latest | None, target: int, result: int, wanted: int | bytes) -> bool:
-    """Whether a compare of plain_compare() is true of the newest version of its key."""
-    if target != _VALUE:
-        return _holds(result, _number_of(latest, target), wanted)
-    return latest is not None and latest.version > 0 and _holds(result, ranges.value_of(latest), wanted)
-
-
-def _is_true(keyspace: Keyspace, compare: Compare) -> bool:
-    """Whether the compare with a single key is true now."""
-    name = _FIELDS.get(compare.target)
-    if name is None:
-        return _is_true_of(compare, None)
-    latest = keyspace.current(compare.key)
-    return _is_plain_true(latest, compare.target, compare.result, getattr(compare, name))
-
-
-_FIELDS: Final[dict[int, str]] = {
-    Compare.VERSION: "version",
-    Compare.CREATE: "create_revision",
-    Compare.MOD: "mod_revision",
-    Compare.VALUE: "value",
-    Compare.LEASE: "lease",
-}
-"""The field of KeyValue and of Compare, by target."""
-
-
-def _is_true_in_range(keyspace: Keyspace, compare: Compare, now: int) -> Pieces[bool]:
-    """Whether the compare is true for every key of a range. An empty range is treated like a missing key."""
-    at, end = key_range(compare.key, compare.range_end)
-    any_found = False
-    field_of, holds, wanted = _comparison(compare)
-    while True:
-        found, rest = keyspace.first_fields(at, end, 0, ranges.past(keyspace, now), ranges.PARSED_PIECE)
-        any_found = any_found or bool(found)
-        # Without a step in Python for each key, because a range may have a million.
-        pairs = RangeResponse.FromString(b"".join(found)).kvs
-        if not all(map(holds, map(field_of, pairs), repeat(wanted))):
-            return False
-        if rest is None:
-            return any_found or _is_true_of(compare, None)
-        at = rest
-        yield
-
-
-def _comparison(compare: Compare) -> tuple[Callable[[KeyValue], Any], Callable[[Any, Any], bool], Any]:
-    """(field, operator, operand): the compare is true of a pair if operator(field(pair), operand) is. As in etcd, a
-    target_union that is missing or belongs to another target counts as zero, and an unknown target counts as zero on
-    both sides."""
-    holds = _OPERATORS.get(compare.result, _always)
-    name = _FIELDS.get(compare.target)
-    if name is None:
-        return lambda kv: 0, holds, 0
-    return attrgetter(name), holds, getattr(compare, name)
-
-
-def _is_true_of(compare: Compare, kv: KeyValue | None) -> bool:
-    """Whether the compare is true of a pair. As in etcd, a missing key counts as all zeroes, except that every compare
-    of its value is false, even NOT_EQUAL."""
-    if kv is None and compare.target == Compare.VALUE:
-        return False
-    field_of, holds, wanted = _comparison(compare)
-    return holds(field_of(kv or _MISSING), wanted)
-
-
-def _holds(result: int, actual: Any, wanted: Any) -> bool:
-    """The result of a compare for two values of one type."""
-    return _OPERATORS.get(result, _always)(actual, wanted)
-
-
-def _always(actual: Any, wanted: Any) -> bool:
-    """As in etcd, an unknown result is always true."""
-    return True
-
-
-_OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
-    Compare.EQUAL: operator.eq,
-    Compare.GREATER: operator.gt,
-    Compare.LESS: operator.lt,
-    Compare.NOT_EQUAL: operator.ne,
-}
-_MISSING: Final = KeyValue()

@@ -24,7 +24,7 @@ from typing import Final, Protocol
 
 from kvstore.member.state.protobuf import varint
 from kvstore.member.state.records import FLAGS_AT, KV_AT, REVISION, key_of, main_of
-from kvstore.member.state.watch_index import Group, WatchIndex
+from kvstore.member.state.watch_index import Events, Group, WatchIndex
 
 SLICE_REVISIONS: Final = 1000
 # The first slice after a watcher fell behind is small, so that its first events are delivered at once.
@@ -41,6 +41,10 @@ POSTPONED_ABOVE: Final = 100
 that they may tell theirs."""
 READ_AT_ONCE: Final = 150
 """Records of a slice that are read in one turn: 2 ms. A slice may have many more, because it has whole revisions."""
+MERGED_BYTES_MAX: Final = 16 << 10
+"""Events of one revision are kept together up to this size: it may have a million."""
+JOINED_BYTES_MAX: Final = 512 << 10
+"""More than this is delivered in parts, without a copy."""
 _EVENTS, _KV, _PREV_KV, _DELETE = b"\x5a", b"\x12", b"\x1a", b"\x08\x01"
 
 
@@ -48,9 +52,9 @@ class Sink(Protocol):
     def ready(self, watcher: Watcher) -> bool:
         """Whether the sink has room. If not, the hub asks again after resume()."""
 
-    def events(self, watcher: Watcher, revision: int, encoded: bytes, count: int) -> None:
-        """Delivers complete revisions up to `revision`, in order. encoded: concatenated `events` fields of a
-        WatchResponse."""
+    def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
+        """Delivers complete revisions up to `revision`, in order. parts: each has whole `events` fields of a
+        WatchResponse, and at most JOINED_BYTES_MAX unless it has only one. They are shared, and must not be changed."""
 
     def compacted(self, watcher: Watcher, compact_revision: int) -> None:
         """The history that the watcher needs is compacted. The watcher has been cancelled."""
@@ -105,7 +109,7 @@ class WatchHub:
         self._behind_index = WatchIndex()
         self._slice_revisions = FIRST_SLICE_REVISIONS
         self._reading: _Slice | None = None  # the slice that is being read, or delivered
-        self._joined: tuple[list[tuple[int, bytes]], bytes] | None = None
+        self._joined: _Encoded | None = None
         """The last events from history, and encoded."""
         self.event_count = 0
         self.is_idle = True
@@ -185,8 +189,8 @@ class WatchHub:
     @property
     def pending_count(self) -> int:
         """Events that are not delivered yet, counted once for each watcher."""
-        collected = sum(len(group.pending) * len(group.watchers) for group in self._touched)
-        return collected + sum(len(each.events) * len(each.watchers) for each in self._deliveries)
+        collected = sum(_count(group.pending) * len(group.watchers) for group in self._touched)
+        return collected + sum(each.encoded.count * len(each.watchers) for each in self._deliveries)
 
     @property
     def behind_count(self) -> int:
@@ -254,8 +258,8 @@ class WatchHub:
     def _hand_over(self, delivery: _Delivery, left: int) -> int:
         """Delivers a live group's events to its watchers, as long as `left` is positive; returns the rest of it. Those
         without room fall behind."""
-        first, last, events, encoded = delivery.first, delivery.last, delivery.events, delivery.encoded
-        watchers, count, cost = delivery.watchers, len(events), len(encoded) + WATCHER_COST
+        first, last, encoded, watchers = delivery.first, delivery.last, delivery.encoded, delivery.watchers
+        parts, count, cost = encoded.parts, encoded.count, encoded.size + WATCHER_COST
         while watchers and left > 0:
             watcher = watchers.popleft()
             if watcher.group is not delivery.group or watcher.next_revision > last:
@@ -267,14 +271,14 @@ class WatchHub:
                 self._fall_behind(watcher, max(watcher.next_revision, first))
                 self._park(watcher)
             elif watcher.next_revision > first:
-                self._deliver(watcher, events, last)
+                self._deliver(watcher, encoded.events, last)
             else:
                 watcher.next_revision = last + 1
                 self.event_count += count
-                sink.events(watcher, last, encoded, count)
+                sink.events(watcher, last, parts, count)
         return left
 
-    def _deliver(self, watcher: Watcher, events: list[tuple[int, bytes]], last: int) -> int:
+    def _deliver(self, watcher: Watcher, events: Events, last: int) -> int:
         """Delivers the events from the watcher's next revision on, in one call. It has then received everything up to
         `last`. Returns their size."""
         first = watcher.next_revision
@@ -283,12 +287,12 @@ class WatchHub:
             events = [event for event in events if event[0] >= first]
             if not events:
                 return 0
-        self.event_count += len(events)
-        if self._joined is None or self._joined[0] != events:
-            self._joined = events, _joined(events)
-        encoded = self._joined[1]
-        watcher.sink.events(watcher, events[-1][0], encoded, len(events))
-        return len(encoded)
+        if self._joined is None or self._joined.events != events:
+            self._joined = _Encoded(events)
+        encoded = self._joined
+        self.event_count += encoded.count
+        watcher.sink.events(watcher, events[-1][0], encoded.parts, encoded.count)
+        return encoded.size
 
     # History
 
@@ -399,16 +403,29 @@ class WatchHub:
                 self._listening(False)
 
 
+class _Encoded:
+    """Events as sinks get them. Made once for all: they may share what they make of it."""
+
+    __slots__ = ("count", "events", "parts", "size")
+
+    def __init__(self, events: Events) -> None:
+        self.events = events
+        self.count = _count(events)
+        parts = [part for _, part, _ in events]
+        self.size = sum(map(len, parts))
+        self.parts = [b"".join(parts)] if self.size <= JOINED_BYTES_MAX else parts
+
+
 class _Delivery:
     """Events of a live group, on their way to its watchers. watchers: those that are still to get them."""
 
-    __slots__ = ("encoded", "events", "first", "group", "last", "watchers")
+    __slots__ = ("encoded", "first", "group", "last", "watchers")
 
     def __init__(self, group: Group) -> None:
         self.group = group
-        self.events, group.pending = group.pending, []
-        self.first, self.last = self.events[0][0], self.events[-1][0]
-        self.encoded = _joined(self.events)  # once: sinks may share what they make of it
+        events, group.pending = group.pending, []
+        self.first, self.last = events[0][0], events[-1][0]
+        self.encoded = _Encoded(events)
         self.watchers = deque(group.watchers)
         group.handed_over = self.last
 
@@ -423,14 +440,14 @@ class _Slice:
     last: int  # the last revision that was begun
     revisions: int = 0
     size: int = 0  # bytes read
-    found: dict[Group, list[tuple[int, bytes]]] = field(default_factory=dict)
+    found: dict[Group, Events] = field(default_factory=dict)
     served: deque[Watcher] | None = None
     """Once it is read: those of the watchers that are still to get their events."""
 
 
 def _collect(
     group: Group,
-    events: list[tuple[int, bytes]],
+    events: Events,
     revision: int,
     kv: bytes,
     prev: bytes | None,
@@ -444,11 +461,15 @@ def _collect(
     event = encoded.get(with_prev)
     if event is None:
         event = encoded[with_prev] = _encode(kv, prev, deleted)
-    events.append((revision, event))
+    if events and events[-1][0] == revision and len(events[-1][1]) + len(event) <= MERGED_BYTES_MAX:
+        _, before, count = events[-1]
+        events[-1] = revision, before + event, count + 1
+    else:
+        events.append((revision, event, 1))
 
 
-def _joined(events: list[tuple[int, bytes]]) -> bytes:
-    return events[0][1] if len(events) == 1 else b"".join([each for _, each in events])
+def _count(events: Events) -> int:
+    return sum([count for _, _, count in events])
 
 
 def _encode(kv: bytes, prev: bytes | None, deleted: bool) -> bytes:

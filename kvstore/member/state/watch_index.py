@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from kvstore.member.state.watch_hub import Watcher
 
 BLOCK: Final = 32
+Events = list[tuple[int, bytes, int]]
+"""(revision, encoded `events` fields, their number), ascending."""
 
 
 @dataclass(slots=True, eq=False)
@@ -33,8 +35,7 @@ class Group:
     no_delete: bool
     prev_kv: bool
     watchers: dict[Watcher, None] = field(default_factory=dict)
-    pending: list[tuple[int, bytes]] = field(default_factory=list)
-    """(revision, encoded events field), ascending."""
+    pending: Events = field(default_factory=list)
     handed_over: int = 0
     """Up to this revision, events were collected and are on their way, or delivered."""
 

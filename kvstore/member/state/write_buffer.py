@@ -3,23 +3,26 @@
 A memtable (MemTable) has the changes that are stored in one transaction. The first may be being stored, the last is
 being filled, and those in between are full and wait. After the commit, and after the read transaction is renewed, a
 memtable is dropped as a whole, which costs nothing for each key.
+
+A log entry that changes very many keys fills several memtables, because a large list or dictionary grows in one long
+step. These have the same number, and are stored in one transaction.
 """
 
 from __future__ import annotations
 
 import bisect
 import heapq
+from array import array
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import repeat
 from typing import Final, NamedTuple
 
 from kvstore import errors
 
 RECORD_OVERHEAD_BYTES: Final = 256  # memory for one record in dictionaries and lists, besides its bytes
 INSERT_ONE_BY_ONE_MAX: Final = 64
-KEYS_MAX: Final = 20_000  # in one dictionary
+KEYS_MAX: Final = 20_000  # in one memtable
 FREED_AT_ONCE: Final = 1_000
 """Records: half a millisecond."""
 FLUSH_SIZE: Final = 5_000
@@ -60,9 +63,8 @@ class Latest(NamedTuple):
 class MemTable:
     number: int
     records: list[bytes] = field(default_factory=list)  # ascending, because a record begins with its revision
-    latest: dict[bytes, Latest] = field(default_factory=dict)  # by key
-    older: list[MemTable] = field(default_factory=list)
-    """More of them, the newest first, without records of their own. Only a very long entry has some."""
+    latest: dict[bytes, Latest | bytes] = field(default_factory=dict)
+    """By key. A tombstone is only its record, which takes less time and memory."""
     operations: dict[tuple[int, bytes], bytes | None] = field(default_factory=dict)
     """Changes of the other tables: (table, LMDB key) -> value, None to delete."""
     drops: list[bytes] = field(default_factory=list)
@@ -72,7 +74,7 @@ class MemTable:
     record_bytes: int = 0
     # For the log of changes (change_log.py).
     changed: list[bytes] = field(default_factory=list)  # the key of each record
-    deleted: list[int] = field(default_factory=list)  # which records are tombstones
+    deleted: array[int] = field(default_factory=lambda: array("I"))  # which records are tombstones
     authors: list[bytes] = field(default_factory=list)
     """kvstore.internal.Authors of each log entry that has some."""
     author_revisions: list[int] = field(default_factory=list)  # their first ones
@@ -98,10 +100,11 @@ class MemTable:
         latest, first = self.latest, len(self.records)
         self.records += records
         self.changed += keys
-        self.deleted += range(first, len(self.records))
-        self._unsorted += [key for key in keys if key not in latest]
-        fields = zip(records, repeat(0), repeat(0), repeat(0), repeat(b""))
-        latest.update(zip(keys, map(tuple.__new__, repeat(Latest), fields), strict=True))
+        self.deleted.extend(range(first, len(self.records)))
+        self._unsorted += (
+            keys if latest.keys().isdisjoint(keys) else [key for key in keys if key not in latest]
+        )
+        latest.update(zip(keys, records, strict=True))
         self.record_bytes += sum(map(len, records))
 
     def add_authors(self, before: int, revision: int, authors: bytes) -> None:
@@ -112,17 +115,6 @@ class MemTable:
         self.author_revisions.append(before + 1)
         self.authors.append(authors)
         self.named_to = revision
-
-    def split(self) -> None:
-        """Makes room for more keys after KEYS_MAX: a large dictionary grows in one long step."""
-        if len(self.latest) < KEYS_MAX:
-            return
-        older = MemTable(self.number)
-        older.latest, self.latest = self.latest, {}
-        older._sorted, self._sorted = self._sorted, []
-        older._unsorted, self._unsorted = self._unsorted, []
-        older.keys(b"", b"")  # sorts them
-        self.older.insert(0, older)
 
     def keys(self, start: bytes, end: bytes | None) -> Iterator[bytes] | None:
         """The keys in `latest` with start <= key < end, in order; None if there are none. Sorted on first use."""
@@ -152,12 +144,14 @@ class MemTable:
         """Frees the memory of some records, because all at once would take too long. Returns whether none is left."""
         del self.records[-FREED_AT_ONCE:]
         del self.changed[-FREED_AT_ONCE:]
-        if not self.latest and self.older:
-            self.latest = self.older.pop().latest
+        del self._sorted[-FREED_AT_ONCE:]
+        del self._unsorted[-FREED_AT_ONCE:]
         latest = self.latest
         for _ in range(min(FREED_AT_ONCE, len(latest))):
             latest.popitem()
-        return not (self.records or latest or self.older)
+        for _ in range(min(FREED_AT_ONCE, len(self.operations))):
+            self.operations.popitem()
+        return not (self.records or latest or self.operations)
 
     @property
     def size(self) -> int:
@@ -185,7 +179,7 @@ class WriteBuffer:
         change waits."""
         first = self.filling
         if self.memtables[0] is not first:
-            return True
+            return not self.is_partial or self.memtables[0].number != first.number
         if first.empty or self.is_partial:
             return False
         if now is None or first.size >= FLUSH_SIZE or first.record_bytes >= self._flush_bytes:
@@ -203,39 +197,43 @@ class WriteBuffer:
         self.filling = MemTable(self._last_number)
         self.memtables.append(self.filling)
 
-    def drop_first(self, number: int) -> MemTable:
-        """Removes the first memtable, which is in LMDB now."""
-        first = self.memtables.popleft()
-        assert first.number == number, f"memtable {number} committed, {first.number} expected"
-        return first
+    def split(self) -> None:
+        """Makes room for more of a log entry."""
+        full = self.filling
+        if len(full.records) >= KEYS_MAX:
+            full.keys(b"", b"")  # sorts them
+            self.filling = MemTable(full.number)
+            self.memtables.append(self.filling)
+
+    def numbered(self, number: int) -> list[MemTable]:
+        """Those that are stored in one transaction."""
+        return [memtable for memtable in self.memtables if memtable.number == number]
+
+    def drop_first(self, number: int) -> list[MemTable]:
+        """Removes the first memtables, which are in LMDB."""
+        assert self.memtables[0].number == number, f"memtable {number} committed, which is not the first"
+        return [self.memtables.popleft() for _ in self.numbered(number)]
 
     def latest(self, key: bytes) -> Latest | None:
         for memtable in reversed(self.memtables):
             found = memtable.latest.get(key)
             if found is not None:
-                return found
-            if memtable.older:
-                for older in memtable.older:
-                    found = older.latest.get(key)
-                    if found is not None:
-                        return found
+                return Latest(found, 0, 0, 0, b"") if isinstance(found, bytes) else found
         return None
 
     def latest_of(self, keys: list[bytes]) -> dict[bytes, bytes]:
         """The newest records of those keys that are here."""
         found: dict[bytes, bytes] = {}
-        for part in self._parts():  # the newest last
-            if not part.latest.keys().isdisjoint(keys):
-                found |= {key: part.latest[key].record for key in keys if key in part.latest}
+        for memtable in self.memtables:  # the newest last
+            for key in memtable.latest.keys() & keys:
+                latest = memtable.latest[key]
+                found[key] = latest if isinstance(latest, bytes) else latest.record
         return found
-
-    def _parts(self) -> list[MemTable]:
-        return [part for memtable in self.memtables for part in (*reversed(memtable.older), memtable)]
 
     def items(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """(key, newest record) in key order. Valid until the next write. Lazy, so that reading a piece of a long range
         does not visit the rest of it."""
-        found = [keys for part in self._parts() if (keys := part.keys(start, end)) is not None]
+        found = [keys for part in self.memtables if (keys := part.keys(start, end)) is not None]
         ordered: Iterable[bytes] = found[0] if len(found) == 1 else heapq.merge(*found)
         before = None
         for key in ordered:

@@ -531,6 +531,15 @@ class Stream:
             self.head.counts.sent += 1
             self.connection.sender.send(self, message)
 
+    def send_in_parts(self, parts: Sequence[bytes]) -> None:
+        size = sum(map(len, parts))
+        if size <= _COPIED_BYTES_MAX:
+            self.send(b"".join(parts))
+        elif not self.cancelled and self.trailers is None:
+            self.head.counts.sent += 1
+            for part in (PREFIX.pack(0, size), *parts):
+                self.send_data(part)
+
     def send_all(self, messages: Sequence[bytes | bytearray]) -> None:
         if messages and not self.cancelled and self.trailers is None:
             self.head.counts.sent += len(messages)

@@ -73,3 +73,17 @@ def test_watches_share_a_response_only_if_it_is_equal(api):
     api.replica.put(b"b")
     api.replica.machine.turn()
     assert one.sent[1] is other.sent[1], "encoded once"
+
+
+@pytest.mark.parametrize("fragment", [False, True])
+def test_a_large_revision_is_sent_whole(api, fragment):
+    create = WatchCreateRequest(key=b"k", range_end=b"l", prev_kv=True, fragment=fragment)
+    keys = [b"k%03d" % number for number in range(600)]
+    for key in keys:
+        api.replica.put(key, b"v" * 5_000)
+    call = api.begin({}, WATCH, WatchRequest(create_request=create))
+    api.replica.delete(b"k", b"l")
+    api.replica.turns()
+    responses = [WatchResponse.FromString(message) for message in call.sent[1:]]
+    assert [each.fragment for each in responses] == [True] * fragment + [False]
+    assert [event.prev_kv.key for each in responses for event in each.events] == keys

@@ -186,10 +186,10 @@ class RecordingSink:
     def ready(self, watcher):
         return self.is_ready
 
-    def events(self, watcher, revision, encoded, count):
+    def events(self, watcher, revision, parts, count):
         assert self.is_ready, "handed over without room"
         assert self.compacted_at is None, "events after the end"
-        events = list(pb.WatchResponse.FromString(encoded).events)
+        events = list(pb.WatchResponse.FromString(b"".join(parts)).events)
         assert len(events) == count
         assert events[-1].kv.mod_revision == revision
         self.batches.append((revision, events))

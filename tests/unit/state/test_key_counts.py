@@ -53,7 +53,7 @@ class Counting(RuleBasedStateMachine):
         if self.model.keys:
             key = data.draw(st.sampled_from(self.model.keys))
             self.model.keys.remove(key)
-            self.counts.removed(key)
+            self.counts.removed([key])
 
     @rule(start=KEY, end=st.none() | KEY)
     def count(self, start, end):
@@ -76,7 +76,7 @@ class Counting(RuleBasedStateMachine):
         self.counts = kept.copy()
         self.count(b"", None)
         self.counts.added(b"")
-        self.counts.removed(b"")
+        self.counts.removed([b""])
         assert kept._counts == before
 
 

@@ -1,0 +1,82 @@
+"""Looks at the ranges of a write before it is proposed, while others go on.
+
+Compares are done in advance (state/compares.py). A deletion that does not fit into memory is refused: it would end
+every member, and again at each start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from kvstore import errors
+from kvstore.member.state import ranges, txn
+from kvstore.member.state.key_ranges import key_range
+from kvstore.member.state.machine import StateMachine
+from kvstore.member.state.ranges import Pieces
+from kvstore.pb.etcdserverpb_pb2 import DeleteRangeRequest, TxnRequest
+
+PASSES_MAX: Final = 3
+LEFT_REVISIONS: Final = 100
+"""Another pass looks at what has changed during the last one, if that is more than this."""
+RESERVED_BYTES: Final = 48 << 20
+"""Of the memory: for all that a member does besides."""
+KEY_COST: Final = 450
+"""Bytes of memory for each deleted key, until it is stored."""
+INLINE_BYTES_MAX: Final = 2_000
+PAGES_BYTES_MAX: Final = 512 << 20
+"""LMDB copies the half-full pages of pairs that are inline, and keeps at most so many in memory."""
+
+
+def has_ranges(request: TxnRequest) -> bool:
+    """Whether it compares or deletes more than single keys, in any branch."""
+    return any(
+        any(compare.range_end for compare in each.compare)
+        or any(op.request_delete_range.range_end for op in (*each.success, *each.failure))
+        for each in _with_nested(request)
+    )
+
+
+def _with_nested(request: TxnRequest) -> Iterator[TxnRequest]:
+    yield request
+    for op in (*request.success, *request.failure):
+        if op.HasField("request_txn"):
+            yield from _with_nested(op.request_txn)
+
+
+def prepare(machine: StateMachine, request: TxnRequest) -> Pieces[None]:
+    """Marks the compares of a transaction, and checks the deletions that would run. Raises DeletionTooLarge."""
+    keyspace = machine.keyspace
+    for number in range(PASSES_MAX):
+        now = keyspace.revision
+        keyspace.hold(now)
+        try:
+            path = yield from txn.decide(keyspace, request, now, marks=True)
+        finally:
+            keyspace.release(now)
+        if not number:
+            deletions = [step for kind, step in path.operations() if kind == "request_delete_range"]
+            yield from check_memory(machine, deletions)
+        if keyspace.revision - now <= LEFT_REVISIONS:
+            return
+
+
+def check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Pieces[None]:
+    """Raises DeletionTooLarge. Visits no key if all of them would fit."""
+    keyspace, room = machine.keyspace, max(machine.memory_bytes - RESERVED_BYTES, machine.memory_bytes // 4)
+    if KEY_COST * keyspace.key_count + 2 * machine.stored_bytes <= room:
+        return
+    keys = page_bytes = reply_bytes = 0
+    for deletion in deletions:
+        start, end = key_range(deletion.key, deletion.range_end)
+        at = start if deletion.range_end else None
+        while at is not None:
+            fields, at = keyspace.first_fields(at, end, 0, None, ranges.PIECE)
+            sizes = list(map(len, fields[1::2]))
+            keys += len(sizes)
+            page_bytes += 2 * sum([size for size in sizes if size <= INLINE_BYTES_MAX])
+            reply_bytes += sum(sizes) if deletion.prev_kv else 0
+            if KEY_COST * keys + min(page_bytes, PAGES_BYTES_MAX) + reply_bytes > room:
+                raise errors.DeletionTooLarge(keys, machine.memory_bytes)
+            if at is not None:
+                yield

@@ -1,0 +1,176 @@
+"""The compares of transactions.
+
+Other writes wait while a transaction is applied. So the member that is asked compares a long range before it proposes,
+and marks in the Compare how far it was true, and at which revision (ComparedRange in internal.proto). When it is
+applied, all members look only at the keys that have changed since. The result is the same with and without a mark.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable
+from itertools import repeat
+from operator import attrgetter
+from typing import Any, Final
+
+from kvstore.member.state import mvcc, ranges
+from kvstore.member.state.key_ranges import KeyRange, key_range
+from kvstore.member.state.mvcc import Keyspace
+from kvstore.member.state.ranges import Pieces
+from kvstore.member.state.records import key_of
+from kvstore.member.state.write_buffer import Latest
+from kvstore.pb.etcdserverpb_pb2 import Compare, RangeResponse
+from kvstore.pb.internal_pb2 import ComparedRange
+from kvstore.pb.mvccpb_pb2 import KeyValue
+
+_VERSION, _CREATE, _MOD, _VALUE = 0, 1, 2, 3
+"""Compare's targets. They are slow as attributes of protobuf's class."""
+
+
+def all_true(
+    keyspace: Keyspace, compares: Iterable[Compare], now: int, *, marks: bool = False
+) -> Pieces[bool]:
+    """Whether all compares are true at a revision. marks: adds to those of ranges how far they are."""
+    for compare in compares:
+        if compare.range_end:
+            holds = yield from _is_true_in_range(keyspace, compare, now, marks)
+        else:
+            kv = keyspace.get(compare.key, ranges.past(keyspace, now))
+            holds = _is_true_of(compare, None if kv is None else KeyValue.FromString(bytes(kv)))
+        if not holds:
+            return False
+    return True
+
+
+def _number_of(latest: Latest | None, target: int) -> int:
+    """The version, create revision, mod revision or lease, as the target says; 0 for a missing key."""
+    if latest is None or not latest.version:
+        return 0
+    if target == _MOD:
+        return int.from_bytes(latest.record[:8], "big")
+    if target == _VERSION:
+        return latest.version
+    return latest.create_revision if target == _CREATE else latest.lease
+
+
+def is_plain_true(latest: Latest | None, target: int, result: int, wanted: int | bytes) -> bool:
+    """Whether a compare of plain_compare() is true of the newest version of its key."""
+    if target != _VALUE:
+        return _holds(result, _number_of(latest, target), wanted)
+    return latest is not None and latest.version > 0 and _holds(result, ranges.value_of(latest), wanted)
+
+
+def is_true(keyspace: Keyspace, compare: Compare) -> bool:
+    """Whether the compare with a single key is true now."""
+    name = _FIELDS.get(compare.target)
+    if name is None:
+        return _is_true_of(compare, None)
+    latest = keyspace.current(compare.key)
+    return is_plain_true(latest, compare.target, compare.result, getattr(compare, name))
+
+
+_FIELDS: Final[dict[int, str]] = {
+    Compare.VERSION: "version",
+    Compare.CREATE: "create_revision",
+    Compare.MOD: "mod_revision",
+    Compare.VALUE: "value",
+    Compare.LEASE: "lease",
+}
+"""The field of KeyValue and of Compare, by target."""
+
+
+def _is_true_in_range(keyspace: Keyspace, compare: Compare, now: int, marks: bool) -> Pieces[bool]:
+    """Whether the compare is true for every key of a range. An empty range is treated like a missing key."""
+    start, end = key_range(compare.key, compare.range_end)
+    known = ComparedRange.FromString(compare.SerializeToString())
+    at: bytes | None = start
+    is_long = 0 < known.revision <= now
+    if is_long:
+        at = known.rest or None
+        if not (yield from _is_still_true(keyspace, compare, (start, at or end), known.revision, now)):
+            return False
+    field_of, holds, wanted = _comparison(compare)
+    while at is not None:
+        found, rest = keyspace.first_fields(at, end, 0, ranges.past(keyspace, now), ranges.PARSED_PIECE)
+        # Without a step in Python for each key, because a range may have a million.
+        if not all(map(holds, map(field_of, RangeResponse.FromString(b"".join(found)).kvs), repeat(wanted))):
+            break
+        at = rest
+        if at is not None:
+            is_long = True
+            yield
+    if marks and is_long:
+        compare.DiscardUnknownFields()
+        compare.MergeFromString(ComparedRange(revision=now, rest=at or b"").SerializeToString())
+    return at is None and (_is_true_of(compare, None) or (yield from _has_keys(keyspace, (start, end), now)))
+
+
+def _is_still_true(
+    keyspace: Keyspace, compare: Compare, keys: KeyRange, since: int, now: int
+) -> Pieces[bool]:
+    """Whether the compare is true of those keys that were put after a revision, and exist. Compaction leaves the
+    versions that can be read at `now`."""
+    start, end = keys
+    for records in keyspace.changes(since, now):
+        for record in records:
+            key = key_of(record)
+            if start <= key and (end is None or key < end) and not _is_true_at(keyspace, compare, key, now):
+                return False
+        if len(records) == mvcc.CHANGES_AT_ONCE:
+            yield
+    return True
+
+
+def _is_true_at(keyspace: Keyspace, compare: Compare, key: bytes, now: int) -> bool:
+    """Of one key in a range, which need not exist."""
+    kv = keyspace.get(key, ranges.past(keyspace, now))
+    return kv is None or _is_true_of(compare, KeyValue.FromString(bytes(kv)))
+
+
+def _has_keys(keyspace: Keyspace, keys: KeyRange, now: int) -> Pieces[bool]:
+    at, end = keys
+    while True:
+        found, rest = keyspace.first_fields(at, end, 1, ranges.past(keyspace, now), ranges.PIECE)
+        if found or rest is None:
+            return bool(found)
+        at = rest
+        yield
+
+
+def _comparison(compare: Compare) -> tuple[Callable[[KeyValue], Any], Callable[[Any, Any], bool], Any]:
+    """(field, operator, operand): the compare is true of a pair if operator(field(pair), operand) is. As in etcd, a
+    target_union that is missing or belongs to another target counts as zero, and an unknown target counts as zero on
+    both sides."""
+    holds = _OPERATORS.get(compare.result, _always)
+    name = _FIELDS.get(compare.target)
+    if name is None:
+        return lambda kv: 0, holds, 0
+    return attrgetter(name), holds, getattr(compare, name)
+
+
+def _is_true_of(compare: Compare, kv: KeyValue | None) -> bool:
+    """Whether the compare is true of a pair. As in etcd, a missing key counts as all zeroes, except that every compare
+    of its value is false, even NOT_EQUAL."""
+    if kv is None and compare.target == Compare.VALUE:
+        return False
+    field_of, holds, wanted = _comparison(compare)
+    return holds(field_of(kv or _MISSING), wanted)
+
+
+def _holds(result: int, actual: Any, wanted: Any) -> bool:
+    """The result of a compare for two values of one type."""
+    return _OPERATORS.get(result, _always)(actual, wanted)
+
+
+def _always(actual: Any, wanted: Any) -> bool:
+    """As in etcd, an unknown result is always true."""
+    return True
+
+
+_OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
+    Compare.EQUAL: operator.eq,
+    Compare.GREATER: operator.gt,
+    Compare.LESS: operator.lt,
+    Compare.NOT_EQUAL: operator.ne,
+}
+_MISSING: Final = KeyValue()

@@ -1,0 +1,106 @@
+"""What is done with the ranges of a write before it is proposed."""
+
+from random import Random
+
+import pytest
+
+from kvstore.member.api import long_ranges
+from kvstore.member.api.kv import KvService
+from kvstore.member.state import mvcc, ranges
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.internal_pb2 import ComparedRange
+from kvstore.rpc import Status
+from tests.unit.api.harness import Serving, ask
+from tests.unit.state.harness import Replica, delete, nested, put
+
+TXN, DELETE = "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/DeleteRange"
+RANGE = {"key": b"k", "range_end": b"l"}
+ALL_ARE_V = pb.Compare(**RANGE, target="VALUE", value=b"v")
+
+
+@pytest.fixture
+def member(tmp_path, monkeypatch):
+    """Has 30 keys, which take ten steps."""
+    monkeypatch.setattr(ranges, "PARSED_PIECE", ranges.PIECE._replace(keys_max=3))
+    monkeypatch.setattr(mvcc, "CHANGES_AT_ONCE", 3)
+    member = Serving(Replica(str(tmp_path)))
+    member.replica.txn(pb.TxnRequest(success=[put(b"k%02d" % number, b"v") for number in range(30)]))
+    member.replica.machine.flush()
+    return member
+
+
+def answered(member, path, request):
+    call = ask(KvService(member.context), path, request)
+    member.run()
+    return call
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("last", [b"v", b"other"])
+def test_others_do_not_wait_for_a_long_compare(member, is_nested, last):
+    replica, steps = member.replica, []
+    replica.put(b"k29", last)
+    request = pb.TxnRequest(compare=[ALL_ARE_V], success=[put(b"done")])
+    if is_nested:
+        request = pb.TxnRequest(success=[pb.RequestOp(request_txn=request)])
+    member.context.driver.enqueue = lambda kind, payload, *_: replica.apply(
+        (kind, pb.TxnRequest.FromString(payload)), between=lambda: steps.append(1)
+    )
+    answered(member, TXN, request)
+    assert replica.range(b"done").count == (last == b"v")
+    assert steps == []
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_mark_never_changes_the_result(member, seed):
+    """Whatever is written or compacted during the compare, and between it and the log entry."""
+    replica, random = member.replica, Random(seed)
+
+    def change():
+        key, kind = b"%c%02d" % (random.choice(b"jkkkl"), random.randrange(32)), random.random()
+        if kind < 0.6:
+            replica.put(key, b"v" if random.random() < 0.85 else b"other")
+        elif kind < 0.8:
+            replica.delete(key, random.choice((b"", b"", b"", key + b"1", b"k9")))
+        elif replica.machine.revision > replica.machine.compact_revision:
+            replica.compact(replica.machine.revision)
+            replica.machine.flush()
+            replica.turns()
+            replica.machine.flush()
+
+    for _ in range(10):
+        compare = random.choice((ALL_ARE_V, pb.Compare(**RANGE, target="VERSION", result="LESS", version=3)))
+        request = pb.TxnRequest(compare=[compare])
+        for _ in long_ranges.prepare(replica.machine, request):
+            if random.random() < 0.2:
+                change()
+        for _ in range(random.randrange(4)):
+            change()
+        assert replica.txn(request).succeeded == replica.txn(pb.TxnRequest(compare=[compare])).succeeded
+
+
+def test_a_client_cannot_bring_a_mark(member):
+    forged = pb.Compare(**RANGE, target="VALUE", value=b"other")
+    forged.MergeFromString(ComparedRange(revision=member.replica.machine.revision).SerializeToString())
+    for success in ([], [put(b"done")]):
+        request = pb.TxnRequest(compare=[forged], success=success)
+        assert not pb.TxnResponse.FromString(answered(member, TXN, request).sent[0]).succeeded
+    assert member.replica.txn(request).succeeded, "in the log it would have counted"
+
+
+@pytest.mark.parametrize(
+    ("path", "request_of"),
+    [
+        (DELETE, lambda end: pb.DeleteRangeRequest(key=b"k", range_end=end)),
+        (TXN, lambda end: pb.TxnRequest(success=[nested(delete(b"k", end))])),
+    ],
+)
+def test_a_deletion_that_does_not_fit_into_memory_is_refused(member, monkeypatch, path, request_of):
+    monkeypatch.setattr(long_ranges, "KEY_COST", 4 << 20)
+    member.replica.machine.memory_bytes = 128 << 20
+    status, text = answered(member, path, request_of(b"l")).ended
+    assert status == Status.RESOURCE_EXHAUSTED
+    assert "128 MiB of memory; delete them in parts" in text
+    assert member.replica.range(**RANGE).count == 30
+    assert answered(member, path, request_of(b"k1")).ended == (0, "")
+    assert member.replica.range(**RANGE).count == 20
