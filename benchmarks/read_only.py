@@ -19,32 +19,34 @@ KINDS = {"linearizable": GET, "serializable": RangeRequest(key=GET.key, serializ
 
 
 async def measure(bench):
-    # Many connections, since the system spreads them at random; a time, since one member may get more of them; and so
-    # much in flight that neither waits for calls while the other has used up its share of the CPU.
-    shape = Shape(32, 16, seconds=bench.size(3, 1))
-    async with bench.apart(KVSTORE, 1, [REUSE]) as cluster:
-        async with client_of(cluster) as client:
-            await client.put(GET.key.decode(), "v" * 256)
-        figures = await _gets(bench, cluster, shape, "one member")
-        await _add_reader(bench.place, cluster)
-        figures += await _gets(bench, cluster, shape, "and a read-only one")
-    return sorted(figures, key=lambda figure: figure.group)
-
-
-async def _gets(bench, cluster, shape, who):
-    figures = []
-    url = f"http://{cluster.members[0].endpoint}{RANGE}"
-    for kind, request in KINDS.items():
-        body, rates, busy = write_request(bench.folder, request), [], []
-        for _ in range(bench.turns):
-            before = _cpu_s(cluster)
-            rates.append((await run_h2load(url, shape, body)).per_s)
-            busy.append((_cpu_s(cluster) - before) / shape.seconds)
-        figures += [
-            Figure(f"{kind} gets, {shape} in flight", who, "/s", {KVSTORE: rates}),
-            Figure(f"{kind} gets, {shape} in flight", f"{who}: cores in use", "", {KVSTORE: busy}),
-        ]
+    # Many connections, since the system spreads them at random; a time, since one member may get more of them.
+    shape = Shape(32, 8, seconds=bench.size(3, 1))
+    async with bench.apart(KVSTORE, 1, [REUSE]) as alone, bench.apart(KVSTORE, 1, [REUSE]) as both:
+        for cluster in (alone, both):
+            async with client_of(cluster) as client:
+                await client.put(GET.key.decode(), "v" * 256)
+        await _add_reader(bench.place, both)
+        figures = []
+        for kind, request in KINDS.items():
+            group, body = f"{kind} gets, {shape} in flight", write_request(bench.folder, request)
+            # In turns, because the machine's own speed changes.
+            turns = [[await _gets(each, shape, body) for each in (alone, both)] for _ in range(bench.turns)]
+            for at, who in enumerate(("one member", "and a read-only one")):
+                figures += [
+                    Figure(group, who, "/s", {KVSTORE: [turn[at][0] for turn in turns]}),
+                    Figure(group, f"{who}: cores in use", "", {KVSTORE: [turn[at][1] for turn in turns]}),
+                ]
+            figures.append(
+                Figure(group, "times as many", "", {KVSTORE: [two[0] / one[0] for one, two in turns]})
+            )
     return figures
+
+
+async def _gets(cluster, shape, body):
+    """(gets a second, cores that the members use)."""
+    before = _cpu_s(cluster)
+    load = await run_h2load(f"http://{cluster.members[0].endpoint}{RANGE}", shape, body)
+    return load.per_s, (_cpu_s(cluster) - before) / shape.seconds
 
 
 def _cpu_s(cluster):

@@ -35,12 +35,16 @@ class TimeSlice:
         """Counts the time since start() or the last spend(), and returns it."""
         now = self._clock()
         spent, self._since = now - self._since, now
-        self.left -= spent
+        self.charge(spent)
+        return spent
+
+    def charge(self, seconds: float) -> None:
+        """Counts time that is not measured."""
+        self.left -= seconds
         # While little is used it need not be renewed in each iteration, which would cost every put a call.
         if self.left < RENEWED_BELOW * self._seconds and not self._is_ending:
             self._is_ending = True
             self._call_soon(self._renew)
-        return spent
 
     def _renew(self) -> None:
         self._is_ending = False

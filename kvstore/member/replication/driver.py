@@ -61,7 +61,7 @@ from raft import (
 from raft.membership import members_of
 
 MACHINE_SLICE_S: Final = 0.002
-TRIMMED_AT_ONCE: Final = 5_000  # entries, in 2 ms
+TRIMMED_AT_ONCE: Final = 2_500  # entries, in 1 ms
 LOG_BYTES_MAX: Final = 16 << 20
 BACKLOG_BYTES_MAX: Final = 512 << 20
 PENDING_BYTES_MAX: Final = 256 << 20

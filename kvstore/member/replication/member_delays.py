@@ -1,14 +1,15 @@
 """Measures what a write waits for on this member's machine, and tells the other members.
 
 All members write and apply the same entries, so the figures compare, whoever leads. What a leader does for its clients
-hardly counts: the wait for a processor is set against the time on it, an event loop may be late by a turn, and of a few
-pings, the shortest met no long one.
+hardly counts: the wait for a processor is set against the time on it, an event loop may be late by a turn, and a ping
+counts without the time in which the own thread was busy.
 """
 
 from __future__ import annotations
 
 import math
 import struct
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
@@ -21,7 +22,7 @@ from kvstore.shared.meters import Histogram
 PING: Final = 41
 """Request between members: nothing -> the sum of the receiver's delays as a f32; older versions answer with nothing."""
 INTERVAL_S: Final = 0.09
-"""Between two measurements while there are writes: each heartbeat of 100 ms. Only the leader pings so often."""
+"""Between two measurements while there are writes: each heartbeat of 100 ms. Only voters ping one another so often."""
 IDLE_INTERVAL_S: Final = 0.49
 TIMEOUT_S: Final = 5.0
 PINGS: Final = 3  # of which the shortest counts
@@ -88,7 +89,8 @@ class MemberDelays:
             return False
         self._measured_at = now
         self.own = Delay(self._disk_s(now), self._processor_s(), self._majority_s())
-        pinged: Iterable[int] = driver.node.conf.voters if driver.is_leader else ()
+        voters = driver.node.conf.voters
+        pinged: Iterable[int] = voters if driver.member_id in voters else ()
         if now - self._all_pinged_at >= IDLE_INTERVAL_S:
             self._all_pinged_at, pinged = now, self._peers.peer_ids
         for node_id in self._peers.peer_ids:
@@ -122,7 +124,7 @@ class MemberDelays:
         return times[len(times) // 2] if times else _UNKNOWN[0]
 
     def _ping(self, node_id: int) -> None:
-        sent_at = self._clock()
+        sent_at, busy_s = self._clock(), sum(self._scheduled_s())
         self._asked.add(node_id)
 
         def answered(payload: bytes | None, problem: Exception | None) -> None:
@@ -132,8 +134,9 @@ class MemberDelays:
                 self.others.pop(node_id, None)
                 return
             took = self._clock() - sent_at
+            own_s = sum(self._scheduled_s()) - busy_s
             self._peers.meter(node_id).round_trip.observe(took)
-            self._round_trips.setdefault(node_id, deque(maxlen=PINGS)).append(took)
+            self._round_trips.setdefault(node_id, deque(maxlen=PINGS)).append(max(0.0, took - own_s))
             if payload and len(payload) == _SECONDS.size:
                 (self.others[node_id],) = _SECONDS.unpack(payload)
 
@@ -142,10 +145,10 @@ class MemberDelays:
 
 def thread_times() -> tuple[float, float]:
     """The seconds that this thread has run, and that it has waited for a processor: behind other processes, or because
-    its control group was throttled. Zeroes where the system does not tell."""
+    its control group was throttled. The latter is 0 where the system does not tell."""
     try:
         with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
-            ran_ns, waited_ns = file.read(100).split()[:2]
-    except (OSError, ValueError):
-        return 0.0, 0.0
-    return int(ran_ns) / 1e9, int(waited_ns) / 1e9
+            waited_ns = int(file.read(100).split()[1])
+    except (OSError, ValueError, IndexError):
+        waited_ns = 0
+    return time.thread_time(), waited_ns / 1e9

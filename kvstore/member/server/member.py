@@ -64,7 +64,7 @@ from kvstore.member.wal.disk import Disk, RealDisk
 from kvstore.member.wal.log import Wal, WalError, WalMetadata
 from kvstore.pb.etcdserverpb_pb2 import CompactionRequest, Member
 from kvstore.transport.tls.errors import TlsError
-from kvstore.transport.wire.protocol import WriteScheduler
+from kvstore.transport.wire.protocol import ReadQueue, WriteScheduler
 from kvstore.version import COMPILED, ETCD_VERSION, VERSION
 from raft import ConfState
 from raft.membership import EMPTY_CONF
@@ -429,6 +429,7 @@ class MemberServer:
             tls_acceptor=self._client_acceptor,
             call_metrics=call_metrics,
             write_scheduler=write_scheduler,
+            read_queue=ReadQueue(loop, is_behind=lambda: replica.driver.unapplied > 0),
         )
         cutover.begin(self._servers, self._http)
 
@@ -452,6 +453,8 @@ class MemberServer:
         self._schedule_tick(due)
         replica, driver = self._replica, self._replica.driver
         replica.member.tick(self._loop.time() - due)
+        if self.machine.storage.write_buffer.is_partial:
+            gc.collect()  # a large entry fills long lists, and few objects: later they would all be visited at once
         replica.leaderless.tick()
         self._tokens.tick()
         self._weekly_check.tick(self._loop.time())

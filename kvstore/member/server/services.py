@@ -27,7 +27,7 @@ from kvstore.member.state.machine import StateMachine
 from kvstore.rpc import Methods
 from kvstore.transport.wire.call_metrics import CallMetrics
 from kvstore.transport.wire.limits import Limits
-from kvstore.transport.wire.protocol import WriteScheduler
+from kvstore.transport.wire.protocol import ReadQueue, WriteScheduler
 from kvstore.transport.wire.server import BACKLOG, Server, serve
 
 if TYPE_CHECKING:
@@ -49,6 +49,7 @@ async def listen(
     tls_acceptor: TlsAcceptor | None,
     call_metrics: CallMetrics,
     write_scheduler: WriteScheduler,
+    read_queue: ReadQueue,
 ) -> list[Server]:
     """sockets: for each address of --listen-client-urls, then of --listen-client-http-urls. If there are any of the
     latter, only they serve HTTP/1.1."""
@@ -75,6 +76,7 @@ async def listen(
             add_tls=add_tls,
             call_metrics=call_metrics,
             write_scheduler=write_scheduler,
+            read_queue=read_queue,
         )
         servers.append(server)
     return servers

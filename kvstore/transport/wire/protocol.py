@@ -42,6 +42,8 @@ THROTTLE_DELAY_S: Final = 0.002
 """Delay before reading more from a throttled client, producing more replies for a slow reader, or cancelling more calls
 of a closed connection. Longer than one put, so that other clients get a turn."""
 READ_SLICE_S: Final = 0.003
+CLOSE_S: Final = 0.00003
+"""What it takes to close a socket. The event loop does that later, where it cannot be measured."""
 THROTTLE_ONLY_IF_OTHERS_WITHIN_S: Final = 0.05
 """If no other connection was active for this long, throttled clients are not delayed."""
 
@@ -246,6 +248,18 @@ class WireProtocol(asyncio.Protocol):
         protocol.connection_made(self._transport)
         protocol.data_received(data)
 
+    def eof_received(self) -> bool:
+        """True: it is closed later, because thousands may end at the same moment."""
+        if self._read_queue.time.left > 0:
+            self._read_queue.time.charge(CLOSE_S)
+            return False
+        self._read_queue.add(self._close)
+        return True
+
+    def _close(self) -> None:
+        self._read_queue.time.charge(CLOSE_S)
+        self._end()
+
     def connection_lost(self, error: Exception | None) -> None:
         self._shared.connections.discard(self)
         for timer in (self._timer, self._keepalive):
@@ -395,10 +409,18 @@ class ReadQueue:
     all clients that lost another member. Small input of many connections is handled at once, as usual.
 
     Connections that are new in the queue go first. Those that have more to do than was done at once follow, in turns.
+    While the server is behind with what it has accepted, only one of these goes on in each iteration: the more they
+    hand in, the longer others would wait behind it.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float] = perf_counter) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        clock: Callable[[], float] = perf_counter,
+        is_behind: Callable[[], bool] = bool,
+    ) -> None:
         self._loop = loop
+        self._is_behind = is_behind
         self.time = TimeSlice(READ_SLICE_S, clock, loop.call_soon)
         self._new: deque[Callable[[], None]] = deque()
         self._old: deque[Callable[[], None]] = deque()
@@ -428,7 +450,7 @@ class ReadQueue:
             self._call(self._new.popleft())
         # Without those that are added meanwhile, because they had their turn.
         for number in range(len(self._old)):
-            if number and self.time.left <= 0:
+            if number and (self.time.left <= 0 or self._is_behind()):
                 break
             self._call(self._old.popleft())
         if self._new or self._old:

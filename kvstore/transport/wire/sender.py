@@ -131,8 +131,7 @@ class Sender:
             self.reply(stream, b"".join(parts))
 
     def _reply_large(self, stream: Stream, framed: Sequence[bytes]) -> None:
-        for part in framed:
-            self.send_message(stream, part)
+        self.send_parts(stream, framed)
         self._unsent_bytes += stream.pending_bytes  # output will be taken: the headers are on it
         self.finish(stream, 0, "")
 
@@ -177,9 +176,18 @@ class Sender:
             stream.window -= size
             self.emit(FRAME.pack(size >> 8, size & 0xFF, h2.DATA, 0, stream.number) + framed)
             return
+        self._queue(stream, (framed,), size)
+
+    def send_parts(self, stream: Stream, framed: Sequence[bytes]) -> None:
+        """send_message() for a large message in parts, of which the first is its prefix."""
+        self.send_message(stream, framed[0])
+        if not stream.cancelled:
+            self._queue(stream, framed[1:], sum(map(len, framed)) - len(framed[0]))
+
+    def _queue(self, stream: Stream, parts: Sequence[bytes], size: int) -> None:
         if stream.pending is None:
             stream.pending = deque()
-        stream.pending.append(framed)
+        stream.pending.extend(filter(None, parts))
         stream.pending_bytes += size
         self._queued_bytes += size
         self._call_metrics.queued_bytes += size
@@ -537,8 +545,7 @@ class Stream:
             self.send(b"".join(parts))
         elif not self.cancelled and self.trailers is None:
             self.head.counts.sent += 1
-            for part in (PREFIX.pack(0, size), *parts):
-                self.send_data(part)
+            self.connection.sender.send_parts(self, (PREFIX.pack(0, size), *parts))
 
     def send_all(self, messages: Sequence[bytes | bytearray]) -> None:
         if messages and not self.cancelled and self.trailers is None:

@@ -85,6 +85,7 @@ async def serve(
     add_tls: AddTls | None = None,
     call_metrics: CallMetrics | None = None,
     write_scheduler: WriteScheduler | None = None,
+    read_queue: ReadQueue | None = None,
 ) -> Server:
     """Serves gRPC on a bound socket. With http1_factory it serves HTTP/1.1 too, and with add_tls all of it over TLS."""
     loop, limits = asyncio.get_running_loop(), limits or Limits()
@@ -94,7 +95,7 @@ async def serve(
         http1_factory,
         call_metrics or CallMetrics(),
         write_scheduler or WriteScheduler(loop),
-        ReadQueue(loop),
+        read_queue or ReadQueue(loop),
         AddressPenalties(limits.penalty_s),
     )
     protocol = partial(WireProtocol, shared)

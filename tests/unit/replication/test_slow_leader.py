@@ -125,18 +125,21 @@ def test_members_that_stop_answering_are_not_taken_for_quick(member):
     assert member.transfers == []
 
 
-def test_only_a_leader_with_writes_pings_at_each_tick(member):
+def test_only_a_voter_with_writes_pings_at_each_tick(member):
     def pings(**options):
         before = member.peers.pings
         member.run(10, **options)
         return member.peers.pings - before
 
     assert (pings(), pings(sync_s=None)) == (160, 40)
-    member.driver.is_leader = False
+    member.node.conf = ConfState(voters=(2, 3), learners=(1,))
     assert pings() == 40
 
 
-@pytest.mark.skipif(not thread_times()[0], reason="this system does not count waits for a processor")
+@pytest.mark.skipif(
+    not os.path.exists("/proc/thread-self/schedstat"),
+    reason="this system does not count waits for a processor",
+)
 def test_the_wait_behind_another_process_is_counted():
     cores = os.sched_getaffinity(0)
     os.sched_setaffinity(0, {min(cores)})
@@ -159,6 +162,13 @@ def test_a_leader_with_a_slow_network_hands_over(member):
     member.peers.round_trip_s[3] = SLOW
     member.run((SLOW_INTERVALS + PINGS) * TICK_S)
     assert member.transfers == [3]
+
+
+def test_the_leader_s_own_turns_are_no_slow_network(member):
+    member.peers.round_trip_s = {2: SLOW, 3: SLOW}
+    member.delays._scheduled_s = lambda: (member.peers.clock, 0.0)  # busy for as long as the pings take
+    member.run(10)
+    assert member.transfers == []
 
 
 def test_a_disk_that_hangs_counts_before_it_has_answered(member):

@@ -1,11 +1,12 @@
 """Connections share the event loop's time: what each may do in one iteration, and when it writes."""
 
+from functools import partial
 from itertools import count
 
 import pytest
 
 from kvstore.transport.wire.limits import Limits
-from kvstore.transport.wire.protocol import READ_SLICE_S, ReadQueue, WriteScheduler
+from kvstore.transport.wire.protocol import CLOSE_S, READ_SLICE_S, ReadQueue, WriteScheduler
 from tests.unit.wire.fake_loop import FakeLoop
 from tests.unit.wire.peer import HOLD
 from tests.unit.wire.test_protocol import START, sides
@@ -93,3 +94,28 @@ def test_an_exception_of_one_connection_does_not_stop_the_others(shared):
     loop.iterate()
     assert done == [1]
     assert [type(each["exception"]) for each in loop.problems] == [ZeroDivisionError]
+
+
+def test_busy_connections_wait_while_the_server_is_behind():
+    loop, done, behind = FakeLoop(), [], [True]
+    queue = ReadQueue(loop, lambda: 0.0, is_behind=lambda: behind[0])
+    for name in "abcd":
+        queue.add(partial(done.append, name))
+    for name in "xy":
+        queue.add(partial(done.append, name), is_new=True)
+    loop.iterate()
+    assert done == ["x", "y", "a"]
+    behind[0] = False
+    loop.iterate()
+    assert done[3:] == ["b", "c", "d"]
+
+
+def test_connections_that_end_together_are_closed_in_several_iterations(sides):
+    first = sides(greet=True, clock=lambda: 0.0)
+    connections = [sides(greet=True, after=first) for _ in range(round(2.5 * READ_SLICE_S / CLOSE_S))]
+    late = [side for side in connections if side.protocol.eof_received()]
+    assert len(late) == pytest.approx(1.5 * READ_SLICE_S / CLOSE_S, abs=1)
+    first.loop.iterate()
+    assert 0 < sum(side.transport.is_closing() for side in late) < len(late)
+    first.loop.iterate()
+    assert all(side.transport.is_closing() for side in late)
