@@ -132,7 +132,12 @@ def main():
     parser.add_argument("cases", nargs="*", metavar="CASE", help="which (default: all)")
     parser.add_argument("--turns", type=int, default=3, help="how often each server is measured (default: 3)")
     parser.add_argument("--quick", action="store_true", help="small loads, for a look")
-    parser.add_argument("--keys", type=int, default=1_000_000, help="of the case large (default: 1000000)")
+    parser.add_argument(
+        "--keys",
+        type=int,
+        default=1_000_000,
+        help="of the case large; with fewer, fairness leaves out 10 x (default: 1000000)",
+    )
     parser.add_argument(
         "--rows",
         default="",

@@ -2,381 +2,40 @@
 a client with one small put at a time waits beside it.
 
 Turns are measured in CPU time, by members that measure themselves (metered_member.py), so other load on the machine
-changes little. The wait is real time, of usual members, and compares with etcd. Every call that a client can make is
-here, and what members do by themselves, with ordinary amounts of data and with ten times as much.
+changes little. The wait is real time, of usual members, and compares with etcd. The calls (fairness_calls.py) meet
+ordinary amounts of data, and ten times as much.
 """
 
 import asyncio
 import contextlib
-import itertools
 import re
 import struct
 import sys
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
-
-import aiohttp
 
 from benchmarks.bench import leader_of
+from benchmarks.fairness_calls import (
+    CALLS,
+    KV,
+    LIMIT_S,
+    MAINTENANCE,
+    PUT_OP,
+    TENFOLD,
+    USUAL,
+    Scene,
+    fill,
+    lead_again,
+)
 from benchmarks.figures import KVSTORE, Figure
-from benchmarks.leases import grant_leases
 from benchmarks.light_client import LightClient
 from benchmarks.load import LoadFailed
 from benchmarks.raw_client import CallFailed, RawConnection
-from benchmarks.unary import TXN, group_in_txns, pipeline
-from benchmarks.watch import WATCH, EventCounter
-from kvstore.client.methods import ANNOUNCE
 from kvstore.pb import etcdserverpb_pb2 as pb
-from kvstore.pb.authpb_pb2 import Permission
-from kvstore.pb.overview_pb2 import OverviewRequest
-from kvstore.pb.quota_pb2 import QuotaSetRequest
-from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest
 from tools.programs import Programs
-
-KV, LEASE, AUTH = "/etcdserverpb.KV/", "/etcdserverpb.Lease/", "/etcdserverpb.Auth/"
-MAINTENANCE = "/etcdserverpb.Maintenance/"
-VALUE_BYTES = 64
-OVERVIEW = "/kvstore.v1.Overview/Watch"
-LEASE_TTL_S = 3_600
-FULL_LEASE = 1
-MISSED = 100
-"""Changes of 1 kB that each watcher missed."""
-STREAMS_OF_A_CONNECTION = 10
-LIMIT_S = 300.0
-ALL = {"key": b"k/", "range_end": b"k0"}
-
-
-@dataclass(frozen=True)
-class Sizes:
-    keys: int
-    leases: int
-    watchers: int
-    users: int
-
-    def __str__(self):
-        return f"{self.keys:,} keys, {self.leases:,} leases, {self.watchers:,} watchers, {self.users:,} users"
-
-
-USUAL = Sizes(100_000, 10_000, 1_000, 100)
-TENFOLD = Sizes(1_000_000, 100_000, 10_000, 1_000)
-
-
-@dataclass
-class Scene:
-    """A filled cluster, as the calls see it. endpoint: the leader's."""
-
-    endpoint: str
-    connection: RawConnection
-    sizes: Sizes
-    watchers: list[RawConnection] = field(default_factory=list)
-
-    async def ask(self, path, request, reply):
-        async with asyncio.timeout(LIMIT_S):
-            return reply.FromString(await self.connection.ask(path, request.SerializeToString()))
-
-    async def stream(self, path, *requests, messages=0):
-        """Sends the requests on one stream. Returns the number of messages when it ends, or after `messages` of
-        them."""
-        done = asyncio.get_running_loop().create_future()
-        count = itertools.count(1)
-
-        def on_message(_):
-            if next(count) == messages and not done.done():
-                done.set_result("")
-
-        number = self.connection.open(path, on_message, lambda status: done.done() or done.set_result(status))
-        for request in requests:
-            self.connection.send(
-                number, request.SerializeToString(), end=not messages and request is requests[-1]
-            )
-        async with asyncio.timeout(LIMIT_S):
-            if status := await done:
-                raise CallFailed(f"{path}: {status}")
-        if messages:
-            self.connection.reset(number)
-        return next(count) - 1
-
-
-Work = Callable[[Scene], Awaitable[object]]
-
-
-def unary(path, request):
-    async def work(scene):
-        async with asyncio.timeout(LIMIT_S):
-            await scene.connection.ask(path, request.SerializeToString())
-
-    return work
-
-
-def ranges(**options):
-    return unary(KV + "Range", pb.RangeRequest(**{**ALL, **options}))
-
-
-def txn(count, op, **others):
-    return unary(KV + "Txn", pb.TxnRequest(success=[op] * count, **others))
-
-
-SORTED = pb.RequestOp(
-    request_range=pb.RangeRequest(**ALL, limit=10, sort_order="ASCEND", sort_target="VALUE", keys_only=True)
-)
-PUT_OP = pb.RequestOp(request_put=pb.PutRequest(key=b"other", value=b"v"))
-
-
-async def puts_in_txns(scene):
-    puts = (pb.PutRequest(key=b"other/%d" % number, value=b"v" * 256) for number in range(128 * 64))
-    await pipeline([scene.connection], TXN, group_in_txns(puts, 128), 64)
-
-
-async def open_watches(scene, start_revision=0, missed=0):
-    """Each watcher has a stream of its own. missed: how many events it gets before the others count it."""
-    loop = asyncio.get_running_loop()
-    done = loop.create_future()
-    left = scene.sizes.watchers
-    create = pb.WatchCreateRequest(key=b"watched", start_revision=start_revision)
-    request = pb.WatchRequest(create_request=create).SerializeToString()
-
-    def watcher():
-        wanted = missed
-
-        def on_message(message):
-            nonlocal wanted, left
-            if wanted < 0:
-                return
-            wanted -= len(pb.WatchResponse.FromString(message).events) if missed else 0
-            if wanted <= 0:
-                wanted, left = -1, left - 1
-                if not left:
-                    done.set_result(None)
-
-        return on_message
-
-    for number in range(scene.sizes.watchers):
-        if number % STREAMS_OF_A_CONNECTION == 0:
-            scene.watchers.append(await RawConnection.connect(scene.endpoint))
-        scene.watchers[-1].open(WATCH, watcher(), None, request)
-    async with asyncio.timeout(LIMIT_S):
-        await done
-
-
-async def end_watches(scene):
-    for connection in scene.watchers:
-        connection.close()
-    scene.watchers.clear()
-    await asyncio.sleep(0.5)
-
-
-async def put_to_watchers(scene):
-    for _ in range(10):
-        await scene.connection.ask(
-            KV + "Put", pb.PutRequest(key=b"watched", value=b"v" * 256).SerializeToString()
-        )
-        await asyncio.sleep(0.2)
-
-
-async def miss_changes(scene):
-    put = pb.PutRequest(key=b"watched", value=b"v" * 1_000)
-    replies = [await scene.ask(KV + "Put", put, pb.PutResponse) for _ in range(MISSED)]
-    return int(replies[0].header.revision)
-
-
-async def come_back(scene):
-    await open_watches(scene, await miss_changes(scene), MISSED)
-
-
-async def watch_history(scene):
-    """The first version of every key."""
-    connection = await RawConnection.connect(scene.endpoint)
-    counter = EventCounter(scene.sizes.keys)
-    create = pb.WatchCreateRequest(key=b"k/", range_end=b"k0", start_revision=2)
-    connection.open(
-        WATCH, counter.on_message, None, pb.WatchRequest(create_request=create).SerializeToString()
-    )
-    async with asyncio.timeout(LIMIT_S):
-        await counter.complete
-    connection.close()
-
-
-async def renew(scene):
-    requests = [pb.LeaseKeepAliveRequest(ID=2 + number) for number in range(scene.sizes.leases - 1)]
-    for start in range(0, len(requests), 5_000):
-        some = requests[start : start + 5_000]
-        await scene.stream(LEASE + "LeaseKeepAlive", *some, messages=len(some))
-
-
-async def expire(scene):
-    """As many leases as there are, with a key each, end at the same time."""
-    first, ttl_s = 1 << 40, 10 + scene.sizes.leases // 1_000  # until all have their key
-    await grant_leases([scene.connection], first, scene.sizes.leases, ttl_s)
-    puts = (
-        pb.PutRequest(key=b"ending/%d" % n, value=b"v", lease=first + n) for n in range(scene.sizes.leases)
-    )
-    await pipeline([scene.connection], TXN, group_in_txns(puts, 100), 4)
-    count = pb.RangeRequest(key=b"ending/", range_end=b"ending0", count_only=True)
-    async with asyncio.timeout(LIMIT_S):
-        while (await scene.ask(KV + "Range", count, pb.RangeResponse)).count:  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
-
-
-async def announce(scene):
-    """Instances arrive all at once, each on a stream of its own."""
-    announced = asyncio.Event()
-    left = scene.sizes.watchers
-    connections = [await RawConnection.connect(scene.endpoint) for _ in range(10)]
-
-    def on_message(_):
-        nonlocal left
-        left -= 1
-        if not left:
-            announced.set()
-
-    for number in range(left):
-        what = Announcement(
-            key=b"/services/web/10.0.%d.%d:80" % divmod(number, 256),
-            value=b'{"state": "ready"}',
-            lease_id=(1 << 41) + number,
-            ttl_ms=600_000,
-            grace_ms=0,
-        )
-        request = AnnounceRequest(announce=what).SerializeToString()
-        connections[number % 10].open(ANNOUNCE.path, on_message, None, request)
-    async with asyncio.timeout(LIMIT_S):
-        await announced.wait()
-    for connection in connections:
-        connection.close()
-    await asyncio.sleep(2)
-
-
-def page(path, body=""):
-    async def work(scene):
-        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(LIMIT_S)) as session:
-            call = session.post if body else session.get
-            async with call(f"http://{scene.endpoint}{path}", data=body or None) as response:
-                async for _ in response.content.iter_any():
-                    pass
-                if response.status != 200:
-                    raise CallFailed(f"{path}: {response.status}")
-
-    return work
-
-
-async def change_permissions(scene):
-    """Everybody has the role, and all watches are checked again."""
-    for key in (b"a", b"b", b"c"):
-        grant = pb.AuthRoleGrantPermissionRequest(
-            name="team", perm=Permission(permType=Permission.READWRITE, key=key)
-        )
-        await scene.ask(AUTH + "RoleGrantPermission", grant, pb.AuthRoleGrantPermissionResponse)
-
-
-async def compact(scene):
-    reply = await scene.ask(KV + "Range", pb.RangeRequest(key=b"k"), pb.RangeResponse)
-    request = pb.CompactionRequest(revision=reply.header.revision, physical=True)
-    await scene.ask(KV + "Compact", request, pb.CompactionResponse)
-
-
-async def rewrite(scene):
-    await fill_keys(scene.connection, scene.sizes.keys // 10)
-    await asyncio.sleep(6)
-
-
-async def delete_watched(scene):
-    """A tenth of the keys. The reply has their values, and so has a watcher of the range."""
-    tenth = {"key": b"k/", "range_end": b"k/%08d" % (scene.sizes.keys // 10)}
-    create = pb.WatchRequest(create_request=pb.WatchCreateRequest(**tenth, prev_kv=True))
-    watched = asyncio.ensure_future(scene.stream(WATCH, create, messages=2))
-    await asyncio.sleep(0.1)
-    await unary(KV + "DeleteRange", pb.DeleteRangeRequest(**tenth, prev_kv=True))(scene)
-    await watched
-    await asyncio.sleep(1)
-
-
-async def wait(scene):
-    await asyncio.sleep(6)
-
-
-@dataclass(frozen=True)
-class Call:
-    name: str
-    work: Work
-    on_etcd: bool = True
-
-
-CALLS = (
-    Call("nothing else, for 6 s", wait),
-    Call("get of one key", unary(KV + "Range", pb.RangeRequest(key=b"k/00000000"))),
-    Call("range: all keys", ranges()),
-    Call("range: the first ten", ranges(limit=10)),
-    Call("range: their number", ranges(count_only=True)),
-    Call("range: names only", ranges(keys_only=True)),
-    Call("range: ten by value", ranges(limit=10, sort_order="ASCEND", sort_target="VALUE")),
-    Call("range: ten by revision, the last first", ranges(limit=10, sort_order="DESCEND", sort_target="MOD")),
-    Call("range: the last ten keys", ranges(limit=10, sort_order="DESCEND")),
-    Call("range: all by value", ranges(sort_order="ASCEND", sort_target="VALUE")),
-    Call("range: all, the last first", ranges(sort_order="DESCEND")),
-    Call("range: filtered by revision", ranges(min_mod_revision=1 << 40)),
-    Call(
-        "range stream: all keys",
-        lambda scene: scene.stream(KV + "RangeStream", pb.RangeRequest(**ALL)),
-        False,
-    ),
-    Call("20 ranges by value in a transaction", txn(20, SORTED)),
-    Call(
-        "20 ranges by value beside a put",
-        unary(KV + "Txn", pb.TxnRequest(success=[PUT_OP, *[SORTED] * 20])),
-    ),
-    Call(
-        "compare of all keys, then a put",
-        txn(1, PUT_OP, compare=[pb.Compare(**ALL, target="VERSION", result="GREATER", version=0)]),
-    ),
-    Call("64 transactions of 128 puts", puts_in_txns),
-    Call("put of 1.4 MB", unary(KV + "Put", pb.PutRequest(key=b"large", value=b"v" * 1_400_000))),
-    Call("leases: list", unary(LEASE + "LeaseLeases", pb.LeaseLeasesRequest())),
-    Call("leases: renewal of all", renew),
-    Call(
-        "leases: keys of a full one",
-        unary(LEASE + "LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=FULL_LEASE, keys=True)),
-    ),
-    Call("leases: end of a full one", unary(LEASE + "LeaseRevoke", pb.LeaseRevokeRequest(ID=FULL_LEASE))),
-    Call("leases: as many end at once", expire),
-    Call("watches: open all", open_watches),
-    Call("watches: a put for all", put_to_watchers),
-    Call("auth: a permission of everybody", change_permissions),
-    Call("watches: end of all", end_watches),
-    Call("watches: come back after 100 changes", come_back),
-    Call("watches: end of all again", end_watches),
-    Call("watches: one, of all that ever was", watch_history),
-    Call("instances: arrive at once, and end", announce, False),
-    Call("auth: list of users", unary(AUTH + "UserList", pb.AuthUserListRequest())),
-    Call("auth: end of everybody's role", unary(AUTH + "RoleDelete", pb.AuthRoleDeleteRequest(role="team"))),
-    Call("status", unary(MAINTENANCE + "Status", pb.StatusRequest())),
-    Call("hash of the keys", unary(MAINTENANCE + "HashKV", pb.HashKVRequest())),
-    Call("hash of the database", unary(MAINTENANCE + "Hash", pb.HashRequest())),
-    Call("snapshot", lambda scene: scene.stream(MAINTENANCE + "Snapshot", pb.SnapshotRequest())),
-    Call("defragment", unary(MAINTENANCE + "Defragment", pb.DefragmentRequest())),
-    Call("compaction", compact),
-    Call("txn: a tenth of the keys, 100 in each", rewrite),
-    Call("compaction after a tenth has changed", compact),
-    Call("member list", unary("/etcdserverpb.Cluster/MemberList", pb.MemberListRequest())),
-    Call(
-        "quota on all keys",
-        unary("/kvstore.v1.Quota/Set", QuotaSetRequest(prefix=b"k/", keys_max=1 << 40)),
-        False,
-    ),
-    Call("/health", page("/health")),
-    Call("/metrics", page("/metrics")),
-    Call("/console", page("/console"), False),
-    Call(
-        "the console's overview", lambda scene: scene.stream(OVERVIEW, OverviewRequest(), messages=1), False
-    ),
-    Call("JSON: all keys", page("/v3/kv/range", '{"key": "ay8=", "range_end": "azA="}')),
-    Call("delete of a tenth, watched, with values", delete_watched),
-    Call("delete of all other keys", unary(KV + "DeleteRange", pb.DeleteRangeRequest(**ALL))),
-)
 
 
 async def measure(bench):
     figures = []
-    for sizes in bench.size((USUAL, TENFOLD), (USUAL,)):
+    for sizes in bench.size((USUAL, TENFOLD), (USUAL,))[: 1 + (bench.keys >= TENFOLD.keys)]:
         busy = {}
         waits = {}
         for server in bench.alternate():
@@ -422,20 +81,26 @@ class Meters:
             with path.open("r+b") as file:
                 file.write(bytes(8))
 
-    def longest_ms(self):
-        return 1e3 * max(struct.unpack("d", path.read_bytes())[0] for path in self._folder.glob("*.turn"))
+    def longest_ms(self, without=()):
+        """without: members that do not count."""
+        left_out = {f"{member.program.pid}.turn" for member in without}
+        paths = [path for path in self._folder.glob("*.turn") if path.name not in left_out]
+        return 1e3 * max(struct.unpack("d", path.read_bytes())[0] for path in paths)
 
 
 async def measure_calls(bench, cluster, sizes, meters, on_etcd):
     """Yields for each call its name, the longest turn and the longest wait, in milliseconds."""
     leader = await leader_of(cluster)
-    scene = Scene(leader.endpoint, await RawConnection.connect(leader.endpoint), sizes)
+    scene = Scene(leader.endpoint, await RawConnection.connect(leader.endpoint), sizes, cluster)
     await fill(bench, scene)
     term, beside = await term_of(scene), LightClient(leader.endpoint)
     await beside.start()
     for call in CALLS:
         if (on_etcd and not call.on_etcd) or not re.search(bench.rows, call.name):
             continue
+        if call.needs_followers and len(cluster.members) == 1:
+            continue
+        scene.behind.clear()
         async with beside:
             if meters is not None:
                 meters.reset()
@@ -445,12 +110,15 @@ async def measure_calls(bench, cluster, sizes, meters, on_etcd):
                 bench.say(f"{call.name}: {type(problem).__name__}: {problem}")
                 await until_it_writes(scene)
             await asyncio.sleep(0.2)
-            busy_ms = meters.longest_ms() if meters is not None else 0.0
+            busy_ms = meters.longest_ms(scene.behind) if meters is not None else 0.0
         before, term = term, await term_of(scene)
         bench.say(
             f"{call.name:<45}{busy_ms:9.1f} ms busy {1e3 * beside.longest_s:9.1f} ms wait"
             + (f"  {term - before} elections" if term != before else "")
         )
+        if len(cluster.members) > 1:
+            await lead_again(scene)
+            term = await term_of(scene)
         yield call.name, busy_ms, 1e3 * beside.longest_s
     await beside.stop()
 
@@ -466,28 +134,3 @@ async def until_it_writes(scene):
 
 async def term_of(scene):
     return int((await scene.ask(MAINTENANCE + "Status", pb.StatusRequest(), pb.StatusResponse)).raftTerm)
-
-
-async def fill_keys(connection, count):
-    value = itertools.cycle(bytes((number,)) * VALUE_BYTES for number in range(7, 251, 9))
-    puts = (pb.PutRequest(key=b"k/%08d" % number, value=next(value)) for number in range(count))
-    await pipeline([connection], TXN, group_in_txns(puts, 100), 32)
-
-
-async def fill(bench, scene):
-    sizes = scene.sizes
-    await fill_keys(scene.connection, sizes.keys)
-    bench.say("keys written")
-    await grant_leases([scene.connection], FULL_LEASE, sizes.leases, LEASE_TTL_S)
-    puts = (pb.PutRequest(key=b"leased/%d" % number, lease=FULL_LEASE) for number in range(sizes.leases))
-    await pipeline([scene.connection], TXN, group_in_txns(puts, 100), 4)
-    await scene.ask(AUTH + "RoleAdd", pb.AuthRoleAddRequest(name="team"), pb.AuthRoleAddResponse)
-    users = [f"user-{number}" for number in range(sizes.users)]
-    add = (
-        pb.AuthUserAddRequest(name=name, options={"no_password": True}).SerializeToString() for name in users
-    )
-    await pipeline([scene.connection], AUTH + "UserAdd", add, 16)
-    grant = (pb.AuthUserGrantRoleRequest(user=name, role="team").SerializeToString() for name in users)
-    await pipeline([scene.connection], AUTH + "UserGrantRole", grant, 16)
-    await asyncio.sleep(6)  # until everything is stored
-    bench.say("filled")

@@ -1,6 +1,6 @@
 """The limits of what a member does in one iteration of its event loop. Tests lower them, to need little data."""
 
-from kvstore.member.state import apply, lease_commands, lessor, mvcc, txn, watch_hub, write_buffer
+from kvstore.member.state import apply, lease_commands, lessor, mvcc, quotas, txn, watch_hub, write_buffer
 
 PIECES = [
     (apply, "COMMANDS_AT_ONCE"),
@@ -10,6 +10,7 @@ PIECES = [
     (lease_commands, "SORTED_AT_ONCE"),
     (lessor, "LEASES_AT_ONCE"),
     (mvcc, "CHANGES_AT_ONCE"),
+    (quotas, "VISITED_AT_ONCE"),
     (txn, "AT_ONCE_MAX"),
     (watch_hub, "JOINED_BYTES_MAX"),
     (watch_hub, "MERGED_BYTES_MAX"),

@@ -57,6 +57,8 @@ from kvstore.shared.meters import HealthMeter, Usages
 from raft.membership import members_of
 
 M = TypeVar("M", bound=Message)
+T = TypeVar("T")
+EACH_AT_ONCE: Final = 100
 HEADER_TAG: Final = b"\x0a"  # field 1 of every response
 Call = UnaryCall | StreamCall
 BEARER = "Bearer "
@@ -191,6 +193,15 @@ class Context:
                 failed(errors.Internal())
 
         self.call_later(delay_s, guarded)
+
+    def for_each(self, items: list[T], work: Callable[[T], None]) -> None:
+        """Calls work() with some hundred items at once, and with the others in later iterations of the event loop.
+        Takes the list over."""
+        for item in items[:EACH_AT_ONCE]:
+            work(item)
+        del items[:EACH_AT_ONCE]
+        if items:
+            self.call_later(0.0, partial(self.for_each, items, work))
 
     def refuse_for_space(self, refused: Callable[[errors.StoreError], None]) -> None:
         """Refuses a write with NoSpace once the alarm that explains it is raised: clients ask for the alarms next."""

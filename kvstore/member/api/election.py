@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from kvstore import errors
+from kvstore.errors import fail
 from kvstore.member.api.context import Context, Then
 from kvstore.member.api.lock_queue import (
     KeyObserver,
@@ -19,6 +21,7 @@ from kvstore.member.api.lock_queue import (
 )
 from kvstore.member.api.server_stream import ServerStream
 from kvstore.member.commands import Kind
+from kvstore.member.state.ranges import Pieces
 from kvstore.member.state.watch_hub import Watcher
 from kvstore.member.state.write_buffer import PUT_COST_BYTES
 from kvstore.pb import v3electionpb_pb2 as pb
@@ -116,15 +119,15 @@ class ElectionService:
     def leader(self, call: UnaryCall, request: pb.LeaderRequest) -> None:
         context = self._context
 
-        def answer() -> None:
+        def answer() -> Pieces[None]:
             context.guard.check(call, request)
-            revision, found = oldest(context.machine, prefix_of(request.name))
+            revision, found = yield from oldest(context.machine, prefix_of(request.name))
             if found is not None:
                 context.reply(call, pb.LeaderResponse(kv=found), revision)
             else:
                 call.fail(Status.UNKNOWN, NO_LEADER)
 
-        context.read(call, answer)
+        context.read(call, lambda: context.long_calls.run(call, answer, partial(fail, call)))
 
 
 def _is_named(call: UnaryCall, request: pb.ProclaimRequest | pb.ResignRequest) -> bool:
@@ -146,7 +149,7 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
     kind = pb.LeaderRequest
 
     def __init__(self, context: Context, call: StreamCall) -> None:
-        KeyObserver.__init__(self, context)
+        KeyObserver.__init__(self, context, call)
         ServerStream.__init__(self, call)
         self._prefix = b""
         self._leader = b""  # the leader's key; b"" without a leader
@@ -169,11 +172,11 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
         if self._watcher is not None:
             self._context.machine.hub.resume(self._watcher)
 
-    def _observe(self) -> None:
+    def _look(self) -> Pieces[None]:
+        machine = self._context.machine
+        revision, found = yield from oldest(machine, self._prefix)
         if self._ended:
             return
-        machine = self._context.machine
-        revision, found = oldest(machine, self._prefix)
         if found is not None:
             self._leader = found.key
             self._send(revision, found)

@@ -10,6 +10,7 @@ ready even before a majority has logged its announcement; if that never happens,
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 from kvstore import log
@@ -23,6 +24,8 @@ from kvstore.rpc import StreamCall
 
 UNREAD_MAX_BYTES: Final = 64 * 1024
 DELAY_S: Final = 0.002
+NOTIFIED_MAX: Final = 200
+"""Routers, those that came first. To tell more would take longer than the log does, from which the others learn it."""
 
 
 class Hints:
@@ -72,11 +75,12 @@ class Hints:
         if not self._listeners:
             return False
         hint = Hint(kind=kind, key=key, value=value, revision=self._machine.revision).SerializeToString()
-        concerned = [
+        interested = (
             stream
             for stream, (start, end) in self._listeners.items()
             if start <= key and (end is None or key < end)
-        ]
+        )
+        concerned = list(islice(interested, NOTIFIED_MAX))
         for stream in concerned:
             stream.send(hint)
         return bool(concerned)

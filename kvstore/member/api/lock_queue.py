@@ -19,10 +19,11 @@ from collections.abc import Callable
 
 from kvstore import errors
 from kvstore.errors import fail
-from kvstore.member.api.context import Context, Then
+from kvstore.member.api.context import Call, Context, Then
 from kvstore.member.commands import Kind
 from kvstore.member.state.apply import Outcome
 from kvstore.member.state.machine import StateMachine
+from kvstore.member.state.ranges import Pieces
 from kvstore.member.state.watch_hub import Watcher
 from kvstore.member.state.write_buffer import LEASE_COST_BYTES, PUT_COST_BYTES
 from kvstore.pb import etcdserverpb_pb2 as pb
@@ -44,26 +45,27 @@ def queue_end(prefix: bytes) -> bytes:
     return prefix[:-1] + b"0"
 
 
-def oldest(machine: StateMachine, prefix: bytes) -> tuple[int, KeyValue | None]:
-    """Returns the store's revision, and the first key in the queue."""
-    revision, found = _first_holder(machine, pb.RangeRequest(key=prefix, sort_order=pb.RangeRequest.ASCEND))
-    if found is not None:
-        found = pb.RangeResponse.FromString(machine.range(pb.RangeRequest(key=found.key))[1]).kvs[0]
-    return revision, found
+def oldest(machine: StateMachine, prefix: bytes) -> Pieces[tuple[int, KeyValue | None]]:
+    """The store's revision, and the first key in the queue."""
+    return _first_holder(machine, pb.RangeRequest(key=prefix, sort_order=pb.RangeRequest.ASCEND))
 
 
-def _first_holder(machine: StateMachine, request: pb.RangeRequest) -> tuple[int, KeyValue | None]:
-    """Reads the keys in the order in which they were created, until one is a holder's, which is returned without its
-    value. request.key: the prefix."""
-    prefix, request.keys_only = request.key, True
+def _first_holder(machine: StateMachine, request: pb.RangeRequest) -> Pieces[tuple[int, KeyValue | None]]:
+    """Reads the keys in the order in which they were created, until one is a holder's. request.key: the prefix. Anybody
+    may name one with a million keys."""
+    prefix = request.key
     request.range_end, request.sort_target, request.limit = queue_end(prefix), pb.RangeRequest.CREATE, 1
     while True:
-        revision, body = machine.range(request)
-        found = pb.RangeResponse.FromString(body).kvs
-        for kv in found:
-            if is_holder(prefix, kv.key, kv.lease):
-                return revision, kv
-        if len(found) < request.limit:
+        revision, parts = yield from machine.in_pieces(request)
+        count = 0
+        for part in parts:
+            if count > 1:
+                yield
+            for kv in pb.RangeResponse.FromString(part).kvs:
+                if is_holder(prefix, kv.key, kv.lease):
+                    return revision, kv
+                count += 1
+        if count < request.limit:
             return revision, None
         request.limit *= 64
 
@@ -89,11 +91,15 @@ class KeyObserver:
     """Base class: reads keys, watches one of them or a range, and reads again on a change. The new read is scheduled
     for later, because no watch may be created while the watch hub notifies."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, call: Call) -> None:
         self._context = context
+        self._caller = call
         self._watcher: Watcher | None = None
 
     def _observe(self) -> None:
+        self._context.long_calls.run(self._caller, self._look, self.refuse)
+
+    def _look(self) -> Pieces[None]:
         raise NotImplementedError
 
     def refuse(self, problem: errors.StoreError) -> None:
@@ -129,7 +135,7 @@ class Waiter(KeyObserver):
         queue: str,
     ) -> None:
         """lease_id 0: a lease of SESSION_TTL_S is granted, which nobody renews. queue: etcd's name for it, in texts."""
-        super().__init__(context)
+        super().__init__(context, call)
         self.prefix = prefix_of(name)
         self.lease_id = lease_id
         self.key = b""
@@ -178,15 +184,18 @@ class Waiter(KeyObserver):
         else:
             self._observe()
 
-    def _observe(self) -> None:
+    def _look(self) -> Pieces[None]:
         """Watches the key just before this one, until it is deleted. Without one this caller is first."""
-        if self._ended:
-            return
         request = pb.RangeRequest(
-            key=self.prefix, sort_order=pb.RangeRequest.DESCEND, max_create_revision=self.revision - 1
+            key=self.prefix,
+            sort_order=pb.RangeRequest.DESCEND,
+            max_create_revision=self.revision - 1,
+            keys_only=True,
         )
         machine = self._context.machine
-        revision, ahead = _first_holder(machine, request)
+        revision, ahead = yield from _first_holder(machine, request)
+        if self._ended:
+            return
         if ahead is not None:
             self._watcher = machine.hub.watch(ahead.key, b"", revision + 1, no_put=True, sink=self)
         else:

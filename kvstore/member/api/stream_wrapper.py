@@ -132,8 +132,8 @@ class RequireLeaderInterceptor:
         if self._leaderless_since is None:
             self._leaderless_since = now
         if now - self._leaderless_since >= self._timeout_s:
-            for stream in list(self._open):
-                stream.fail(errors.NoLeader())
+            streams, self._open = list(self._open), OpenStreams[StreamWrapper]()
+            self._context.for_each(streams, lambda stream: stream.fail(errors.NoLeader()))
 
 
 class GuardedStream(StreamWrapper):

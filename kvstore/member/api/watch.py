@@ -11,6 +11,7 @@ hub stops sending, and reads history again when the client has caught up.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from random import Random
 from time import perf_counter
 from typing import Final
@@ -19,7 +20,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore import errors
 from kvstore.errors import status_of
-from kvstore.member.api.context import Context
+from kvstore.member.api.context import EACH_AT_ONCE, Context
 from kvstore.member.state.auth import Access, Identity
 from kvstore.member.state.protobuf import varint
 from kvstore.member.state.watch_hub import Watcher
@@ -50,6 +51,8 @@ class WatchService:
         self._random = random
         self._streams: dict[int, WatchStream] = {}
         self._next_stream = 0
+        self.unchecked: dict[int, WatchStream] = {}
+        """The streams that were open when permissions changed, and are not checked yet."""
         self.fragment_bytes = context.config.max_request_bytes + (512 << 10)
         self._progress_interval_s = context.config.watch_progress_notify_interval_s
         self._next_progress_check = 0.0  # when to check next which idle watches need a progress response
@@ -70,6 +73,7 @@ class WatchService:
 
     def closed(self, number: int) -> None:
         self._streams.pop(number, None)
+        self.unchecked.pop(number, None)
 
     def response(self, watch_id: int, revision: int, events: bytes) -> bytes:
         """An encoded WatchResponse, which is kept for the next watcher."""
@@ -81,9 +85,17 @@ class WatchService:
         return response
 
     def _permissions_changed(self) -> None:
-        if self.context.auth.enabled:
-            for stream in list(self._streams.values()):
-                stream.check_permissions()
+        """Checks the streams a few at a time. One that is to get events is checked before."""
+        is_checking = bool(self.unchecked)
+        self.unchecked = dict(self._streams) if self.context.auth.enabled else {}
+        if not is_checking:
+            self._check_some()
+
+    def _check_some(self) -> None:
+        for stream in list(islice(self.unchecked.values(), EACH_AT_ONCE)):
+            stream.check_permissions()
+        if self.unchecked:
+            self.context.call_later(0.0, self._check_some)
 
     def tick(self) -> None:
         """Sends progress."""
@@ -150,6 +162,10 @@ class Watch:
 
     def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
         service = self._service
+        if service.unchecked:
+            self._stream.check_permissions()
+        if self.watcher is None:
+            return
         if self.progress_at is not None:
             self.progress_at = service.progress_after(service.context.now())
         if watcher.behind:
@@ -290,7 +306,9 @@ class WatchStream:
 
     def check_permissions(self) -> None:
         """Cancels the watches that the user may not have any more, including those from before authentication was
-        on."""
+        on. Does nothing unless permissions have changed since the last call."""
+        if self.service.unchecked.pop(self._number, None) is None or not self._context.auth.enabled:
+            return
         access = self._access()
         if isinstance(access, errors.StoreError):
             lost, text = list(self.watches.values()), access.text
@@ -343,9 +361,8 @@ class WatchStream:
 
     def _close(self) -> None:
         self.service.closed(self._number)
-        for watch in self.watches.values():
-            self._drop(watch)
-        self.watches.clear()
+        watches, self.watches = list(self.watches.values()), {}
+        self._context.for_each(watches, self._drop)
 
 
 def _fragments(parts: list[bytes], size_max: int) -> Iterator[list[bytes]]:

@@ -31,8 +31,10 @@ def all_true(
     keyspace: Keyspace, compares: Iterable[Compare], now: int, *, marks: bool = False
 ) -> Pieces[bool]:
     """Whether all compares are true at a revision. marks: adds to those of ranges how far they are."""
-    for compare in compares:
+    for number, compare in enumerate(compares):
         if compare.range_end:
+            if number:
+                yield
             holds = yield from _is_true_in_range(keyspace, compare, now, marks)
         else:
             kv = keyspace.get(compare.key, ranges.past(keyspace, now))

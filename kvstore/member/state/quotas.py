@@ -26,11 +26,13 @@ from kvstore.pb.quota_pb2 import PrefixQuota
 
 if TYPE_CHECKING:
     from kvstore.member.state.mvcc import Keyspace
+    from kvstore.member.state.ranges import Pieces
     from kvstore.member.state.tables import Tables
 
 PREFIX_BYTES_MAX: Final = 500
 """Just below LMDB's limit. Keys themselves may be longer."""
 QUOTAS_MAX: Final = 10_000
+VISITED_AT_ONCE: Final = 300
 LIMITS: Final = ("bytes", "keys", "qps")
 
 
@@ -187,7 +189,7 @@ class Quotas:
             _refuse(quota, quota.exceeded(keys, size))
             quota = quota.outer
 
-    def admit_txn(self, keyspace: Keyspace, steps: Sequence[tuple[str, Any]]) -> None:
+    def admit_txn(self, keyspace: Keyspace, steps: Sequence[tuple[str, Any]]) -> Pieces[None]:
         """steps: (name, request) of each operation. Only the result of the transaction counts, so it may free space
         for its own puts. No two operations write the same key, except deletes (checks.py). Raises
         PrefixQuotaExceeded."""
@@ -197,8 +199,10 @@ class Quotas:
                 self._grow(grown, put.key, *growth(put.key, len(put.value), keyspace.current(put.key)))
         if not any(self._by_prefix[prefix].exceeded(*grown[prefix]) for prefix in grown):
             return
-        for key, record in _doomed(keyspace, steps):
-            self._grow(grown, key, -1, -(len(key) + value_size_of(record)))
+        for keys, records in _doomed(keyspace, steps):
+            for key, record in zip(keys, records, strict=True):
+                self._grow(grown, key, -1, -(len(key) + value_size_of(record)))
+            yield
         for prefix in sorted(grown):  # so that all members report the same
             quota = self._by_prefix[prefix]
             _refuse(quota, quota.exceeded(*grown[prefix]))
@@ -212,16 +216,20 @@ class Quotas:
             quota = quota.outer
 
 
-def _doomed(keyspace: Keyspace, steps: Iterable[tuple[str, Any]]) -> Iterator[tuple[bytes, Buffer]]:
-    """The keys that the steps delete, each once, with their newest record."""
-    seen: set[bytes] = set()
-    for kind, request in steps:
-        if kind == "request_delete_range":
-            start, end = key_range(request.key, request.range_end)
-            for key, record in keyspace.scan(start, end):
-                if key not in seen:
-                    seen.add(key)
-                    yield key, record
+def _doomed(
+    keyspace: Keyspace, steps: Iterable[tuple[str, Any]]
+) -> Iterator[tuple[list[bytes], list[bytes]]]:
+    """The keys that the steps delete, each once, and their newest records; some at a time."""
+    deleted = [key_range(step.key, step.range_end) for kind, step in steps if kind == "request_delete_range"]
+    visited_to = b""
+    for start, end in sorted(deleted, key=lambda each: each[0]):
+        at: bytes | None = max(start, visited_to)
+        while at is not None and (end is None or at < end):
+            keys, records, at = keyspace.existing(at, end, VISITED_AT_ONCE)
+            yield keys, records
+        if end is None:
+            return
+        visited_to = max(visited_to, end)
 
 
 def _refuse(quota: Quota, problem: tuple[str, str] | None) -> None:

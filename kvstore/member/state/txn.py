@@ -199,6 +199,8 @@ def _run(writer: KeyCommands, request: TxnRequest) -> bytes | Pieces[bytes | Lat
             return _in_pieces(writer, request)
         steps.append((kind, step))
     _check(writer, steps)
+    if keyspace.quotas is not None:
+        ranges.finish(keyspace.quotas.admit_txn(keyspace, steps))
     parts = [_SUCCEEDED] if succeeded else []
     for kind, step in steps:
         parts.append(_run_step(writer, kind, step))
@@ -206,8 +208,12 @@ def _run(writer: KeyCommands, request: TxnRequest) -> bytes | Pieces[bytes | Lat
 
 
 def _in_pieces(writer: KeyCommands, request: TxnRequest) -> Pieces[bytes | LateReply]:
-    path = yield from decide(writer.keyspace, request, writer.keyspace.revision)
-    _check(writer, list(path.operations()))
+    keyspace = writer.keyspace
+    path = yield from decide(keyspace, request, keyspace.revision)
+    steps = list(path.operations())
+    _check(writer, steps)
+    if keyspace.quotas is not None:
+        yield from keyspace.quotas.admit_txn(keyspace, steps)
     return (yield from _PathRunner(writer, path).run(path)).body()
 
 
@@ -220,6 +226,7 @@ def decide(keyspace: Keyspace, request: TxnRequest, now: int, *, marks: bool = F
         if kind == "request_txn":
             nested = yield from decide(keyspace, op.request_txn, now, marks=marks)
             steps.append((kind, nested))
+            yield
         elif kind is not None:
             steps.append((kind, getattr(op, kind)))
     return Path(succeeded, steps)
@@ -248,7 +255,7 @@ def read_only(keyspace: Keyspace, request: TxnRequest) -> Pieces[tuple[int, Part
 
 
 def _check(writer: KeyCommands, steps: Sequence[tuple[str, Any]]) -> None:
-    """Checks all operations that will run. Raises a StoreError."""
+    """Checks all operations that will run, except against quotas. Raises a StoreError."""
     keyspace = writer.keyspace
     for kind, step in steps:
         if kind == "request_put":
@@ -257,8 +264,6 @@ def _check(writer: KeyCommands, steps: Sequence[tuple[str, Any]]) -> None:
             if step.lease and not writer.lease_exists(step.lease):
                 raise errors.LeaseNotFound
     _check_ranges(keyspace, (step.revision for kind, step in steps if kind == "request_range"))
-    if keyspace.quotas is not None:
-        keyspace.quotas.admit_txn(keyspace, steps)
 
 
 def _check_ranges(keyspace: Keyspace, revisions: Iterable[int]) -> None:
@@ -300,7 +305,8 @@ class _PathRunner:
                     reply.parts += _response_in_parts(_DELETE, keyspace.read_revision, body)
                 else:
                     reply.parts.append(_run_step(self._writer, kind, step))
-            if not number % AT_ONCE_MAX:
+            is_long = kind != "request_put" and (kind == "request_txn" or step.range_end)
+            if (is_long and number < len(path.steps)) or not number % AT_ONCE_MAX:
                 yield
         return reply
 

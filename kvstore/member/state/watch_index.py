@@ -5,7 +5,7 @@ A key is looked up in three places. The time does not depend on the number of wa
   - single keys: one dictionary;
   - prefixes, which are most ranges: a dictionary for each length in use, looked up with key[:length];
   - other ranges: sorted by start, in blocks that know their highest end, so that a lookup skips blocks that cannot
-    match. The blocks are rebuilt at the first lookup after a change.
+    match.
 Pure.
 """
 
@@ -43,14 +43,22 @@ class Group:
 Groups = dict[tuple[bool, bool, bool], Group]
 
 
+class _Block:
+    """Ranges as (start, end) in order, and their highest end. b"" stands for no end."""
+
+    def __init__(self, ranges: list[tuple[bytes, bytes]]) -> None:
+        self.ranges = ranges
+        ends = [end for _, end in ranges]
+        self.highest = max(ends) if all(ends) else b""
+
+
 class WatchIndex:
     def __init__(self) -> None:
         self._single: dict[bytes, Groups] = {}
         self._prefixes: dict[int, dict[bytes, Groups]] = {}
         self._lengths: list[int] = []
         self._ranges: dict[KeyRange, Groups] = {}
-        self._blocks: list[tuple[bytes, bytes | None, list[tuple[bytes, bytes | None, Groups]]]] | None = []
-        self._starts: list[bytes] = []
+        self._blocks: list[_Block] = []
         self.watcher_count = 0
 
     def add(self, watcher: Watcher) -> None:
@@ -58,7 +66,7 @@ class WatchIndex:
         groups = table.get(place)
         if groups is None:
             groups = table[place] = {}
-            self._changed(table)
+            self._changed(table, place)
         options = (watcher.no_put, watcher.no_delete, watcher.prev_kv)
         group = groups.get(options)
         if group is None:
@@ -78,7 +86,7 @@ class WatchIndex:
             del table[place][(group.no_put, group.no_delete, group.prev_kv)]
             if not table[place]:
                 del table[place]
-                self._changed(table)
+                self._changed(table, place)
 
     def groups_of(self, key: bytes) -> Iterator[Group]:
         found = self._single.get(key)
@@ -107,35 +115,34 @@ class WatchIndex:
             return self._ranges, key_range(key, range_end)
         return self._prefixes.setdefault(len(prefix), {}), prefix
 
-    def _changed(self, table: dict[Any, Groups]) -> None:
+    def _changed(self, table: dict[Any, Groups], place: bytes | KeyRange) -> None:
         """Called when a table has one range more or less."""
-        if table is self._ranges:
-            self._blocks = None
+        if not isinstance(place, bytes):
+            self._change_block(place)
         elif table is not self._single and len(table) < 2:  # the first or the last of its length
             self._prefixes = {length: each for length, each in self._prefixes.items() if each}
             self._lengths = sorted(self._prefixes)
 
     def _ranges_of(self, key: bytes) -> Iterator[Group]:
-        if self._blocks is None:
-            self._rebuild()
-        assert self._blocks is not None
-        for at in range(bisect.bisect_right(self._starts, key)):
-            _, highest, members = self._blocks[at]
-            if highest is not None and highest <= key:
-                continue
-            for start, end, groups in members:
-                if start <= key and (end is None or key < end):
-                    yield from groups.values()
+        for block in self._blocks:
+            if block.ranges[0][0] > key:
+                return
+            if not block.highest or key < block.highest:
+                for start, end in block.ranges:
+                    if start <= key and (not end or key < end):
+                        yield from self._ranges[start, end or None].values()
 
-    def _rebuild(self) -> None:
-        ordered = sorted(self._ranges.items(), key=lambda each: (each[0][0], each[0][1] or b""))
-        self._blocks = []
-        for at in range(0, len(ordered), BLOCK):
-            members = [(start, end, groups) for (start, end), groups in ordered[at : at + BLOCK]]
-            ends = [end for _, end, _ in members if end is not None]
-            highest = max(ends) if len(ends) == len(members) else None
-            self._blocks.append((members[0][0], highest, members))
-        self._starts = [start for start, _, _ in self._blocks]
+    def _change_block(self, place: KeyRange) -> None:
+        """Adds a range to its block, or removes it."""
+        blocks, entry = self._blocks, (place[0], place[1] or b"")
+        at = max(0, bisect.bisect_right(blocks, entry, key=lambda block: block.ranges[0]) - 1)
+        ranges = blocks[at].ranges if blocks else []
+        if place in self._ranges:
+            bisect.insort(ranges, entry)
+        else:
+            ranges.remove(entry)
+        parts = [ranges[:BLOCK], ranges[BLOCK:]] if len(ranges) > 2 * BLOCK else [ranges]
+        blocks[at : at + 1] = [_Block(part) for part in parts if part]
 
 
 def prefix_of(key: bytes, range_end: bytes) -> bytes | None:

@@ -48,7 +48,7 @@ def test_others_do_not_wait_for_a_long_compare(member, is_nested, last):
     )
     answered(member, TXN, request)
     assert replica.range(b"done").count == (last == b"v")
-    assert steps == []
+    assert len(steps) <= is_nested
 
 
 @pytest.mark.parametrize("seed", range(40))
