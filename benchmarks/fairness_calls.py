@@ -121,6 +121,16 @@ SORTED = pb.RequestOp(
 PUT_OP = pb.RequestOp(request_put=pb.PutRequest(key=b"other", value=b"v"))
 
 
+async def give_up(scene):
+    """Cancels a sorted range when much of it is read."""
+    request = pb.RangeRequest(**ALL, sort_order="ASCEND", sort_target="VALUE").SerializeToString()
+    connection = await RawConnection.connect(scene.endpoint)
+    connection.call(KV + "Range", request, None, None)
+    await asyncio.sleep(scene.sizes.keys / 500_000)
+    connection.close()
+    await asyncio.sleep(scene.sizes.keys / 500_000)
+
+
 async def puts_in_txns(scene):
     puts = (pb.PutRequest(key=b"other/%d" % number, value=b"v" * 256) for number in range(128 * 64))
     await pipeline([scene.connection], TXN, group_in_txns(puts, 128), 64)
@@ -432,6 +442,7 @@ CALLS = (
     Call("range: ten by revision, the last first", ranges(limit=10, sort_order="DESCEND", sort_target="MOD")),
     Call("range: the last ten keys", ranges(limit=10, sort_order="DESCEND")),
     Call("range: all by value", ranges(sort_order="ASCEND", sort_target="VALUE")),
+    Call("range: all by value, given up", give_up),
     Call("range: all, the last first", ranges(sort_order="DESCEND")),
     Call("range: filtered by revision", ranges(min_mod_revision=1 << 40)),
     Call(

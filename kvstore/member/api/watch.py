@@ -102,8 +102,7 @@ class WatchService:
         now = self.context.now()
         if now >= self._next_progress_check:  # not every tick: checking ten thousand streams takes 2 ms
             self._next_progress_check = now + self._progress_interval_s * _PROGRESS_CHECK_SHARE
-            for stream in list(self._streams.values()):
-                stream.notify_progress(now)
+            self.context.for_each(list(self._streams.values()), lambda stream: stream.notify_progress(now))
 
     def progress_after(self, now: float) -> float:
         """The time of an idle watch's next progress response: after the configured interval, plus a random part of up

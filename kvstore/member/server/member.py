@@ -453,8 +453,9 @@ class MemberServer:
         self._schedule_tick(due)
         replica, driver = self._replica, self._replica.driver
         replica.member.tick(self._loop.time() - due)
-        if self.machine.storage.write_buffer.is_partial:
-            gc.collect()  # a large entry fills long lists, and few objects: later they would all be visited at once
+        # The collector counts new objects less freed ones, and a long list as one: it could meet very many at once.
+        if self.machine.storage.write_buffer.is_partial or len(gc.get_objects(0)) > 2 * GARBAGE_THRESHOLDS[0]:
+            gc.collect()
         replica.leaderless.tick()
         self._tokens.tick()
         self._weekly_check.tick(self._loop.time())

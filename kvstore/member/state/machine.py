@@ -273,6 +273,10 @@ class StateMachine:
             self.on_leases()
         # A revision that is written in part is no watcher's yet.
         more = not (self.hub.is_idle or self.keyspace.changing) and self.hub.turn()
+        if self.keyspace.garbage:
+            self.keyspace.garbage.pop()
+        if self.keyspace.garbage or len(self.storage.spent) > 1:
+            more = True
         compaction, write_buffer = self._compaction, self._write_buffer
         if compaction.done or write_buffer.is_partial:
             self._store_if_due()

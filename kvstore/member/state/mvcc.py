@@ -17,7 +17,7 @@ import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count, islice
-from typing import Final
+from typing import Any, Final
 
 from kvstore.member.state.key_counts import KeyCounts
 from kvstore.member.state.key_ranges import UNBOUNDED, Bounds
@@ -98,6 +98,8 @@ class Keyspace:
         self.committed_revision = revision  # up to which the store has everything
         self.listener: Listener | None = None
         self.quotas: Quotas | None = None  # None without quotas
+        self.garbage: list[list[Any]] = []
+        """Left by reads, and freed one list in each turn."""
         self._store = store
         self._write_buffer = write_buffer
         self._counts: KeyCounts | None = None  # created by the first count

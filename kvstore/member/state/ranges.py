@@ -93,17 +93,20 @@ def in_pieces(keyspace: Keyspace, request: RangeRequest, now: int | None = None)
             fields.append(_tail(False, len(fields) // 2))
             return keyspace.revision, [b"".join(fields)]
     held = keyspace.revision if revision is None else revision
+    gathering = Gathering(request)
     keyspace.hold(held)
     try:
-        return (yield from _gather(keyspace, request, revision))
+        return (yield from _gather(keyspace, request, revision, gathering))
     finally:
+        keyspace.garbage += gathering.leftovers
         keyspace.release(held)
 
 
-def _gather(keyspace: Keyspace, request: RangeRequest, revision: int | None) -> Pieces[tuple[int, Parts]]:
+def _gather(
+    keyspace: Keyspace, request: RangeRequest, revision: int | None, gathering: Gathering
+) -> Pieces[tuple[int, Parts]]:
     """in_pieces() for a long range. revision: held; None: the newest."""
     start, end = key_range(request.key, request.range_end)
-    gathering = Gathering(request)
     if request.count_only or (gathering.keys_max and revision is None):
         yield from _learn(keyspace, start, end, revision)
     if request.count_only:
@@ -173,6 +176,12 @@ class Gathering:
     @property
     def left(self) -> int:
         return self.keys_max - self.seen if self.keys_max else 0
+
+    @property
+    def leftovers(self) -> list[list[Any]]:
+        """What is beyond the limit or was given up, if it is too much to be freed at once."""
+        runs = [] if self._chosen is None else [run for run in self._chosen.runs if run]
+        return runs if len(runs) > 1 else []
 
     def keep(self, fields: Sequence[Buffer]) -> None:
         """Adds pairs, as Keyspace.first_fields() returns them. Copies them, because they are valid in this turn

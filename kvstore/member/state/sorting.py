@@ -30,11 +30,11 @@ class Sorted:
         """limit: how many are wanted; 0: all."""
         self._descending = descending
         self._limit = limit
-        self._runs: list[list[tuple[Any, Any]]] = []
+        self.runs: list[list[tuple[Any, Any]]] = []
 
     def add(self, items: list[tuple[Any, Any]]) -> None:
         """Adds some, at most a few thousand. Takes the list over. With a small limit no more than that are kept."""
-        runs, limit = self._runs, self._limit
+        runs, limit = self.runs, self._limit
         if runs and len(runs[-1]) < RUN_MIN:
             items = runs.pop() + items
         items.sort(key=_SORT_KEY, reverse=self._descending)
@@ -44,7 +44,7 @@ class Sorted:
 
     def pieces(self) -> Iterator[list[Any]]:
         """The items, MERGED_AT_ONCE at a time. To be read once, in as many iterations of the event loop."""
-        runs = [_taken(run) for run in self._runs]
+        runs = [_taken(run) for run in self.runs]
         # The type of merge() has no argument for items that can only be compared by a key.
         merged = (
             runs[0]

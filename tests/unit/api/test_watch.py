@@ -6,7 +6,16 @@ from random import Random
 
 import pytest
 
-from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from kvstore.member.api.context import EACH_AT_ONCE
+from kvstore.member.commands import Kind
+from kvstore.pb.etcdserverpb_pb2 import (
+    AuthUserRevokeRoleRequest,
+    PutRequest,
+    WatchCreateRequest,
+    WatchRequest,
+    WatchResponse,
+)
+from kvstore.pb.internal_pb2 import AuthorizedCommand
 from tests.unit.api.harness import ApiHarness
 
 WATCH = "/etcdserverpb.Watch/Watch"
@@ -87,3 +96,23 @@ def test_a_large_revision_is_sent_whole(api, fragment):
     responses = [WatchResponse.FromString(message) for message in call.sent[1:]]
     assert [each.fragment for each in responses] == [True] * fragment + [False]
     assert [event.prev_kv.key for each in responses for event in each.events] == keys
+
+
+def test_a_stream_that_is_not_checked_yet_gets_no_forbidden_event(tmp_path):
+    """After a change of permissions only some streams are checked at once."""
+    api = ApiHarness(str(tmp_path), Random(1))
+    create = WatchRequest(create_request=WatchCreateRequest(key=b"a"))
+    calls = [api.begin(api.metadata("reader"), WATCH, create) for _ in range(3 * EACH_AT_ONCE)]
+    revoke = AuthUserRevokeRoleRequest(name="reader", role="reads")
+    as_member = [(Kind.USER_REVOKE_ROLE, revoke), (Kind.PUT, PutRequest(key=b"a"))]
+    api.replica.apply(
+        *[
+            (Kind.AUTHORIZED, AuthorizedCommand(member=True, kind=kind, payload=each.SerializeToString()))
+            for kind, each in as_member
+        ]
+    )
+    api.replica.turns()
+    assert api.replica.range(b"a").count == 1
+    for call in calls:
+        (last,) = map(WatchResponse.FromString, call.sent[1:])
+        assert last.canceled and not last.events

@@ -149,6 +149,22 @@ def test_the_keys_of_an_instance_go_in_pieces(filled, command, left):
     assert replica.range(b"i", b"j").count == left
 
 
+def test_what_a_transaction_frees_of_a_quota_is_counted_in_pieces(filled):
+    replica, steps = filled("quota"), []
+    replica.do(Kind.QUOTA_SET, QuotaSetRequest(prefix=b"k", keys_max=5))
+    overlapping = [
+        *(put(b"kk%d" % number) for number in range(16)),
+        delete(b"k05", b"k15"),
+        delete(b"k00", b"k10"),
+        delete(b"k03"),
+    ]
+    (refusal,) = replica.apply(
+        (Kind.TXN, pb.TxnRequest(success=overlapping)), between=lambda: steps.append(1)
+    )
+    assert len(steps) > 4
+    assert refusal.text.endswith("20 in use, 1 more asked for")
+
+
 def test_an_entry_of_many_commands_is_applied_in_pieces(filled):
     replica, revisions = filled("batch"), list[int]()
     first = replica.machine.revision

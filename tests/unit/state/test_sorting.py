@@ -23,8 +23,8 @@ def test_equals_sorted(runs, limit, descending, at_once):
             added = [(key, len(items) + number) for number, key in enumerate(run)]
             items += added
             found.add(added[:])
-            assert not 0 < limit <= at_once or sum(map(len, found._runs)) <= limit
-            assert all(len(each) > at_once for each in found._runs[:-1])
+            assert not 0 < limit <= at_once or sum(map(len, found.runs)) <= limit
+            assert all(len(each) > at_once for each in found.runs[:-1])
         wanted = [item for _, item in sorted(items, key=lambda each: each[0], reverse=descending)]
         pieces = list(found.pieces())
     assert [item for piece in pieces for item in piece] == (wanted[:limit] if limit else wanted)

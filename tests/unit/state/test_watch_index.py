@@ -1,0 +1,30 @@
+"""The watchers of a key, among many on ranges that come and go."""
+
+from random import Random
+
+import pytest
+
+from kvstore.member.state import watch_index
+from kvstore.member.state.watch_hub import Watcher
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_ranges_are_found_as_by_looking_at_each(monkeypatch, seed):
+    monkeypatch.setattr(watch_index, "BLOCK", 2)
+    random, index, watchers = Random(seed), watch_index.WatchIndex(), []
+    keys = [b"%02d" % number for number in range(20)]
+    for step in range(600):
+        if watchers and random.random() < (0.3 if step < 300 else 0.8):
+            index.remove(watchers.pop(random.randrange(len(watchers))))
+        else:
+            start, end = sorted(random.sample(keys, 2))
+            watchers.append(
+                Watcher(start, random.choice((end, end, end, b"\0")), 1, False, False, False, None)
+            )
+            index.add(watchers[-1])
+        key = random.choice(keys)
+        found = [watcher for group in index.groups_of(key) for watcher in group.watchers]
+        wanted = [
+            each for each in watchers if each.key <= key and (each.range_end == b"\0" or key < each.range_end)
+        ]
+        assert sorted(found, key=id) == sorted(wanted, key=id)
