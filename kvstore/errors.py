@@ -253,8 +253,8 @@ class PrefixQuotaExceeded(StoreError, status=Status.RESOURCE_EXHAUSTED):
         self.text = f"kvstore: {reason}"
 
 
-class DeletionTooLarge(StoreError, status=Status.RESOURCE_EXHAUSTED):
-    """keys: the memory is used up with this many."""
+class DeletionTooLarge(InvalidRequest):
+    """keys: the memory is used up with this many. It has the status of RequestTooLarge, which no client repeats."""
 
     def __init__(self, keys: int, memory_bytes: int) -> None:
         super().__init__(keys)

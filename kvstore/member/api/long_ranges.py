@@ -19,9 +19,9 @@ from kvstore.pb.etcdserverpb_pb2 import DeleteRangeRequest, TxnRequest
 PASSES_MAX: Final = 3
 LEFT_REVISIONS: Final = 100
 """Another pass looks at what has changed during the last one, if that is more than this."""
-RESERVED_BYTES: Final = 48 << 20
+RESERVED_BYTES: Final = 64 << 20
 """Of the memory: for all that a member does besides."""
-KEY_COST: Final = 450
+KEY_COST: Final = 550
 """Bytes of memory for each deleted key, until it is stored."""
 INLINE_BYTES_MAX: Final = 2_000
 PAGES_BYTES_MAX: Final = 512 << 20
@@ -63,7 +63,7 @@ def prepare(machine: StateMachine, request: TxnRequest) -> Pieces[None]:
 
 def check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Pieces[None]:
     """Raises DeletionTooLarge. Visits no key if all of them would fit."""
-    keyspace, room = machine.keyspace, max(machine.memory_bytes - RESERVED_BYTES, machine.memory_bytes // 4)
+    keyspace, room = machine.keyspace, max(machine.memory_bytes - RESERVED_BYTES, machine.memory_bytes // 5)
     if KEY_COST * keyspace.key_count + 2 * machine.stored_bytes <= room:
         return
     keys = page_bytes = reply_bytes = 0

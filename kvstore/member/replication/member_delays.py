@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import struct
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
@@ -56,7 +55,8 @@ class MemberDelays:
         clock: Callable[[], float],
         scheduled_s: Callable[[], tuple[float, float]],
     ) -> None:
-        """clock: monotonic seconds, more precise than the event loop's. scheduled_s: as thread_times()."""
+        """clock: monotonic seconds, more precise than the event loop's. scheduled_s: how long the thread has run, and
+        how long it has waited for a processor."""
         self._driver = driver
         self._peers = peers
         self._sync_seconds = sync_seconds
@@ -141,14 +141,3 @@ class MemberDelays:
                 (self.others[node_id],) = _SECONDS.unpack(payload)
 
         self._peers.request(node_id, PING, b"", TIMEOUT_S, answered)
-
-
-def thread_times() -> tuple[float, float]:
-    """The seconds that this thread has run, and that it has waited for a processor: behind other processes, or because
-    its control group was throttled. The latter is 0 where the system does not tell."""
-    try:
-        with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
-            waited_ns = int(file.read(100).split()[1])
-    except (OSError, ValueError, IndexError):
-        waited_ns = 0
-    return time.thread_time(), waited_ns / 1e9

@@ -20,7 +20,6 @@ from kvstore.member.peers.snapshot_transfer import SnapshotTransfers
 from kvstore.member.peers.transport import PeerCallbacks, PeerTransport
 from kvstore.member.replication.driver import DriverOptions
 from kvstore.member.replication.leaderless import LeaderlessWarning
-from kvstore.member.replication.member_delays import thread_times
 from kvstore.member.replication.recovery import OlderDataDirectory, Start
 from kvstore.member.replication.snapshots import SnapshotExchange
 from kvstore.member.server import fatal
@@ -30,6 +29,7 @@ from kvstore.member.server.fatal import bootstrapped_text, fail_on_error, fail_w
 from kvstore.member.server.monitoring import Monitoring
 from kvstore.member.server.peer_handshake import PeerHandshake
 from kvstore.member.server.publish import MemberPublisher
+from kvstore.member.server.thread_times import thread_times
 from kvstore.member.settings.config import Config
 from kvstore.member.settings.memory import available_bytes
 from kvstore.member.state.kv_hash import KvHash

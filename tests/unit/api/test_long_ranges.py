@@ -99,7 +99,7 @@ def test_a_deletion_that_does_not_fit_into_memory_is_refused(member, monkeypatch
     monkeypatch.setattr(long_ranges, "KEY_COST", 4 << 20)
     member.replica.machine.memory_bytes = 128 << 20
     status, text = answered(member, path, request_of(b"l")).ended
-    assert status == Status.RESOURCE_EXHAUSTED
+    assert status == Status.INVALID_ARGUMENT
     assert "128 MiB of memory; delete them in parts" in text
     assert member.replica.range(**RANGE).count == 30
     assert answered(member, path, request_of(b"k1")).ended == (0, "")

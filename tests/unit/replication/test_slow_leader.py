@@ -9,8 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.member.replication.member_delays import LATE_TICKS, PINGS, MemberDelays, thread_times
+from kvstore.member.replication.member_delays import LATE_TICKS, PINGS, MemberDelays
 from kvstore.member.replication.slow_leader import PAUSE_S, REMEMBERED_S, SLOW_INTERVALS, SlowLeader
+from kvstore.member.server.thread_times import thread_times
 from kvstore.shared.meters import DISK_SECONDS, Histogram, PeerMeter
 from raft import ConfState
 
