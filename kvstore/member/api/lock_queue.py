@@ -58,10 +58,10 @@ def _first_holder(machine: StateMachine, request: pb.RangeRequest) -> Pieces[tup
     while True:
         revision, parts = yield from machine.in_pieces(request)
         count = 0
-        for part in parts:
+        while parts:
             if count > 1:
                 yield
-            for kv in pb.RangeResponse.FromString(part).kvs:
+            for kv in pb.RangeResponse.FromString(parts.pop(0)).kvs:
                 if is_holder(prefix, kv.key, kv.lease):
                     return revision, kv
                 count += 1

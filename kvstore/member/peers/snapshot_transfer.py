@@ -38,6 +38,7 @@ CHUNK_BYTES: Final = 256 << 10
 PROGRESS_TIMEOUT_S: Final = 30.0  # without any progress, or without the result at the end
 SNAPSHOT_BYTES_MAX: Final = 1 << 40
 ATTEMPTS: Final = 5
+SYNCED_BYTES: Final = 8 << 20  # at a time: to sync all at the end would hold up others on the same disk
 RETRY_S: Final = 0.1  # doubled with each attempt
 PARTIAL_KEPT_S: Final = 60.0
 _UNWRITTEN_BYTES_MAX: Final = 4 << 20  # above it the socket is not read
@@ -400,7 +401,9 @@ class _Receiver:
         data = b"".join(chunks)
         self._transfers.disk.write(file.handle, [data], offset=file.written)
         file.crc = zlib.crc32(data, file.crc)
-        file.written += len(data)
+        before, file.written = file.written, file.written + len(data)
+        if before // SYNCED_BYTES != file.written // SYNCED_BYTES:
+            self._transfers.disk.fdatasync(file.handle)
 
     def _complete(self, file: _File) -> str:
         """Gives the file its final name, durably, and returns its path."""

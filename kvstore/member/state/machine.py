@@ -424,7 +424,7 @@ class StateMachine:
         self.storage.close()
 
     def snapshot_to(self, path: str) -> tuple[int, int, int]:
-        """Writes a consistent, durable copy of the database to a new file and returns its (index, term, revision).
+        """Writes a consistent copy of the database to a new file and returns its (index, term, revision).
         Blocks, but may be called in a thread, where it does not delay writes."""
         return self.storage.snapshot_to(path)
 

@@ -26,14 +26,13 @@ class NoTables(BadSnapshot):
 
 
 def write(env: Any, path: str) -> tuple[int, int, int]:
-    """Copies the database to a new file and syncs it and its directory. Returns the copy's (index, term, revision)."""
+    """Copies the database to a new file, and returns its (index, term, revision). It is there to be sent, and is not
+    synced: that would hold up the syncs of the log."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         env.copyfd(descriptor, compact=True)
-        os.fsync(descriptor)
     finally:
         os.close(descriptor)
-    sync_directory(os.path.dirname(os.path.abspath(path)))
     applied = read_applied(path)
     return applied.entry_index, applied.term, applied.revision
 
