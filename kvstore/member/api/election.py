@@ -12,9 +12,9 @@ from kvstore.member.api.lock_queue import (
     KeyObserver,
     Waiter,
     created_at,
+    find_holder,
     grant_session,
     leave,
-    oldest,
     prefix_of,
     put_op,
     queue_end,
@@ -121,7 +121,7 @@ class ElectionService:
 
         def answer() -> Pieces[None]:
             context.guard.check(call, request)
-            revision, found = yield from oldest(context.machine, prefix_of(request.name))
+            revision, found = yield from find_holder(context.machine, prefix_of(request.name))
             if found is not None:
                 context.reply(call, pb.LeaderResponse(kv=found), revision)
             else:
@@ -174,7 +174,7 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
 
     def _look(self) -> Pieces[None]:
         machine = self._context.machine
-        revision, found = yield from oldest(machine, self._prefix)
+        revision, found = yield from find_holder(machine, self._prefix)
         if self._ended:
             return
         if found is not None:

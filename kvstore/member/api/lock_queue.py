@@ -4,7 +4,7 @@ Each caller has a key of its own, NAME/LEASE in hexadecimal, which is attached t
 first in the queue; other keys below NAME/ do not count (shared/lock_keys.py). A waiter watches only the key just
 before its own, so that each deletion wakes one waiter.
 
-    join ─► one transaction: put the key, unless it is there ─► older() ─┬─ none ─► read index: still mine? ─► granted
+    join ─► one transaction: put the key, unless it is there ─► look ────┬─ none ─► read index: still mine? ─► granted
                                           ▲                              └─ watch the youngest of them
                                           └──────────── it was deleted ◄────────┘
 
@@ -21,6 +21,7 @@ from kvstore import errors
 from kvstore.errors import fail
 from kvstore.member.api.context import Call, Context, Then
 from kvstore.member.commands import Kind
+from kvstore.member.state import ranges
 from kvstore.member.state.apply import Outcome
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.ranges import Pieces
@@ -45,29 +46,31 @@ def queue_end(prefix: bytes) -> bytes:
     return prefix[:-1] + b"0"
 
 
-def oldest(machine: StateMachine, prefix: bytes) -> Pieces[tuple[int, KeyValue | None]]:
-    """The store's revision, and the first key in the queue."""
-    return _first_holder(machine, pb.RangeRequest(key=prefix, sort_order=pb.RangeRequest.ASCEND))
-
-
-def _first_holder(machine: StateMachine, request: pb.RangeRequest) -> Pieces[tuple[int, KeyValue | None]]:
-    """Reads the keys in the order in which they were created, until one is a holder's. request.key: the prefix. Anybody
-    may name one with a million keys."""
-    prefix = request.key
-    request.range_end, request.sort_target, request.limit = queue_end(prefix), pb.RangeRequest.CREATE, 1
-    while True:
-        revision, parts = yield from machine.in_pieces(request)
-        count = 0
-        while parts:
-            if count > 1:
-                yield
-            for kv in pb.RangeResponse.FromString(parts.pop(0)).kvs:
-                if is_holder(prefix, kv.key, kv.lease):
-                    return revision, kv
-                count += 1
-        if count < request.limit:
-            return revision, None
-        request.limit *= 64
+def find_holder(machine: StateMachine, prefix: bytes, before: int = 0) -> Pieces[tuple[int, KeyValue | None]]:
+    """The store's revision, and the first key in the queue; with `before`, the last one that was created before that
+    revision. Anybody may name a prefix with a million keys."""
+    keyspace, revision = machine.keyspace, machine.revision
+    at, found = prefix, None
+    sign, best = (-1, 0) if before else (1, revision + 1)
+    keyspace.hold(revision)
+    try:
+        while True:
+            now = ranges.past(keyspace, revision)
+            fields, rest = keyspace.first_fields(at, queue_end(prefix), 0, now, ranges.PARSED_PIECE)
+            for kv in pb.RangeResponse.FromString(b"".join(fields)).kvs:
+                created = kv.create_revision
+                if (
+                    sign * created < best
+                    and not 0 < before <= created
+                    and is_holder(prefix, kv.key, kv.lease)
+                ):
+                    found, best = kv, sign * created
+            if rest is None:
+                return revision, found
+            at = rest
+            yield
+    finally:
+        keyspace.release(revision)
 
 
 def created_at(key: bytes, revision: int) -> pb.Compare:
@@ -186,14 +189,8 @@ class Waiter(KeyObserver):
 
     def _look(self) -> Pieces[None]:
         """Watches the key just before this one, until it is deleted. Without one this caller is first."""
-        request = pb.RangeRequest(
-            key=self.prefix,
-            sort_order=pb.RangeRequest.DESCEND,
-            max_create_revision=self.revision - 1,
-            keys_only=True,
-        )
         machine = self._context.machine
-        revision, ahead = yield from _first_holder(machine, request)
+        revision, ahead = yield from find_holder(machine, self.prefix, self.revision)
         if self._ended:
             return
         if ahead is not None:
