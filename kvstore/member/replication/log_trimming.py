@@ -95,7 +95,8 @@ class FollowerNeeds:
 
     Without this, a follower that was sent a snapshot would need another one, for as long as clients write: when the
     first arrives, the entries after it would be gone. The leader knows what each follower has. It tells the other
-    members once a second, because any of them may be the next leader.
+    members once a second, because any of them may be the next leader; while it sends a snapshot, at each tick, because
+    one notice may be lost.
 
     A snapshot is committed state, whoever sends it. So a new leader sends none to a follower that is still receiving
     one from the leader before, and waits for that.
@@ -188,7 +189,7 @@ class FollowerNeeds:
         """What the other members have to be told now, if anything: the result of first_needed(), and the ids of the
         followers that this member is sending a snapshot; 0 stands for one that has got it, and is not level yet.
         committed: a follower that has so much needs nothing."""
-        if now < self._notice_due:
+        if now < self._notice_due and not self._sending:
             return None
         self._notice_due = now + NOTICE_EVERY_S
         is_needed = bool(self._sending) or self._known_index < committed

@@ -145,3 +145,11 @@ def test_a_malformed_notice_is_ignored():
     for payload in (b"", b"x", bytes(9)):
         needs.noticed(1, payload, 0.0)
     assert needs.first_needed([], 100, 0.0) == log_trimming.NOTHING
+
+
+def test_one_lost_notice_brings_no_second_snapshot():
+    leader, successor = FollowerNeeds(), FollowerNeeds()
+    assert leader.snapshot_begins(3, 50, 40, 0.0)
+    assert leader.notice(100, 0.0)  # is lost
+    successor.noticed(1, leader.notice(100, 0.1), 0.1)
+    assert not successor.snapshot_begins(3, 60, 40, 0.2)
