@@ -55,7 +55,12 @@ class Soak(schedule.Schedule):
         """Old disks would end the day of a member."""
 
     def _check_nothing_is_left(self):
-        """Without clients, a member keeps nothing for them."""
+        """Without clients, a member keeps nothing for them. A write of its own may be under way for a moment."""
+        simulator, deadline = self.simulator, self.simulator.now + 1
+        while simulator.now < deadline and any(
+            each.driver.outbox.bytes_pending for each in self._current_members()
+        ):
+            simulator.run_until(simulator.now + 0.05)
         for member in self._current_members():
             machine, driver = member.machine, member.driver
             left = {

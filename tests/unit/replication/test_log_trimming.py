@@ -153,3 +153,14 @@ def test_one_lost_notice_brings_no_second_snapshot():
     assert leader.notice(100, 0.0)  # is lost
     successor.noticed(1, leader.notice(100, 0.1), 0.1)
     assert not successor.snapshot_begins(3, 60, 40, 0.2)
+
+
+def test_the_next_notice_has_the_index_of_the_snapshot():
+    """The first one still has what the follower had before, which a successor may have trimmed."""
+    leader, successor = FollowerNeeds(), FollowerNeeds()
+    leader.first_needed([(3, 10)], 100, 0.0)
+    assert leader.snapshot_begins(3, 50, 40, 0.0)
+    for now in (0.0, 0.1):
+        successor.noticed(1, leader.notice(100, now), now)
+        leader.first_needed([(3, 10)], 100, now)
+    assert not successor.snapshot_begins(3, 60, 40, 0.2)
