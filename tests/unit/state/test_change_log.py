@@ -10,6 +10,7 @@ from kvstore.member.state.records import bound
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import Authors, LeaseExpire
 from kvstore.shared.author import author, by_itself, expired
+from kvstore.version import COMPILED
 from tests.pieces import PIECES
 from tests.unit.state.harness import Replica
 
@@ -174,6 +175,7 @@ def test_clients_of_a_socket_file_are_no_members():
     assert (known.address, known.call) == ("", "lease 1, 2, 3, 4, 5 and 2 more expired")
 
 
+@pytest.mark.skipif(COMPILED, reason="compiled constants cannot be lowered")
 def test_an_entry_that_fills_several_memtables_is_logged_whole(log, monkeypatch):
     for module, name in PIECES:
         monkeypatch.setattr(module, name, 2)
