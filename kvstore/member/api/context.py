@@ -195,7 +195,7 @@ class Context:
         self.call_later(delay_s, guarded)
 
     def for_each(self, items: list[T], work: Callable[[T], None]) -> None:
-        """Calls work() with some hundred items at once, and with the others in later iterations of the event loop.
+        """Calls work() with EACH_AT_ONCE items at once, and with the others in later iterations of the event loop.
         Takes the list over."""
         for item in items[:EACH_AT_ONCE]:
             work(item)

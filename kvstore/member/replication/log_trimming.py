@@ -96,7 +96,7 @@ class FollowerNeeds:
     Without this, a follower that was sent a snapshot would need another one, for as long as clients write: when the
     first arrives, the entries after it would be gone. The leader knows what each follower has. It tells the other
     members once a second, because any of them may be the next leader; while it sends a snapshot, at each tick, because
-    one notice may be lost.
+    the first notice still has the index that the follower had before, and any may be lost.
 
     A snapshot is committed state, whoever sends it. So a new leader sends none to a follower that is still receiving
     one from the leader before, and waits for that.

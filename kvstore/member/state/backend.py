@@ -1,7 +1,7 @@
 """Two backends that commit frames to LMDB: in a separate process, or synchronously in this one.
 
-Both use storage_process.commit(), so they write the same bytes. submit() takes one frame; the caller waits for
-`committed` before the next.
+Both use storage_process.commit(), so they write the same bytes. submit() takes the frames of one transaction; the
+caller waits for `committed` before the next.
 """
 
 from __future__ import annotations

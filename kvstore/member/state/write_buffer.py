@@ -22,7 +22,7 @@ from kvstore import errors
 
 RECORD_OVERHEAD_BYTES: Final = 256  # memory for one record in dictionaries and lists, besides its bytes
 INSERT_ONE_BY_ONE_MAX: Final = 64
-KEYS_MAX: Final = 20_000  # in one memtable
+KEYS_MAX: Final = 20_000  # changes, after which a long entry goes on in another memtable
 FREED_AT_ONCE: Final = 1_000
 """Records: half a millisecond."""
 FLUSH_SIZE: Final = 5_000

@@ -417,8 +417,9 @@ class ReadQueue:
         self,
         loop: asyncio.AbstractEventLoop,
         clock: Callable[[], float] = perf_counter,
-        is_behind: Callable[[], bool] = bool,
+        is_behind: Callable[[], bool] = lambda: False,
     ) -> None:
+        """is_behind: whether the server has accepted more than it has done."""
         self._loop = loop
         self._is_behind = is_behind
         self.time = TimeSlice(READ_SLICE_S, clock, loop.call_soon)

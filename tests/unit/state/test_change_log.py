@@ -10,8 +10,6 @@ from kvstore.member.state.records import bound
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import Authors, LeaseExpire
 from kvstore.shared.author import author, by_itself, expired
-from kvstore.version import COMPILED
-from tests.pieces import PIECES
 from tests.unit.state.harness import Replica
 
 ANN, BOB = author("10.0.0.1", "ann", "", "/etcdserverpb.KV/Put"), author("10.0.0.2", "", "bob", "/x/Txn")
@@ -173,17 +171,3 @@ def test_clients_of_a_socket_file_are_no_members():
     assert (known.address, known.call) == ("unix", "Put")
     (known,) = Authors.FromString(expired(range(1, 8))).authors
     assert (known.address, known.call) == ("", "lease 1, 2, 3, 4, 5 and 2 more expired")
-
-
-@pytest.mark.skipif(COMPILED, reason="compiled constants cannot be lowered")
-def test_an_entry_that_fills_several_memtables_is_logged_whole(log, monkeypatch):
-    for module, name in PIECES:
-        monkeypatch.setattr(module, name, 2)
-    keys = [b"k%d" % number for number in range(7)]
-    log.apply(*[(ANN, Kind.PUT, pb.PutRequest(key=key)) for key in keys])
-    log.apply((BOB, Kind.DELETE_RANGE, pb.DeleteRangeRequest(key=b"k", range_end=b"l")))
-    assert len(log.machine.storage.write_buffer.memtables) > 4
-    assert everywhere(log) == [
-        *[(revision, key, "", "ann") for revision, key in enumerate(keys, 2)],
-        *[(9, key, "-", "bob") for key in keys],
-    ]

@@ -11,6 +11,7 @@ from kvstore.pb.mvccpb_pb2 import Event
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tests.pieces import PIECES
 from tests.unit.state.harness import RecordingSink, Replica, delete, get, nested, open_machine, put
+from tests.unit.state.test_change_log import ANN, BOB, Log, everywhere
 
 ALL = (b"\0", b"\0")
 DELETE_ALL = pb.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True)
@@ -222,3 +223,17 @@ def test_history_that_is_compacted_while_it_is_read(filled):
     replica.compact(15)
     replica.turns()
     assert sink.compacted_at == 15
+
+
+def test_an_entry_that_fills_several_memtables_is_logged_whole(tmp_path, monkeypatch):
+    log = Log(str(tmp_path))
+    for module, name in PIECES:
+        monkeypatch.setattr(module, name, 2)
+    keys = [b"k%d" % number for number in range(7)]
+    log.apply(*[(ANN, Kind.PUT, pb.PutRequest(key=key)) for key in keys])
+    log.apply((BOB, Kind.DELETE_RANGE, pb.DeleteRangeRequest(key=b"k", range_end=b"l")))
+    assert len(log.machine.storage.write_buffer.memtables) > 4
+    assert everywhere(log) == [
+        *[(revision, key, "", "ann") for revision, key in enumerate(keys, 2)],
+        *[(9, key, "-", "bob") for key in keys],
+    ]
