@@ -30,8 +30,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
-# Compiled functions accept no fake objects and cannot be patched. Tests that need that run only on the interpreted
-# source.
+# Compiled functions accept no fake objects, and cannot be patched or copied. Tests that need that run only on the
+# interpreted source.
 collect_ignore = [
     *(
         "checkers",
@@ -44,10 +44,12 @@ collect_ignore = [
     "unit/console/test_overview.py",
     "unit/peers/test_snapshot_transfer.py",
     "unit/peers/test_tls.py",
+    "unit/raft/test_leader.py",
     "unit/replication/test_leaderless.py",
     "unit/replication/test_lease_manager.py",
     "unit/replication/test_member_changes.py",
     "unit/replication/test_proposals.py",
+    "unit/server/test_corruption_check.py",
     "unit/server/test_space_alarm.py",
     "unit/state/test_pieces.py",
     "unit/state/test_records.py",
