@@ -53,7 +53,7 @@ SELDOM_RUN = [  # what they do in a day is done in no time, and their code would
     "kvstore/member/peers/snapshot_transfer.py",
     *(
         f"kvstore/member/replication/{name}.py"
-        for name in ("member_changes", "member_delays", "slow_leader", "snapshots")
+        for name in ("large_deletions", "member_changes", "member_delays", "slow_leader", "snapshots")
     ),
     *(
         f"kvstore/member/state/{name}.py"

@@ -33,6 +33,7 @@ from kvstore.member.api.watch import WatchService
 from kvstore.member.commands import NEEDS_LEVEL, Kind
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver, DriverOptions
+from kvstore.member.replication.large_deletions import PREPARE_DELETIONS, LargeDeletions
 from kvstore.member.replication.lease_manager import RENEW, LeaseManager
 from kvstore.member.replication.log_trimming import FOLLOWER_NEEDS
 from kvstore.member.replication.member_changes import CHANGE_MEMBERS, MemberChanges
@@ -75,6 +76,7 @@ class Member:
 
     driver: Driver
     lease_manager: LeaseManager
+    large_deletions: LargeDeletions
     member_changes: MemberChanges
     delays: MemberDelays
     slow_leader: SlowLeader
@@ -135,6 +137,8 @@ class Member:
             self.member_changes.serve(payload, reply)
         elif kind == PING:
             reply(self.delays.response())
+        elif kind == PREPARE_DELETIONS:
+            self.large_deletions.serve(payload, reply)
         elif kind >= RENEW:
             self.lease_manager.serve(kind, payload, reply)
         else:
@@ -196,6 +200,8 @@ def assemble(
     lease_manager = LeaseManager(
         driver, machine, peers, now=clock.now, call_later=clock.call_later, timeout_s=timeout_s
     )
+    large_deletions = LargeDeletions(driver, peers, now=clock.now, call_later=clock.call_later)
+    lease_manager.expiry.prepare_deletions = large_deletions.prepare
     member_changes = MemberChanges(
         driver,
         machine,
@@ -220,6 +226,7 @@ def assemble(
         call_later=clock.call_later,
         tokens=tokens,
         certificates=config.client_tls.client_cert_auth,
+        prepare_deletions=large_deletions.prepare,
     )
     passwords = Passwords(cost=config.bcrypt_cost, run=background, now=clock.now, call_later=clock.call_later)
     watches = WatchService(context, random)
@@ -244,6 +251,7 @@ def assemble(
     return Member(
         driver,
         lease_manager,
+        large_deletions,
         member_changes,
         delays,
         slow_leader,

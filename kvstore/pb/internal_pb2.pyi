@@ -105,6 +105,21 @@ class ComparedRange(_message.Message):
     rest: bytes
     def __init__(self, revision: _Optional[int] = ..., rest: _Optional[bytes] = ...) -> None: ...
 
+class PrepareDeletions(_message.Message):
+    __slots__ = ("selections",)
+    class Selection(_message.Message):
+        __slots__ = ("start", "end", "lease")
+        START_FIELD_NUMBER: _ClassVar[int]
+        END_FIELD_NUMBER: _ClassVar[int]
+        LEASE_FIELD_NUMBER: _ClassVar[int]
+        start: bytes
+        end: bytes
+        lease: int
+        def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., lease: _Optional[int] = ...) -> None: ...
+    SELECTIONS_FIELD_NUMBER: _ClassVar[int]
+    selections: _containers.RepeatedCompositeFieldContainer[PrepareDeletions.Selection]
+    def __init__(self, selections: _Optional[_Iterable[_Union[PrepareDeletions.Selection, _Mapping]]] = ...) -> None: ...
+
 class LeaseRecord(_message.Message):
     __slots__ = ("ID", "ttl_ms", "session", "grace_ms", "remaining_ms", "grant_index")
     ID_FIELD_NUMBER: _ClassVar[int]

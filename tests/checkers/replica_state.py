@@ -23,6 +23,8 @@ from kvstore.member.state.records import (
     QUOTAS,
     TABLES,
     bound,
+    is_bucket,
+    records_in,
 )
 from kvstore.member.state.storage_process import open_tables
 from kvstore.member.state.tables import BATCHES_PREFIX, CONF_KEY, REMOVED_PREFIX
@@ -90,7 +92,8 @@ def _comparable_record(table, key, value):
     if table == HISTORY:
         return key + value[FLAGS_AT - 12 :]
     if table == KEYS:
-        return key + value[:12] + value[FLAGS_AT:-CHECK_SIZE]
+        records = records_in(value) if is_bucket(key) else [value]
+        return key + b"".join(record[:12] + record[FLAGS_AT:-CHECK_SIZE] for record in records)
     if table == META:
         kept = (BATCHES_PREFIX, REMOVED_PREFIX, CONF_KEY)
         return key + value if key.startswith(kept) else None

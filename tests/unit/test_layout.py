@@ -75,10 +75,10 @@ PURE_MODULES = {  # by folder; raft/ is pure as a whole
     "kvstore/member/archive": "chains",
     "kvstore/member/peers": "protocol",
     "kvstore/member/replication": (
-        "driver lease_expiry lease_manager log_trimming member_delays proposals reads slow_leader "
-        "state_comparison"
+        "driver large_deletions lease_expiry lease_manager log_trimming member_delays proposals reads "
+        "slow_leader state_comparison"
     ),
-    "kvstore/member/state": "change_log lessor mvcc quota_commands quotas watch_hub",
+    "kvstore/member/state": "change_log deletions lessor mvcc quota_commands quotas tombstones watch_hub",
     "kvstore/member/wal": "format raft_codec",
     "kvstore/relay": "event_log namespace",
     "kvstore/services/readiness": "docker docker_labels health traefik_schema",

@@ -17,7 +17,7 @@ from unittest.mock import patch
 from kvstore.guarantees import all_checkers
 from kvstore.guarantees.history import History, Violation
 from kvstore.member.replication import driver, log_trimming, member_delays, slow_leader
-from kvstore.member.state import compaction, lessor, machine, mvcc, range_cache, ranges, watch_hub
+from kvstore.member.state import compaction, deletions, lessor, machine, mvcc, range_cache, ranges, watch_hub
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 from tests.checkers.replica_state import database_state, differences
 from tests.pieces import PIECES
@@ -143,6 +143,7 @@ class Schedule:
             (machine, "SEAL_RECORDS", options.seal_records),
             (range_cache, "RANGE_KEYS_MIN", 2),
             (ranges, "PARSED_PIECE", ranges.PARSED_PIECE._replace(keys_max=options.at_once)),
+            (deletions, "LARGE", deletions.LARGE._replace(keys_max=options.at_once)),
             (mvcc, "UNSTORED_MAX", options.at_once),
             *((module, name, options.at_once) for module, name in PIECES),
         ]

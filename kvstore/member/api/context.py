@@ -37,6 +37,7 @@ from kvstore.member.settings.config import Config
 from kvstore.member.state.apply import Outcome
 from kvstore.member.state.auth import Access, AuthStore, Identity
 from kvstore.member.state.authorize import authorize
+from kvstore.member.state.deletions import Selection
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.protobuf import varint
 from kvstore.member.state.ranges import Pieces
@@ -78,6 +79,8 @@ class Context:
     health: HealthMeter = field(default_factory=HealthMeter)
     raise_space_alarm: Callable[[Callable[[], None]], None] = lambda raised: raised()
     """Called when a write is refused for want of space: raises the alarm NOSPACE, then calls back."""
+    prepare_deletions: Callable[[list[Selection], Callable[[], None]], None] = lambda _, propose: propose()
+    """LargeDeletions.prepare()."""
     announced: dict[bytes, float] = field(default_factory=dict)
     """When an instance was last announced here, by the key without the instance's name. For metrics: a service may come
     and go between two scrapes."""
@@ -159,6 +162,21 @@ class Context:
             user = identity.user
             kind, payload = self.guard.sign(identity, kind, payload)
         self.driver.enqueue(kind, payload, done, call.author(user))
+
+    def when_prepared(self, call: UnaryCall, large: list[Selection], propose: Callable[[], None]) -> None:
+        """Calls propose() when the members have prepared these deletions, at once if there are none. Refuses the call
+        if that raises a StoreError."""
+
+        def prepared() -> None:
+            try:
+                propose()
+            except errors.StoreError as problem:
+                self.refuse(call, problem)
+
+        if large:
+            self.prepare_deletions(large, prepared)
+        else:
+            prepared()
 
     def client_of(self, call: Call) -> Hashable:
         """Who shares the time of long calls: a user, whatever their connections, or a connection."""

@@ -73,8 +73,9 @@ class KvService:
             return
 
         def propose() -> Pieces[None]:
-            yield from long_ranges.check_memory(context.machine, [request])
-            context.write(call, Kind.DELETE_RANGE, data, Reply(context, call))
+            large = yield from long_ranges.large_of(context.machine, [request])
+            write = partial(context.write, call, Kind.DELETE_RANGE, data, Reply(context, call))
+            context.when_prepared(call, large, write)
 
         context.long_calls.run(call, propose, partial(fail, call))
 
@@ -139,11 +140,10 @@ class KvService:
         context, unmarked = self._context, request.SerializeToString()
 
         def propose() -> Pieces[None]:
-            yield from long_ranges.prepare(context.machine, request)
+            large = yield from long_ranges.prepare(context.machine, request)
             marked = request.SerializeToString()
-            self._write_txn(
-                call, marked if len(marked) <= context.config.max_request_bytes else unmarked, cost
-            )
+            data = marked if len(marked) <= context.config.max_request_bytes else unmarked
+            context.when_prepared(call, large, partial(self._write_txn, call, data, cost))
 
         context.long_calls.run(call, propose, partial(context.refuse, call))
 

@@ -21,6 +21,7 @@ from kvstore.member.commands import Kind
 from kvstore.member.replication.lease_manager import WAITING, LeaseManager, Renewals
 from kvstore.member.state.auth import Identity
 from kvstore.member.state.authorize import may_read_keys_of
+from kvstore.member.state.deletions import Selection
 from kvstore.member.state.lessor import NO_LEASE, keys_in_order
 from kvstore.member.state.ranges import Pieces
 from kvstore.member.state.write_buffer import LEASE_COST_BYTES
@@ -28,7 +29,6 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod, UnaryCall
 
 TTL_MAX_S: Final = 9_000_000_000
-ENDING_S: Final = 0.005  # after which to look again whether a lease has ended
 
 
 class LeaseService:
@@ -66,7 +66,12 @@ class LeaseService:
                 return lease_id
 
     def revoke(self, call: UnaryCall, request: pb.LeaseRevokeRequest) -> None:
-        self._context.write(call, Kind.LEASE_REVOKE, request.SerializeToString(), Reply(self._context, call))
+        context, keys = self._context, Selection(lease=request.ID)
+        large = [keys] if request.ID and context.machine.deletions.is_large(keys) else []
+        write = partial(
+            context.write, call, Kind.LEASE_REVOKE, request.SerializeToString(), Reply(context, call)
+        )
+        context.when_prepared(call, large, write)
 
     def time_to_live(self, call: UnaryCall, request: pb.LeaseTimeToLiveRequest) -> None:
         # The remaining time comes from the leader, the rest from this member, which must first catch up.
@@ -88,9 +93,6 @@ class LeaseService:
         def answer() -> Pieces[None]:
             context.guard.check(call, request)  # here, since it is about the keys that are listed
             lease = context.machine.lessor.get(request.ID)
-            if lease is not None and lease.is_ending:  # some of its keys are gone already
-                context.call_later(ENDING_S, partial(self.time_to_live, call, request))
-                return
             reply = pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
             if lease is not None and remaining_ms is not None:
                 reply.TTL = max(0, remaining_ms - 1) // 1000  # some time has passed, even if no millisecond

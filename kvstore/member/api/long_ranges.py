@@ -1,7 +1,7 @@
 """Looks at the ranges of a write before it is proposed, while others go on.
 
-Compares are done in advance (state/compares.py). A deletion that does not fit into memory is refused: it would end
-every member, and again at each start.
+Compares are done in advance (state/compares.py), and large deletions are found. One that does not fit into memory is
+refused: it would end every member, and again at each start.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.member.state import ranges, txn
+from kvstore.member.state.deletions import Selection, selected_by
 from kvstore.member.state.key_ranges import key_range
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.ranges import Pieces
@@ -44,9 +45,9 @@ def _with_nested(request: TxnRequest) -> Iterator[TxnRequest]:
             yield from _with_nested(op.request_txn)
 
 
-def prepare(machine: StateMachine, request: TxnRequest) -> Pieces[None]:
-    """Marks the compares of a transaction, and checks the deletions that would run. Raises DeletionTooLarge."""
-    keyspace = machine.keyspace
+def prepare(machine: StateMachine, request: TxnRequest) -> Pieces[list[Selection]]:
+    """Marks the compares of a transaction. Returns large_of() the deletions that would run."""
+    keyspace, large = machine.keyspace, list[Selection]()
     for number in range(PASSES_MAX):
         now = keyspace.revision
         keyspace.hold(now)
@@ -56,12 +57,25 @@ def prepare(machine: StateMachine, request: TxnRequest) -> Pieces[None]:
             keyspace.release(now)
         if not number:
             deletions = [step for kind, step in path.operations() if kind == "request_delete_range"]
-            yield from check_memory(machine, deletions)
+            large = yield from large_of(machine, deletions)
         if keyspace.revision - now <= LEFT_REVISIONS:
-            return
+            break
+    return large
 
 
-def check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Pieces[None]:
+def large_of(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Pieces[list[Selection]]:
+    """Those that members should prepare. Raises DeletionTooLarge."""
+    yield from _check_memory(machine, deletions)
+    large = []
+    for number, selection in enumerate([selected_by(each) for each in deletions if each.range_end]):
+        if number:
+            yield
+        if machine.deletions.is_large(selection):
+            large.append(selection)
+    return large
+
+
+def _check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Pieces[None]:
     """Raises DeletionTooLarge. Visits no key if all of them would fit."""
     keyspace, room = machine.keyspace, max(machine.memory_bytes - RESERVED_BYTES, machine.memory_bytes // 5)
     if KEY_COST * keyspace.key_count + 2 * machine.stored_bytes <= room:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 from kvstore.member.commands import EXPIRED_GRANTS_LEVEL, Kind
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.proposals import Done
 from kvstore.member.state.apply import Outcome
+from kvstore.member.state.deletions import Selection
 from kvstore.member.state.lessor import EXPIRE_AGAIN_S
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.internal_pb2 import LeaseExpire
@@ -24,6 +26,8 @@ INSTANCES_AT_ONCE: Final = 1_000
 EXPIRE_AT_ONCE, EXPIRE_SHARE, EXPIRE_PAUSE_S = 25, 400, 0.003
 """For other leases: an entry has at least 25, or one 400th of those that have expired, and the next one follows after
 a pause. One large entry would delay all other writes."""
+KEYS_AT_ONCE: Final = 2_000
+"""An entry ends with the lease that brings its keys to this many."""
 
 
 class LeaseExpiry:
@@ -55,6 +59,8 @@ class LeaseExpiry:
         """Proposes the removal of a single instance: (lease id, command, callback). api/readiness.py replaces it, to
         tell routers before the entry is committed. It is not used for several instances that expire together, because
         routers may keep those (routing/view.py)."""
+        self.prepare_deletions: Callable[[list[Selection], Callable[[], None]], None] = lambda _, then: then()
+        """LargeDeletions.prepare()."""
 
     def expire(self, lease_ids: Iterable[int], term: int) -> None:
         """Queues leases whose deadline has passed, and proposes the next entry if none is under way. term: in which
@@ -67,8 +73,18 @@ class LeaseExpiry:
         for lease_id in lease_ids:
             lease = self._machine.lessor.get(lease_id)
             session = lease.session if lease is not None else 0
-            (self._instances if session else self._leases)[lease_id] = session
+            keys = Selection(lease=lease_id)
+            if not session and self._machine.deletions.is_large(keys):
+                self.prepare_deletions([keys], partial(self._prepared, lease_id))
+            else:
+                (self._instances if session else self._leases)[lease_id] = session
         self._propose_next()
+
+    def _prepared(self, lease_id: int) -> None:
+        """It goes first, because the members do not keep for long what they have prepared."""
+        self._leases[lease_id] = 0
+        self._leases.move_to_end(lease_id, last=False)
+        self._continue()
 
     def _propose_next(self) -> None:
         now = self._now()
@@ -105,11 +121,12 @@ class LeaseExpiry:
     def _take(self, expired: OrderedDict[int, int], count: int, expire: LeaseExpire) -> bool:
         """Moves up to count leases to the entry, without those that were granted or claimed again meanwhile. Returns
         False if the entry is empty."""
-        now, lessor = self._now(), self._machine.lessor
-        while expired and len(expire.IDs) < count:
+        now, lessor, keys = self._now(), self._machine.lessor, 0
+        while expired and len(expire.IDs) < count and keys < KEYS_AT_ONCE:
             lease_id, session = expired.popitem(last=False)
             lease = lessor.get(lease_id)
             if lease is not None and lessor.is_expired(lease_id, now):
+                keys += len(lease.keys)
                 expire.IDs.append(lease_id)
                 expire.sessions.append(session)
                 expire.grant_indexes.append(lease.grant_index)

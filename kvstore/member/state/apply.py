@@ -38,18 +38,18 @@ from kvstore.member.state.auth import AuthStore
 from kvstore.member.state.auth_commands import AuthCommands
 from kvstore.member.state.authorize import authorize_as_etcd, authorize_command
 from kvstore.member.state.compaction import Compaction
-from kvstore.member.state.key_ranges import key_range
+from kvstore.member.state.deletions import Deletions, selected_by
 from kvstore.member.state.lease_commands import LeaseCommands
 from kvstore.member.state.lessor import Lessor
 from kvstore.member.state.member_commands import MemberCommands
-from kvstore.member.state.mvcc import Keyspace, lease_of
-from kvstore.member.state.protobuf import field, plain_put, varint
+from kvstore.member.state.mvcc import Deleted, Keyspace, lease_of
+from kvstore.member.state.protobuf import field, plain_put
 from kvstore.member.state.quota_commands import QuotaCommands
 from kvstore.member.state.quotas import Quotas
 from kvstore.member.state.ranges import Pieces
 from kvstore.member.state.records import ALARMS, KV_AT, LEASE_KEYS, META
 from kvstore.member.state.tables import ALARM, ID, LEVEL_KEY, attachment
-from kvstore.member.state.txn import LateReply
+from kvstore.member.state.txn import LateDelete, LateReply
 from kvstore.member.state.write_buffer import Latest, Space, WriteBuffer
 from kvstore.pb.etcdserverpb_pb2 import (
     AlarmMember,
@@ -81,11 +81,9 @@ CHANGING: Final = (
 is."""
 COMMANDS_AT_ONCE: Final = 50
 """Commands, or records that they write, in one step: half a millisecond."""
-_PREV_KV, _DELETED, _PREV_KVS = b"\x12", b"\x10", b"\x1a"
-"""The tags of PutResponse.prev_kv, DeleteRangeResponse.deleted and .prev_kvs."""
-_DELETED_ONE: Final = _DELETED + b"\x01"
 VISITED_AT_ONCE: Final = 500
-"""Keys of a range that is deleted, in one step."""
+"""A range with more keys is left to deletions.py."""
+_PREV_KV: Final = b"\x12"  # the tag of PutResponse.prev_kv
 
 
 class Applier:
@@ -96,6 +94,7 @@ class Applier:
         keyspace: Keyspace,
         write_buffer: WriteBuffer,
         lessor: Lessor,
+        deletions: Deletions,
         members: dict[int, MemberRecord],
         alarms: list[AlarmMember],
         compaction: Compaction,
@@ -124,7 +123,7 @@ class Applier:
         """kvstore.internal.Authors of the current entry, if it has some."""
         self._running: Pieces[Body] | None = None
         """The command that is applied in part."""
-        self._key_commands = KeyCommands(keyspace, write_buffer, lessor, compaction)
+        self._key_commands = KeyCommands(keyspace, write_buffer, lessor, deletions, compaction)
         self._lease_commands = LeaseCommands(self._key_commands, lessor, write_buffer)
         self._auth_commands = AuthCommands(auth, write_buffer)
         self._effects: dict[int, Effect] = {
@@ -359,9 +358,15 @@ def _refuse(error: type[errors.StoreError], payload: bytes) -> bytes:
 
 class KeyCommands:
     def __init__(
-        self, keyspace: Keyspace, write_buffer: WriteBuffer, lessor: Lessor, compaction: Compaction
+        self,
+        keyspace: Keyspace,
+        write_buffer: WriteBuffer,
+        lessor: Lessor,
+        deletions: Deletions,
+        compaction: Compaction,
     ) -> None:
         self.keyspace = keyspace
+        self.deletions = deletions
         self._meter = keyspace.meter
         self._write_buffer = write_buffer
         self._lessor = lessor
@@ -434,9 +439,12 @@ class KeyCommands:
         return self.write_delete(request.key, request.prev_kv)
 
     def _answer_range_delete(self, request: DeleteRangeRequest) -> Pieces[Body]:
+        body = yield from self.write_range_delete(request)
+        if isinstance(body, bytes):
+            return body
         reply = LateReply()
-        reply.parts += yield from self.write_range_delete(request)
-        return reply.body()
+        reply.parts.append(LateDelete(body, is_operation=False))
+        return reply
 
     def write_delete(self, key: bytes, prev_kv: bool) -> bytes:
         """Deletes a single key."""
@@ -447,26 +455,24 @@ class KeyCommands:
         self.keyspace.delete([key], [before.record])
         if before.lease:
             self._move_to_lease(key, before.lease, 0)
-        return _DELETED_ONE + field(_PREV_KVS, before.record[KV_AT:]) if prev_kv else _DELETED_ONE
+        return txn.delete_response(1, [before.record[KV_AT:]] if prev_kv else ())
 
-    def write_range_delete(self, request: DeleteRangeRequest) -> Pieces[ranges.Parts]:
+    def write_range_delete(self, request: DeleteRangeRequest) -> Pieces[bytes | Deleted]:
+        """Returns the body of the reply, or what was deleted if the reply has the values of many keys."""
         self._meter.deletes += 1
-        at, end = key_range(request.key, request.range_end)
-        count, parts = 0, list[bytes]()
-        while True:
-            keys, records, rest = self.keyspace.existing(at, end, VISITED_AT_ONCE)
-            self.keyspace.delete(keys, records)
-            count += len(keys)
-            for key, lease in zip(keys, map(lease_of, records)):
-                if lease:
-                    self._move_to_lease(key, lease, 0)
-            if request.prev_kv:
-                parts.append(b"".join([field(_PREV_KVS, record[KV_AT:]) for record in records]))
-            if rest is None:
-                break
-            at = rest
-            yield
-        return [_DELETED + varint(count), *parts] if count else []
+        selection = selected_by(request)
+        keys, records, rest = self.keyspace.existing(selection.start, selection.end, VISITED_AT_ONCE)
+        if rest is not None:
+            deleted = yield from self.deletions.apply(selection)
+            if deleted is None:
+                return b""
+            return deleted if request.prev_kv else txn.delete_response(deleted.size)
+        self.keyspace.delete(keys, records)
+        for key, lease in zip(keys, map(lease_of, records)):
+            if lease:
+                self._move_to_lease(key, lease, 0)
+        previous = [record[KV_AT:] for record in records] if request.prev_kv else []
+        return txn.delete_response(len(keys), previous)
 
     def _move_to_lease(self, key: bytes, old_lease: int, lease: int) -> None:
         """Detaches the key from its old lease and attaches it to another one. 0 stands for no lease."""

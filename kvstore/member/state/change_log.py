@@ -97,6 +97,9 @@ class ChangeLog:
             return None
         for memtable in reversed(self._write_buffer.memtables):
             end = bisect_left(memtable.records, position)
+            if not end and memtable.tombstones is not None and (stop := memtable.tombstones.below(position)):
+                memtable = memtable.expanded(max(0, stop - PIECE_KEYS), stop)[0]
+                end = len(memtable.records)
             if end:
                 piece = packed(memtable, max(0, end - PIECE_KEYS), end, self._limits.excluded)
                 return Piece(piece, position)

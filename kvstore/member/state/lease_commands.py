@@ -5,14 +5,14 @@ As in apply.py a command either raises a StoreError before it changes anything, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from itertools import chain, islice
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from kvstore import errors
 from kvstore.member.commands import Kind
 from kvstore.member.state import ranges
-from kvstore.member.state.lessor import SORTED_AT_ONCE, Lease, Lessor, keys_in_order
+from kvstore.member.state.deletions import Selection
+from kvstore.member.state.lessor import Lease, Lessor
 from kvstore.member.state.ranges import Pieces
 from kvstore.member.state.records import LEASE_KEYS, LEASES, SHORT_MAX, place_of_name
 from kvstore.member.state.tables import lease_place
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 LEASES_AT_ONCE: Final = 100
 """Of those that expire together, in one step: 1 ms."""
-DELETED_AT_ONCE: Final = 200
-"""Keys of a lease, in one step: 1 ms."""
+DELETED_AT_ONCE: Final = 500
+"""A lease with more keys is left to deletions.py."""
 
 
 class LeaseCommands:
@@ -111,19 +111,14 @@ class LeaseCommands:
         lease = self._lessor.get(lease_id)
         if lease is None:
             raise errors.LeaseNotFound
-        lease.is_ending = True
-        keys: Iterable[bytes] = sorted(lease.keys) if len(lease.keys) <= SORTED_AT_ONCE else ()
-        if not keys:
-            keys = chain.from_iterable((yield from keys_in_order(lease)).pieces())
-        left, place = iter(keys), lease_place(lease_id)
-        while some := list(islice(left, DELETED_AT_ONCE)):
-            self._keyspace.delete(some, self._keyspace.newest(some))
-            attached = [(LEASE_KEYS, place_of_name(place, key, SHORT_MAX)) for key in some]
+        place = lease_place(lease_id)
+        if len(lease.keys) > DELETED_AT_ONCE:
+            yield from self._keys.deletions.apply(Selection(lease=lease_id))
+        elif lease.keys:
+            keys = sorted(lease.keys)
+            self._keyspace.delete(keys, self._keyspace.newest(keys))
+            attached = [(LEASE_KEYS, place_of_name(place, key, SHORT_MAX)) for key in keys]
             self._write_buffer.filling.operations.update(dict.fromkeys(attached))
-            for key in some:
-                del lease.keys[key]  # to free all at the end would take long
-            if len(some) == DELETED_AT_ONCE:
-                yield
         self._write_buffer.filling.operations[LEASES, place] = None
         self._lessor.revoke(lease_id)
         self._meter.leases_revoked += 1

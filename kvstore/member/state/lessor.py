@@ -63,7 +63,6 @@ class Lease:
     checkpoint_at: float | None = None  # when its entry in LeaseCheckpoints comes up
     deadline: float | None = None  # seconds; valid while this member leads; None before schedule()
     queued: float | None = None  # when its entry in the heap comes up
-    is_ending: bool = False  # the command that ends it is applied in part
 
     @property
     def span_s(self) -> float:

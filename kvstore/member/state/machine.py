@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from typing import Final
 
 from kvstore.member.commands import ETCD_ORIGIN, READ_ONLY_LEVEL, UnknownState, decode_commands, decode_header
@@ -25,14 +26,15 @@ from kvstore.member.state.auth import AuthStore
 from kvstore.member.state.backend import DATABASE, BackendOptions, CallSoon, Failed, OpenBackend, open_backend
 from kvstore.member.state.change_log import ChangeLogLimits
 from kvstore.member.state.compaction import CallLater, Compaction, Compactor
+from kvstore.member.state.deletions import Deletions
 from kvstore.member.state.kv_hash import KvHash, hash_in_pieces
 from kvstore.member.state.meters import StateMeter
-from kvstore.member.state.mvcc import Keyspace
+from kvstore.member.state.mvcc import Deleted, Keyspace
 from kvstore.member.state.quotas import Quotas
 from kvstore.member.state.records import ALARMS, MEMBERS, META, QUOTAS
 from kvstore.member.state.storage import Replacement, Storage
 from kvstore.member.state.storage_process import META_BYTES
-from kvstore.member.state.watch_hub import WatchHub
+from kvstore.member.state.watch_hub import LargeDeletion, WatchHub
 from kvstore.member.state.write_buffer import FLUSH_BYTES, MemTable, Space
 from kvstore.pb.etcdserverpb_pb2 import AlarmType, RangeRequest, TxnRequest
 from kvstore.pb.internal_pb2 import MemberRecord
@@ -273,9 +275,11 @@ class StateMachine:
             self.on_leases()
         # A revision that is written in part is no watcher's yet.
         more = not (self.hub.is_idle or self.keyspace.changing) and self.hub.turn()
+        if not (self.deletions.is_idle or self.keyspace.changing):
+            more = self.deletions.turn(0.0 if self._now is None else self._now()) or more
         if self.keyspace.garbage:
             self.keyspace.garbage.pop()
-        if self.keyspace.garbage or len(self.storage.spent) > 1:
+        if self.keyspace.garbage or self.storage.has_much_to_free:
             more = True
         compaction, write_buffer = self._compaction, self._write_buffer
         if compaction.done or write_buffer.is_partial:
@@ -493,10 +497,12 @@ class StateMachine:
         self.auth.load(reader)
         self.quotas.load(reader)
         self.keyspace.quotas = self.quotas if self.quotas else None
+        self.deletions = Deletions(self.keyspace, self.lessor, self._deleted, self.memory_bytes // 2)
         self._applier = Applier(
             self.keyspace,
             self._write_buffer,
             self.lessor,
+            self.deletions,
             self.members,
             self.alarms,
             self._compaction,
@@ -576,6 +582,15 @@ class StateMachine:
 
     def _wake(self) -> None:
         self.wake()
+
+    def _deleted(self, deleted: Deleted) -> None:
+        keyspace = self.keyspace
+        if self.hub.listening:
+            keyspace.hold(deleted.revision - 1)
+            records, release = keyspace.tombstones(deleted), partial(keyspace.release, deleted.revision - 1)
+            self.hub.deleted(
+                LargeDeletion(deleted.revision, deleted.keys, records, keyspace.replaced_by, release)
+            )
 
     def _listen(self, wanted: bool) -> None:
         self.keyspace.listener = self.hub.written if wanted else None

@@ -16,14 +16,14 @@ import contextlib
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import count, islice
-from typing import Any, Final
+from itertools import islice
+from typing import Any, Final, NamedTuple
 
 from kvstore.member.state.key_counts import KeyCounts
-from kvstore.member.state.key_ranges import UNBOUNDED, Bounds
+from kvstore.member.state.key_ranges import UNBOUNDED, Bounds, KeyRange
 from kvstore.member.state.meters import StateMeter
-from kvstore.member.state.protobuf import PAIR_HEADS, field, varint
-from kvstore.member.state.quotas import Quotas
+from kvstore.member.state.protobuf import PAIR_HEADS, varint
+from kvstore.member.state.quotas import Quotas, size_of
 from kvstore.member.state.reader import Reader
 from kvstore.member.state.records import (
     ANCHOR_AT,
@@ -42,6 +42,7 @@ from kvstore.member.state.records import (
     bound,
     version_at,
 )
+from kvstore.member.state.tombstones import Tombstones, links_after, tombstones_of
 from kvstore.member.state.write_buffer import Latest, WriteBuffer
 from kvstore.pb.mvccpb_pb2 import KeyValue
 
@@ -53,6 +54,7 @@ UNDONE_MAX: Final = 2_000
 us."""
 PAST_COUNTS_MAX: Final = 4
 CHANGES_AT_ONCE: Final = 200
+EXISTING_BYTES_MAX: Final = 1 << 20
 UNBOUNDED_KEYS: Final = 1 << 62
 UNSTORED_MAX: Final = 500
 """If the write buffer has more keys of a range than this, it should be stored soon, for the next reader."""
@@ -62,8 +64,6 @@ _pack: Final = REVISION.pack
 _new: Final = tuple.__new__
 _NEVER: Final = 3 * NO_REVISION + DEPTH_AND_FLAGS[0][TOMBSTONE]
 _FIRST: Final = NO_REVISION + NO_REVISION + DEPTH_AND_FLAGS[0][0]
-_AFTER: Final = [DEPTH_AND_FLAGS[depth + 1 & _DEPTH_MASK][TOMBSTONE] for depth in range(ANCHOR_EVERY)]
-"""The depth and flags of a tombstone, by the depth of the version before."""
 _CONTINUED: Final = [bytes((low | 0x80,)) for low in range(0x80)]
 """The low 7 bits of a varint as a byte that is followed by others."""
 _KEY, _CREATE_REVISION, _MOD_REVISION, _VERSION, _VALUE, _LEASE = (
@@ -78,6 +78,15 @@ _KEY, _CREATE_REVISION, _MOD_REVISION, _VERSION, _VALUE, _LEASE = (
 _LEASE_AT_END: Final = re.compile(_LEASE + rb"[\x80-\xff]*[\x00-\x7f]\Z").search
 _LEASE_BYTES_MAX: Final = 11
 _TAGS: Final = _KEY + _CREATE_REVISION + _MOD_REVISION  # the tags in Latest.head
+
+
+class Deleted(NamedTuple):
+    """Where the tombstones of a large deletion are in the history, and a range that has all their keys."""
+
+    revision: int
+    first: int  # sub-revision
+    size: int
+    keys: KeyRange
 
 
 class Keyspace:
@@ -97,6 +106,8 @@ class Keyspace:
         self.compact_revision = compact_revision
         self.committed_revision = revision  # up to which the store has everything
         self.listener: Listener | None = None
+        self.on_write: Callable[[bytes], None] | None = None
+        """Called with each key that put() and delete() write."""
         self.quotas: Quotas | None = None  # None without quotas
         self.garbage: list[list[Any]] = []
         """Left by reads, and freed one list in each turn."""
@@ -145,38 +156,40 @@ class Keyspace:
         number = varint(version)
         record = b"".join((_pack(main, sub), links, head, mod, _VERSION, number, value_head, value, tail))
         self._write_buffer.filling.add(key, _new(Latest, (record, create, version, lease, head)))
+        if self.on_write is not None:
+            self.on_write(key)
         if self.listener is not None:
             previous = before.record[KV_AT:] if before is not None and before.version else None
             self.listener(main, key, record[KV_AT:], previous, False)
 
     def delete(self, keys: list[bytes], records: Sequence[bytes]) -> None:
-        """Writes a tombstone for each key. keys: in order. records: the newest of each, which must not be tombstones.
-        Each step is done for all of them at once, because a range may have a million keys."""
-        main, first = self.revision + 1, self._sub
-        mod = _MOD_REVISION + varint(main)
-        tombstones = [
-            b"".join(
-                (
-                    _pack(main, sub),
-                    own := old[:12],
-                    old[ANCHOR_AT:DEPTH_AT] if (depth := old[DEPTH_AT]) else own,
-                    _AFTER[depth],
-                    old[KV_AT : KV_AT + 2 + size] if (size := len(key)) < 0x80 else field(_KEY, key),
-                    mod,
-                )
-            )
-            for sub, old, key in zip(count(first), records, keys)
-        ]
+        """Writes a tombstone for each key. keys: in order. records: the newest of each, which are no tombstones."""
+        main = self.revision + 1
+        tombstones = tombstones_of(keys, [links_after(old) for old in records], main, self._sub)
         self._write_buffer.filling.add_tombstones(keys, tombstones)
-        self._sub += len(keys)
-        self.key_count -= len(keys)
-        if self.quotas is not None:
-            self.quotas.delete(keys, records)
-        if self._counts is not None:
-            self._counts.removed(keys)
+        self._removed(keys, lambda start, stop: sum(map(size_of, records[start:stop])))
+        if self.on_write is not None:
+            for key in keys:
+                self.on_write(key)
         if self.listener is not None:
             for key, old, tombstone in zip(keys, records, tombstones, strict=True):
                 self.listener(main, key, tombstone[KV_AT:], old[KV_AT:], True)
+
+    def delete_many(self, tombstones: Tombstones) -> Deleted:
+        """As delete(), without a step for each key. So it calls neither on_write nor the listener."""
+        tombstones.place(self.revision + 1, self._sub)
+        self._write_buffer.add(tombstones)
+        for block in tombstones.blocks:
+            self._removed(block.keys, block.size_of)
+        return Deleted(tombstones.revision, tombstones.first, tombstones.count, tombstones.key_range)
+
+    def _removed(self, keys: list[bytes], size_between: Callable[[int, int], int]) -> None:
+        self._sub += len(keys)
+        self.key_count -= len(keys)
+        if self.quotas is not None:
+            self.quotas.delete(keys, size_between)
+        if self._counts is not None:
+            self._counts.removed(keys)
 
     @property
     def changing(self) -> bool:
@@ -357,12 +370,25 @@ class Keyspace:
     def existing(
         self, start: bytes, end: bytes | None, keys_max: int
     ) -> tuple[list[bytes], list[bytes], bytes | None]:
-        """Those of the next keys_max keys that exist, their newest records, and the key where to continue: None at the
-        end."""
-        items = list(islice(self._newest(start, end), keys_max + 1))
-        rest = items.pop()[0] if len(items) > keys_max else None
-        found = [item for item in items if not item[1][FLAGS_AT]]
-        return [item[0] for item in found], [bytes(item[1]) for item in found], rest
+        """Those of the next keys_max keys that exist (fewer if they are large), their newest records, and the key where
+        to continue: None at the end."""
+        keys: list[bytes] = []
+        records: list[bytes] = []
+        size = 0
+        for visited, (key, record) in enumerate(self._newest(start, end)):
+            if visited == keys_max or size >= EXISTING_BYTES_MAX:
+                return keys, records, key
+            if not record[FLAGS_AT]:
+                keys.append(key)
+                records.append(bytes(record))
+                size += len(record)
+        return keys, records, None
+
+    def has_more_than(self, bounds: Bounds, start: bytes, end: bytes | None) -> bool:
+        """Whether a range has more to visit. Deleted keys count until they are compacted."""
+        newest = self._newest(start, end, to_count=True)
+        size = sum([len(record) for _, record in islice(newest, bounds.keys_max)])
+        return size > bounds.bytes_max or next(newest, None) is not None
 
     def version(self, position: bytes) -> bytes | None:
         """The record at a position; None if it has been removed."""
@@ -389,6 +415,18 @@ class Keyspace:
             yield records
             main, sub = REVISION.unpack_from(records[-1])
             sub += 1
+
+    def tombstones(self, deleted: Deleted) -> Iterator[bytes]:
+        """Their records. The revision before must be held. Others may write in between."""
+        end = deleted.first + deleted.size
+        for sub in range(deleted.first, end, CHANGES_AT_ONCE):
+            yield from list(islice(self.history(deleted.revision, sub), min(CHANGES_AT_ONCE, end - sub)))
+
+    def replaced_by(self, tombstone: bytes) -> bytes:
+        """KeyValue bytes of the version before one of tombstones()."""
+        found = self.version(tombstone[PREVIOUS_AT:ANCHOR_AT])
+        assert found is not None, "a version that is held has been removed"
+        return found[KV_AT:]
 
     def before(self, record: bytes) -> bytes | None:
         """KeyValue bytes of the version that `record` replaced (etcd's prev_kv). None for a creation, or if the

@@ -12,7 +12,7 @@ allowed, even if the prefix is above its limit. Requests per second are limited 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
@@ -155,8 +155,9 @@ class Quotas:
         if quota is not None:
             self._count(quota, *growth(key, value_size, before))
 
-    def delete(self, keys: list[bytes], records: Sequence[bytes]) -> None:
-        """keys: in order. records: the newest of each. Counts together all those that are under the same quotas."""
+    def delete(self, keys: list[bytes], size_between: Callable[[int, int], int]) -> None:
+        """keys: in order. size_between(start, stop): what keys[start:stop] use. Counts together all those that are
+        under the same quotas."""
         at = 0
         while at < len(keys):
             quota, following = self.innermost(keys[at]), bisect_right(self._order, keys[at])
@@ -164,8 +165,7 @@ class Quotas:
             if quota is not None:
                 beyond = prefix_range(quota.prefix)[1]
                 end = end if beyond is None else bisect_left(keys, beyond, at, end)
-                size = sum(map(len, keys[at:end])) + sum(map(value_size_of, records[at:end]))
-                self._count(quota, at - end, -size)
+                self._count(quota, at - end, -size_between(at, end))
             at = end
 
     def _count(self, quota: Quota | None, keys: int, size: int) -> None:
@@ -201,7 +201,7 @@ class Quotas:
             return
         for keys, records in _doomed(keyspace, steps):
             for key, record in zip(keys, records, strict=True):
-                self._grow(grown, key, -1, -(len(key) + value_size_of(record)))
+                self._grow(grown, key, -1, -size_of(record))
             yield
         for prefix in sorted(grown):  # so that all members report the same
             quota = self._by_prefix[prefix]
@@ -243,11 +243,13 @@ def growth(key: bytes, value_size: int, before: Latest | None) -> tuple[int, int
     """(keys, bytes) that a put adds."""
     if before is None or not before.version:
         return 1, len(key) + value_size
-    return 0, value_size - value_size_of(before.record)
+    return 0, len(key) + value_size - size_of(before.record)
 
 
-def value_size_of(record: Buffer) -> int:
-    return len(KeyValue.FromString(bytes(record[KV_AT:])).value)
+def size_of(record: Buffer) -> int:
+    """What a version uses of a quota."""
+    pair = KeyValue.FromString(bytes(record[KV_AT:]))
+    return len(pair.key) + len(pair.value)
 
 
 def shown(prefix: bytes) -> str:

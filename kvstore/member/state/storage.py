@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
 from kvstore.member.large_files import free
 from kvstore.member.state import snapshot
 from kvstore.member.state.backend import DATABASE, Backend, BackendOptions, CallSoon, Failed, OpenBackend
-from kvstore.member.state.change_log import ChangeLog, ChangeLogLimits
+from kvstore.member.state.change_log import PIECE_KEYS, ChangeLog, ChangeLogLimits
 from kvstore.member.state.meters import StateMeter
+from kvstore.member.state.records import LEASE_KEYS
 from kvstore.member.state.storage_process import COMMITS_A_MAP, encode_frame
+from kvstore.member.state.tables import attachment
 from kvstore.member.state.write_buffer import MemTable, WriteBuffer
 
 
@@ -131,6 +133,10 @@ class Storage:
         is_last = write_buffer.memtables[0] is write_buffer.filling
         return is_last and write_buffer.filling.empty and not self.is_committing
 
+    @property
+    def has_much_to_free(self) -> bool:
+        return len(self.spent) > 1 or (bool(self.spent) and self.spent[0].tombstones is not None)
+
     def free_some(self) -> None:
         """Frees memory of committed memtables."""
         if self.spent[0].free_some():
@@ -188,10 +194,20 @@ class Storage:
 def _encoded(memtables: list[MemTable], change_log: ChangeLog) -> bytes:
     """Runs on another thread than the event loop's."""
     frames = []
-    for each in memtables:
+    for each in _expanded(memtables):
         change_log.pack(each)
         frames.append(encode_frame(each.number, each.records, each.drops, each.forgets, each.operations))
     return b"".join(frames)
+
+
+def _expanded(memtables: list[MemTable]) -> Iterator[MemTable]:
+    """The same, with the tombstones of large deletions as small memtables."""
+    for memtable in memtables:
+        for start in range(0, memtable.tombstones.count if memtable.tombstones else 0, PIECE_KEYS):
+            part, leases = memtable.expanded(start, start + PIECE_KEYS)
+            part.operations = {(LEASE_KEYS, attachment(lease, key)[0]): None for key, lease in leases.items()}
+            yield part
+        yield memtable
 
 
 def _is_read_by_others(readers: str) -> bool:

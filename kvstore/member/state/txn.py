@@ -18,7 +18,7 @@ from kvstore import errors
 from kvstore.member.state import ranges
 from kvstore.member.state.compares import all_true, is_plain_true, is_true
 from kvstore.member.state.key_ranges import key_range, overlap
-from kvstore.member.state.mvcc import Keyspace
+from kvstore.member.state.mvcc import Deleted, Keyspace
 from kvstore.member.state.protobuf import (
     COMPARE,
     FAILURE,
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 _HEADER, _EMPTY_HEADER = b"\x0a", b"\x0a\x00"
 _SUCCEEDED, _RESPONSES = b"\x10\x01", b"\x1a"
 _RANGE, _PUT, _DELETE, _TXN = b"\x0a", b"\x12", b"\x1a", b"\x22"
+_DELETED, _PREV_KVS = b"\x10", b"\x1a"
 RANGE_COST: Final = 16 << 10
 """Counted for each range on top of the bytes of its reply, to limit how many are read in one event-loop iteration."""
 AT_ONCE_MAX: Final = 200
@@ -62,6 +63,32 @@ class LateRange(NamedTuple):
         return _response_in_parts(_RANGE, self.header_revision, body)
 
 
+class LateDelete(NamedTuple):
+    """The response of a large deletion with prev_kv, which the member that answers reads from the history."""
+
+    deleted: Deleted
+    is_operation: bool  # of a transaction
+
+    def in_pieces(self, keyspace: Keyspace, revision: int) -> Pieces[Parts]:
+        body, size = [delete_response(self.deleted.size)], 0
+        previous: list[bytes] = []
+        for tombstone in keyspace.tombstones(self.deleted):
+            previous.append(keyspace.replaced_by(tombstone))
+            size += len(previous[-1])
+            if len(previous) >= AT_ONCE_MAX or size >= ranges.PIECE.bytes_max:
+                body.append(delete_response(0, previous))
+                previous, size = [], 0
+                yield
+        body.append(delete_response(0, previous))
+        return _response_in_parts(_DELETE, self.deleted.revision, body) if self.is_operation else body
+
+
+def delete_response(count: int, previous: Sequence[bytes] = ()) -> bytes:
+    """An encoded DeleteRangeResponse without its header. previous: encoded KeyValues."""
+    counted = _DELETED + varint(count) if count else b""
+    return counted + b"".join([field(_PREV_KVS, kv) for kv in previous]) if previous else counted
+
+
 class LateReply:
     """A response without its header that is too large to be joined, or whose ranges are still to be read. Only the
     member that answers does that, and others go on meanwhile."""
@@ -69,7 +96,7 @@ class LateReply:
     __slots__ = ("parts",)
 
     def __init__(self) -> None:
-        self.parts: list[bytes | LateRange | LateReply] = []
+        self.parts: list[bytes | LateRange | LateDelete | LateReply] = []
 
     def body(self) -> bytes | LateReply:
         """The encoded response if it is complete and small, else itself."""
@@ -83,6 +110,8 @@ class LateReply:
         for part in self.parts:
             if isinstance(part, LateReply):
                 oldest = min(oldest, part.oldest(revision))
+            elif isinstance(part, LateDelete):
+                oldest = min(oldest, part.deleted.revision - 1)
             elif isinstance(part, LateRange):
                 asked = part.request.revision
                 oldest = min(oldest, asked if asked > 0 else revision if part.now is None else part.now)
@@ -98,9 +127,9 @@ class LateReply:
                 continue
             body = yield from part.in_pieces(keyspace, revision)
             reply += (
-                body
-                if isinstance(part, LateRange)
-                else nested(_RESPONSES, nested(_TXN, [_EMPTY_HEADER, *body]))
+                nested(_RESPONSES, nested(_TXN, [_EMPTY_HEADER, *body]))
+                if isinstance(part, LateReply)
+                else body
             )
             size += sum(map(len, body)) + RANGE_COST
             if size > ranges.PIECE.bytes_max:
@@ -302,7 +331,10 @@ class _PathRunner:
                 self._written += kind != "request_range"
                 if kind == "request_delete_range" and step.range_end:
                     body = yield from self._writer.write_range_delete(step)
-                    reply.parts += _response_in_parts(_DELETE, keyspace.read_revision, body)
+                    if isinstance(body, bytes):
+                        reply.parts.append(_response(_DELETE, keyspace.read_revision, body))
+                    else:
+                        reply.parts.append(LateDelete(body, is_operation=True))
                 else:
                     reply.parts.append(_run_step(self._writer, kind, step))
             is_long = kind != "request_put" and (kind == "request_txn" or step.range_end)

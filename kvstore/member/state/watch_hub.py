@@ -12,6 +12,7 @@ Pure. Sinks are called only from turn(), never from watch(), cancel() or resume(
   4. A revision that is written in pieces (Keyspace.suspend) is delivered when it is complete. A watcher that is created
      meanwhile and starts at it reads it from history.
   5. The memory for a slow watcher does not grow: its undelivered live events are dropped, and read again from history.
+  6. The events of a large deletion are collected in later turns. Until then, groups that may get some get nothing.
 There is no timer: a watcher that starts in the past, or has room again, requests a turn through `wake`.
 """
 
@@ -22,6 +23,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+from kvstore.member.state.key_ranges import KeyRange, overlap
 from kvstore.member.state.protobuf import varint
 from kvstore.member.state.records import FLAGS_AT, KV_AT, REVISION, key_of, main_of
 from kvstore.member.state.watch_index import Events, Group, WatchIndex
@@ -93,6 +95,18 @@ class Watcher:
         return f"<Watcher {self.key!r}..{self.range_end!r} {state} next_revision={self.next_revision}>"
 
 
+@dataclass(slots=True, eq=False)
+class LargeDeletion:
+    revision: int
+    keys: KeyRange  # has all that were deleted
+    tombstones: Iterator[bytes]  # their records
+    replaced_by: Callable[[bytes], bytes]  # the KeyValue bytes before one of them
+    on_end: Callable[[], None]  # neither is used any more
+    is_begun: bool = False
+    waiting: dict[Group, Events] = field(default_factory=dict)
+    """The groups that have events and wait for it, each with those of later writes."""
+
+
 class WatchHub:
     def __init__(
         self, history: History, *, listening: Callable[[bool], None], wake: Callable[[], None]
@@ -104,6 +118,7 @@ class WatchHub:
         self._live = WatchIndex()
         self._touched: dict[Group, None] = {}
         self._is_postponed = False  # until the next turn: the delivery of what has been collected
+        self._deletions: deque[LargeDeletion] = deque()  # whose events are not all collected
         self._deliveries: deque[_Delivery] = deque()  # of live events, the oldest first
         self._behind: dict[Watcher, None] = {}  # those behind and not parked, the next one to serve first
         self._behind_index = WatchIndex()
@@ -170,6 +185,7 @@ class WatchHub:
             and not watcher.behind
             and watcher.next_revision <= self._history.revision + 1
             and (group is None or (not group.pending and watcher.next_revision > group.handed_over))
+            and (group is None or self._awaited(group) is None)
         )
 
     def next_revision(self, watcher: Watcher) -> int:
@@ -202,20 +218,32 @@ class WatchHub:
         """Called for each written version while listening. kv and prev: KeyValue bytes."""
         encoded: dict[bool, bytes] = {}
         for group in self._live.groups_of(key):
-            _collect(group, group.pending, revision, kv, prev if group.prev_kv else None, deleted, encoded)
+            awaited = self._awaited(group) if self._deletions else None
+            events = group.pending if awaited is None else awaited.waiting.setdefault(group, [])
+            _collect(group, events, revision, kv, prev if group.prev_kv else None, deleted, encoded)
             if group.pending:
                 self._touched[group] = None
                 self.is_idle = False
 
+    def deleted(self, deletion: LargeDeletion) -> None:
+        """Called instead of written() for each of its keys."""
+        self._deletions.append(deletion)
+        self.is_idle = False
+
     def turn(self) -> bool:
         """Delivers collected events, then some history. True: there is more to deliver, so call it again soon."""
+        if self._deletions:
+            self._collect_deleted(self._deletions[0])
         if self._touched:
             many = sum([len(group.watchers) for group in self._touched]) > POSTPONED_ABOVE
             self._is_postponed = many and not self._is_postponed
             if not self._is_postponed:
                 touched, self._touched = self._touched, {}
                 for group in touched:
-                    if group.pending:
+                    awaited = self._awaited(group) if self._deletions else None
+                    if awaited is not None:
+                        awaited.waiting.setdefault(group, [])
+                    elif group.pending:
                         self._deliveries.append(_Delivery(group))
         left = DELIVERED_AT_ONCE
         while self._deliveries and left > 0:
@@ -226,7 +254,7 @@ class WatchHub:
             self._slice(left)
         if not self._behind:
             self._reading = self._joined = None
-        self.is_idle = not (self._touched or self._deliveries or self._behind)
+        self.is_idle = not (self._touched or self._deletions or self._deliveries or self._behind)
         return not self.is_idle
 
     def replaced(self, history: History, revision_before: int) -> None:
@@ -239,6 +267,10 @@ class WatchHub:
         for delivery in reversed(self._deliveries):
             undelivered.update(dict.fromkeys(delivery.watchers, delivery.first))
         self._deliveries.clear()
+        for deletion in self._deletions:
+            self._touched.update(dict.fromkeys(deletion.waiting))
+            revision_before = min(revision_before, deletion.revision - 1)
+        self._deletions.clear()
         for watcher in list(self._live.watchers()):
             pending = watcher.group.pending if watcher.group is not None else []
             missed = undelivered.get(watcher, pending[0][0] if pending else revision_before + 1)
@@ -252,6 +284,36 @@ class WatchHub:
         self._touched = {}
         if self._behind:
             self._wake()
+
+    # Large deletions
+
+    def _awaited(self, group: Group) -> LargeDeletion | None:
+        """The last one that may have events for a group."""
+        for deletion in reversed(self._deletions):
+            if overlap(deletion.keys, group.keys):
+                return deletion
+        return None
+
+    def _collect_deleted(self, deletion: LargeDeletion) -> None:
+        """Collects some of its events. After the last, its groups go on."""
+        if deletion.is_begun or any(overlap(deletion.keys, group.keys) for group in self._live.groups()):
+            deletion.is_begun, size = True, 0
+            for read, record in enumerate(deletion.tombstones, 1):
+                encoded: dict[bool, bytes] = {}
+                prev: bytes | None = None
+                for group in self._live.groups_of(key_of(record)):
+                    if group.prev_kv and prev is None:
+                        prev = deletion.replaced_by(record)
+                        size += len(prev)
+                    wanted = prev if group.prev_kv else None
+                    _collect(group, group.pending, deletion.revision, record[KV_AT:], wanted, True, encoded)
+                    deletion.waiting.setdefault(group, [])
+                if read >= READ_AT_ONCE or size >= SLICE_BYTES:
+                    return
+        self._deletions.popleft().on_end()
+        for group, later in deletion.waiting.items():
+            group.pending += later
+            self._touched[group] = None
 
     # Delivery
 

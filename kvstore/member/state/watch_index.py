@@ -31,6 +31,7 @@ Events = list[tuple[int, bytes, int]]
 class Group:
     """Watchers with the same range and options, and their undelivered events."""
 
+    keys: KeyRange
     no_put: bool
     no_delete: bool
     prev_kv: bool
@@ -70,7 +71,7 @@ class WatchIndex:
         options = (watcher.no_put, watcher.no_delete, watcher.prev_kv)
         group = groups.get(options)
         if group is None:
-            group = groups[options] = Group(*options)
+            group = groups[options] = Group(key_range(watcher.key, watcher.range_end), *options)
         group.watchers[watcher] = None
         watcher.group = group
         self.watcher_count += 1
@@ -99,11 +100,14 @@ class WatchIndex:
         if self._ranges:
             yield from self._ranges_of(key)
 
-    def watchers(self) -> Iterator[Watcher]:
+    def groups(self) -> Iterator[Group]:
         prefixed = (groups for table in self._prefixes.values() for groups in table.values())
         for groups in itertools.chain(self._single.values(), prefixed, self._ranges.values()):
-            for group in groups.values():
-                yield from group.watchers
+            yield from groups.values()
+
+    def watchers(self) -> Iterator[Watcher]:
+        for group in self.groups():
+            yield from group.watchers
 
     def _place(self, watcher: Watcher) -> tuple[dict[Any, Groups], bytes | KeyRange]:
         """The table that has the groups of this watcher's range, and their key there."""

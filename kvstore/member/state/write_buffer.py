@@ -5,7 +5,7 @@ being filled, and those in between are full and wait. After the commit, and afte
 memtable is dropped as a whole, which costs nothing for each key.
 
 A log entry that changes very many keys fills several memtables, because a large list or dictionary grows in one long
-step. These have the same number, and are stored in one transaction.
+step. These have the same number, and are stored in one transaction. A large deletion begins one of them, too.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from kvstore import errors
+from kvstore.member.state.tombstones import Tombstones
 
 RECORD_OVERHEAD_BYTES: Final = 256  # memory for one record in dictionaries and lists, besides its bytes
 INSERT_ONE_BY_ONE_MAX: Final = 64
@@ -42,6 +43,7 @@ ROOM_SHARE: Final = 0.9
 """Below this share of the quota there is room again, and the alarm may be disarmed."""
 
 
+READ_AT_ONCE: Final = 50  # tombstones of a large deletion
 NO_AUTHORS: Final = b""
 
 
@@ -62,6 +64,8 @@ class Latest(NamedTuple):
 @dataclass(slots=True, eq=False)
 class MemTable:
     number: int
+    tombstones: Tombstones | None = None
+    """Of a large deletion. They come before `records`, and are in none of the other fields."""
     records: list[bytes] = field(default_factory=list)  # ascending, because a record begins with its revision
     latest: dict[bytes, Latest | bytes] = field(default_factory=dict)
     """By key. A tombstone is only its record, which takes less time and memory."""
@@ -107,6 +111,18 @@ class MemTable:
         latest.update(zip(keys, records, strict=True))
         self.record_bytes += sum(map(len, records))
 
+    def expanded(self, start: int, stop: int) -> tuple[MemTable, dict[bytes, int]]:
+        """tombstones[start:stop] as a memtable of their own, and the leases that their keys had."""
+        assert self.tombstones is not None, "it begins with no large deletion"
+        keys, records, leases = self.tombstones.between(start, stop)
+        part = MemTable(self.number, records=records, changed=keys, deleted=array("I", range(len(keys))))
+        part.authors, part.author_revisions, part.named_to = (
+            self.authors,
+            self.author_revisions,
+            self.named_to,
+        )
+        return part, leases
+
     def add_authors(self, before: int, revision: int, authors: bytes) -> None:
         """Who made the revisions after `before`, up to this one."""
         if self.named_to not in (0, before):  # some in between have no author
@@ -125,7 +141,7 @@ class MemTable:
                     bisect.insort(ordered, key)
             else:
                 fresh.sort()
-                come_last = not ordered or ordered[-1] < fresh[0]  # as while a long range is deleted
+                come_last = not ordered or ordered[-1] < fresh[0]
                 ordered += fresh
                 if not come_last:
                     ordered.sort()
@@ -142,6 +158,8 @@ class MemTable:
 
     def free_some(self) -> bool:
         """Frees the memory of some records, because all at once would take too long. Returns whether none is left."""
+        if self.tombstones is not None and not self.tombstones.free_some():
+            return False
         del self.records[-FREED_AT_ONCE:]
         del self.changed[-FREED_AT_ONCE:]
         del self._sorted[-FREED_AT_ONCE:]
@@ -205,6 +223,10 @@ class WriteBuffer:
             self.filling = MemTable(full.number)
             self.memtables.append(self.filling)
 
+    def add(self, tombstones: Tombstones) -> None:
+        self.filling = MemTable(self.filling.number, tombstones)
+        self.memtables.append(self.filling)
+
     def numbered(self, number: int) -> list[MemTable]:
         """Those that are stored in one transaction."""
         return [memtable for memtable in self.memtables if memtable.number == number]
@@ -217,6 +239,8 @@ class WriteBuffer:
     def latest(self, key: bytes) -> Latest | None:
         for memtable in reversed(self.memtables):
             found = memtable.latest.get(key)
+            if found is None and memtable.tombstones is not None:
+                found = memtable.tombstones.get(key)
             if found is not None:
                 return Latest(found, 0, 0, 0, b"") if isinstance(found, bytes) else found
         return None
@@ -234,6 +258,7 @@ class WriteBuffer:
         """(key, newest record) in key order. Valid until the next write. Lazy, so that reading a piece of a long range
         does not visit the rest of it."""
         found = [keys for part in self.memtables if (keys := part.keys(start, end)) is not None]
+        found += [each.keys(start, end) for each in self._tombstones()]
         ordered: Iterable[bytes] = found[0] if len(found) == 1 else heapq.merge(*found)
         before = None
         for key in ordered:
@@ -245,30 +270,49 @@ class WriteBuffer:
 
     def version(self, position: bytes) -> bytes | None:
         for memtable in self.memtables:
-            records = memtable.records
+            tombstones, records = memtable.tombstones, memtable.records
+            if tombstones is not None and (at := tombstones.below(position)) < tombstones.count:
+                record = tombstones.between(at, at + 1)[1][0]
+                return record if record.startswith(position) else None
             if records and records[-1][:12] >= position:
                 return memtable.version(position)
         return None
 
     def history(self, position: bytes) -> Iterator[bytes]:
         for memtable in self.memtables:
-            records = memtable.records
+            tombstones, records = memtable.tombstones, memtable.records
+            if tombstones is not None:
+                for at in range(tombstones.below(position), tombstones.count, READ_AT_ONCE):
+                    yield from tombstones.between(at, at + READ_AT_ONCE)[1]
             if records and records[-1][:12] >= position:
                 for at in range(bisect.bisect_left(records, position), len(records)):
                     yield records[at]
 
+    def _tombstones(self) -> list[Tombstones]:
+        return [memtable.tombstones for memtable in self.memtables if memtable.tombstones is not None]
+
     @property
     def record_count(self) -> int:
-        return sum(len(memtable.records) for memtable in self.memtables)
+        return sum(
+            [len(each.records) for each in self.memtables] + [each.count for each in self._tombstones()]
+        )
 
     @property
     def record_bytes(self) -> int:
-        return sum(memtable.record_bytes for memtable in self.memtables)
+        return sum(
+            [each.record_bytes for each in self.memtables]
+            + [each.record_bytes for each in self._tombstones()]
+        )
 
     @property
     def byte_count(self) -> int:
         """The memory that it takes."""
-        return self.record_bytes + RECORD_OVERHEAD_BYTES * self.record_count
+        size = 0
+        for each in self.memtables:
+            size += each.record_bytes + RECORD_OVERHEAD_BYTES * len(each.records)
+            if each.tombstones is not None:
+                size += each.tombstones.memory_bytes
+        return size
 
 
 class Space:

@@ -8,11 +8,12 @@ import pytest
 from kvstore.member.api.lease import KeepAliveStream, LeaseService
 from kvstore.member.commands import Kind
 from kvstore.member.replication.lease_manager import WAITING
-from kvstore.member.state import lease_commands, sorting
 from kvstore.member.state import lessor as lessor_module
+from kvstore.member.state import sorting
 from kvstore.member.state.lessor import NO_LEASE
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.fakes import FakeCall
+from tests.pieces import PIECES
 from tests.unit.api.harness import ask, renewing
 
 
@@ -81,7 +82,8 @@ def test_a_new_lease_has_less_than_its_ttl_left(api):
 
 
 def test_a_lease_has_all_its_keys_or_has_ended(api, monkeypatch):
-    monkeypatch.setattr(lease_commands, "DELETED_AT_ONCE", 1)
+    for module, name in PIECES:
+        monkeypatch.setattr(module, name, 1)
     api.replica.grant(9)
     for key in (b"x", b"y", b"z"):
         api.replica.put(key, lease=9)
@@ -94,9 +96,10 @@ def test_a_lease_has_all_its_keys_or_has_ended(api, monkeypatch):
 
     look()
     api.replica.apply_only((Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=9)), between=look)
+    look()
     while api.timers:
         api.timers.pop(0)[1]()
-    first, *later = [pb.LeaseTimeToLiveResponse.FromString(call.sent[0]) for call in calls]
-    assert (first.TTL, list(first.keys)) == (59, [b"x", b"y", b"z"])
-    assert len(later) > 2
-    assert {(each.TTL, len(each.keys)) for each in later} == {(-1, 0)}
+    *earlier, last = [pb.LeaseTimeToLiveResponse.FromString(call.sent[0]) for call in calls]
+    assert len(earlier) > 2
+    assert {(each.TTL, *each.keys) for each in earlier} == {(59, b"x", b"y", b"z")}
+    assert (last.TTL, len(last.keys)) == (-1, 0)

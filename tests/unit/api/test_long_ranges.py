@@ -6,7 +6,9 @@ import pytest
 
 from kvstore.member.api import long_ranges
 from kvstore.member.api.kv import KvService
-from kvstore.member.state import mvcc, ranges
+from kvstore.member.api.lease import LeaseService
+from kvstore.member.state import deletions, mvcc, ranges
+from kvstore.member.state.deletions import Selection
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import ComparedRange
 from kvstore.rpc import Status
@@ -14,6 +16,7 @@ from tests.unit.api.harness import Serving, ask
 from tests.unit.state.harness import Replica, delete, nested, put
 
 TXN, DELETE = "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/DeleteRange"
+REVOKE = "/etcdserverpb.Lease/LeaseRevoke"
 RANGE = {"key": b"k", "range_end": b"l"}
 ALL_ARE_V = pb.Compare(**RANGE, target="VALUE", value=b"v")
 
@@ -27,6 +30,10 @@ def member(tmp_path, monkeypatch):
     member.replica.txn(pb.TxnRequest(success=[put(b"k%02d" % number, b"v") for number in range(30)]))
     member.replica.machine.flush()
     return member
+
+
+def leases(context):
+    return LeaseService(context, None, Random(1))
 
 
 def answered(member, path, request):
@@ -104,3 +111,29 @@ def test_a_deletion_that_does_not_fit_into_memory_is_refused(member, monkeypatch
     assert member.replica.range(**RANGE).count == 30
     assert answered(member, path, request_of(b"k1")).ended == (0, "")
     assert member.replica.range(**RANGE).count == 20
+
+
+@pytest.mark.parametrize(
+    ("service", "path", "asked", "large"),
+    [
+        (KvService, DELETE, pb.DeleteRangeRequest(**RANGE), [Selection(b"k", b"l")]),
+        (KvService, DELETE, pb.DeleteRangeRequest(key=b"k", range_end=b"k1"), []),
+        (KvService, TXN, pb.TxnRequest(success=[nested(delete(b"k", b"\0"))]), [Selection(b"k")]),
+        (KvService, TXN, pb.TxnRequest(failure=[delete(b"k", b"l")]), []),
+        (leases, REVOKE, pb.LeaseRevokeRequest(ID=7), [Selection(lease=7)]),
+        (leases, REVOKE, pb.LeaseRevokeRequest(ID=0), []),
+    ],
+)
+def test_a_large_deletion_is_proposed_when_it_is_prepared(member, monkeypatch, service, path, asked, large):
+    monkeypatch.setattr(deletions, "LARGE", deletions.LARGE._replace(keys_max=10))
+    member.replica.grant(7)
+    member.replica.txn(pb.TxnRequest(success=[put(b"m%02d" % number, lease=7) for number in range(11)]))
+    preparing = []
+    member.context.prepare_deletions = lambda *arguments: preparing.append(arguments)
+    call = ask(service(member.context), path, asked)
+    member.run()
+    assert [selection for selections, _ in preparing for selection in selections] == large
+    for _, propose in preparing:
+        assert call.ended is None
+        propose()
+    assert call.ended is not None

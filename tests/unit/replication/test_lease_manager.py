@@ -6,9 +6,10 @@ import pytest
 
 from kvstore import errors
 from kvstore.member.commands import Kind
+from kvstore.member.replication import lease_expiry
 from kvstore.member.replication.lease_expiry import EXPIRE_AT_ONCE, EXPIRE_SHARE
 from kvstore.member.replication.lease_manager import WAITING, LeaseManager, Renewals
-from kvstore.member.state import lessor
+from kvstore.member.state import deletions, lessor
 from kvstore.member.state.lessor import CHECKPOINTS_BESIDE_RENEWALS, CHECKPOINTS_MAX, HAS_CHECKPOINT, NO_LEASE
 from kvstore.pb.etcdserverpb_pb2 import LeaseGrantRequest, LeaseRevokeRequest, Member, PutRequest
 from kvstore.pb.internal_pb2 import Announce, LeaseCheckpoint, LeaseExpire, MemberRecord
@@ -115,6 +116,27 @@ def harness(tmp_path):
     made = LeaderHarness(str(tmp_path))
     yield made
     made.replica.machine.abandon()
+
+
+def test_leases_with_many_keys_expire_apart_from_others(harness, monkeypatch):
+    """Lease 1 is large, and expires when it is prepared. Of the others an entry has only some keys."""
+    monkeypatch.setattr(deletions, "LARGE", deletions.LARGE._replace(keys_max=3))
+    monkeypatch.setattr(lease_expiry, "KEYS_AT_ONCE", 4)
+    replica, preparing = harness.replica, []
+    harness.lease_manager.expiry.prepare_deletions = lambda *arguments: preparing.append(arguments)
+    harness.grant((1, 2, 3, 4))
+    for number, lease in enumerate((1, 1, 1, 1, 2, 2, 3, 3, 4, 4)):
+        replica.put(b"%d" % number, lease=lease)
+    harness.tick(100.0, 103.0)
+    for left in ([1, 4], [1]):
+        harness.apply()
+        harness.run_timers()
+        assert replica.machine.lessor.leases() == left
+    ((selections, propose),) = preparing
+    assert selections == [deletions.Selection(lease=1)]
+    propose()
+    harness.apply()
+    assert replica.machine.lessor.leases() == []
 
 
 def test_many_leases_expire_in_several_entries(harness):

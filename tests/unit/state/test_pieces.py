@@ -232,7 +232,7 @@ def test_an_entry_that_fills_several_memtables_is_logged_whole(tmp_path, monkeyp
     keys = [b"k%d" % number for number in range(7)]
     log.apply(*[(ANN, Kind.PUT, pb.PutRequest(key=key)) for key in keys])
     log.apply((BOB, Kind.DELETE_RANGE, pb.DeleteRangeRequest(key=b"k", range_end=b"l")))
-    assert len(log.machine.storage.write_buffer.memtables) > 4
+    assert len(log.machine.storage.write_buffer.memtables) > 2
     assert everywhere(log) == [
         *[(revision, key, "", "ann") for revision, key in enumerate(keys, 2)],
         *[(9, key, "-", "bob") for key in keys],

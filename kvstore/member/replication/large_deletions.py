@@ -1,0 +1,96 @@
+"""Has all members prepare a large deletion before it is proposed (state/deletions.py), so that no write waits for it.
+
+    prepare() ─► its turn ─► this member and the others prepare ─► all are ready, or had time enough ─► propose()
+
+Nothing depends on an answer: a member that is not ready, or has an older version, only takes longer to apply the entry.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from kvstore import log
+from kvstore.member.peers.transport import PeerTransport
+from kvstore.member.replication.driver import Driver
+from kvstore.member.state.deletions import KEPT_S, Selection
+from kvstore.pb.internal_pb2 import PrepareDeletions
+from raft import membership
+
+PREPARE_DELETIONS: Final = 44  # request between members: PrepareDeletions -> nothing, when they are prepared
+POLL_S: Final = 0.002
+ROUND_TRIP_S: Final = 0.05
+"""The others get this long, and twice the time that this member took."""
+
+
+class LargeDeletions:
+    def __init__(
+        self,
+        driver: Driver,
+        peers: PeerTransport,
+        *,
+        now: Callable[[], float],
+        call_later: Callable[[float, Callable[[], None]], object],
+    ) -> None:
+        self._driver = driver
+        self._peers = peers
+        self._now = now
+        self._call_later = call_later
+        self._queue: deque[tuple[list[Selection], Callable[[], None]]] = deque()
+        """The first is being prepared. One at a time, because each takes memory."""
+
+    def prepare(self, selections: list[Selection], propose: Callable[[], None]) -> None:
+        """Calls propose() once, later."""
+        self._queue.append((selections, propose))
+        if len(self._queue) == 1:
+            self._begin()
+
+    def _begin(self) -> None:
+        selections, began = self._queue[0][0], self._now()
+        request = PrepareDeletions()
+        for start, end, lease in selections:
+            request.selections.add(start=start, end=end, lease=lease)
+        awaited = set(membership.peers(self._driver.node.conf, self._driver.member_id))
+
+        def answered(peer: int, response: bytes | None, problem: Exception | None) -> None:
+            awaited.discard(peer)
+
+        def await_others() -> None:
+            deadline = began + 2 * (self._now() - began) + ROUND_TRIP_S
+            self._when(lambda: not awaited or self._now() >= deadline, self._propose)
+
+        for peer in sorted(awaited):
+            self._peers.request(
+                peer, PREPARE_DELETIONS, request.SerializeToString(), KEPT_S, partial(answered, peer)
+            )
+        self._prepare_here(selections, await_others)
+
+    def _propose(self) -> None:
+        _, propose = self._queue.popleft()
+        if self._queue:
+            self._begin()
+        log.contained(propose)
+
+    def serve(self, payload: bytes, reply: Callable[[bytes], None]) -> None:
+        """Answers another member's request."""
+        asked = PrepareDeletions.FromString(payload).selections
+        selections = [Selection(each.start, each.end or None, each.lease) for each in asked]
+        self._prepare_here(selections, partial(reply, b""))
+
+    def _prepare_here(self, selections: list[Selection], then: Callable[[], None]) -> None:
+        machine = self._driver.machine
+        for selection in selections:
+            machine.deletions.prepare(selection, self._now())
+        self._driver.wake()
+        # A snapshot replaces machine.deletions.
+        self._call_later(
+            POLL_S, partial(self._when, lambda: all(map(machine.deletions.is_ready, selections)), then)
+        )
+
+    def _when(self, holds: Callable[[], bool], then: Callable[[], None]) -> None:
+        if holds():
+            then()
+        else:
+            self._call_later(POLL_S, partial(self._when, holds, then))

@@ -1,0 +1,68 @@
+"""A large deletion is proposed when the members have prepared it, or have had time enough."""
+
+import heapq
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.member.replication.large_deletions import LargeDeletions
+from kvstore.member.state.deletions import Selection
+from raft import ConfState
+
+ASKED = [Selection(b"a", b"b"), Selection(b"c"), Selection(lease=-7)]
+
+
+class Members:
+    """takes_s: how long members 1, 2 and 3 need for a deletion."""
+
+    def __init__(self, *takes_s):
+        self.now, self._timers, self._numbers = 0.0, [], count()
+        self.prepared = {member: [] for member in (1, 2, 3)}
+        self._members = {member: self._member(member, each) for member, each in enumerate(takes_s, 1)}
+        self.first = self._members[1]
+
+    def _member(self, member, takes_s):
+        def is_ready(selection):
+            return self.now >= self.prepared[member][-1][1] + takes_s
+
+        deletions = SimpleNamespace(
+            prepare=lambda *asked: self.prepared[member].append(asked), is_ready=is_ready
+        )
+        driver = SimpleNamespace(
+            member_id=member,
+            node=SimpleNamespace(conf=ConfState(voters=(1, 2), learners=(3,))),
+            machine=SimpleNamespace(deletions=deletions),
+            wake=lambda: None,
+        )
+        return LargeDeletions(driver, self, now=lambda: self.now, call_later=self._call_later)
+
+    def request(self, to_id, kind, payload, timeout_s, done):
+        self._members[to_id].serve(payload, lambda response: done(response, None))
+
+    def _call_later(self, delay_s, call):
+        heapq.heappush(self._timers, (self.now + delay_s, next(self._numbers), call))
+
+    def run(self):
+        while self._timers:
+            self.now, _, call = heapq.heappop(self._timers)
+            call()
+
+
+@pytest.mark.parametrize(
+    ("takes_s", "proposed_at"), [((1, 0.5, 0.5), 1), ((1, 0.5, 1.5), 1.5), ((1, 60, 0.5), 2.05)]
+)
+def test_a_slow_member_is_waited_for_only_a_while(takes_s, proposed_at):
+    members, proposed = Members(*takes_s), []
+    members.first.prepare(ASKED, lambda: proposed.append(members.now))
+    members.run()
+    assert proposed == [pytest.approx(proposed_at, abs=0.01)]
+    assert [[selection for selection, _ in each] for each in members.prepared.values()] == [ASKED] * 3
+
+
+def test_one_is_prepared_after_the_other():
+    members, proposed = Members(1, 1, 1), []
+    for selection in ASKED:
+        members.first.prepare([selection], lambda: proposed.append(round(members.now)))
+    members.run()
+    assert proposed == [1, 2, 3]
