@@ -416,11 +416,20 @@ async def delete_watched(scene):
     await asyncio.sleep(0.1)
     await unary(KV + "DeleteRange", pb.DeleteRangeRequest(**tenth, prev_kv=True))(scene)
     await watched
-    await asyncio.sleep(1)
 
 
 async def wait(scene):
     await asyncio.sleep(6)
+
+
+def until_stored(work):
+    """Members store a large deletion after they have answered it."""
+
+    async def both(scene):
+        await work(scene)
+        await asyncio.sleep(scene.sizes.keys / 100_000)
+
+    return both
 
 
 @dataclass(frozen=True)
@@ -475,7 +484,10 @@ CALLS = (
         "leases: keys of a full one",
         unary(LEASE + "LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=FULL_LEASE, keys=True)),
     ),
-    Call("leases: end of a full one", unary(LEASE + "LeaseRevoke", pb.LeaseRevokeRequest(ID=FULL_LEASE))),
+    Call(
+        "leases: end of a full one",
+        until_stored(unary(LEASE + "LeaseRevoke", pb.LeaseRevokeRequest(ID=FULL_LEASE))),
+    ),
     Call("leases: as many end at once", expire),
     Call("watches: open all", open_watches),
     Call("watches: a put for all", put_to_watchers),
@@ -527,8 +539,8 @@ CALLS = (
         "the console's overview", lambda scene: scene.stream(OVERVIEW, OverviewRequest(), messages=1), False
     ),
     Call("JSON: all keys", page("/v3/kv/range", '{"key": "ay8=", "range_end": "azA="}')),
-    Call("delete of a tenth, watched, with values", delete_watched),
-    Call("delete of all other keys", unary(KV + "DeleteRange", pb.DeleteRangeRequest(**ALL))),
+    Call("delete of a tenth, watched, with values", until_stored(delete_watched)),
+    Call("delete of all other keys", until_stored(unary(KV + "DeleteRange", pb.DeleteRangeRequest(**ALL)))),
 )
 
 

@@ -454,7 +454,8 @@ class MemberServer:
         replica, driver = self._replica, self._replica.driver
         replica.member.tick(self._loop.time() - due)
         # The collector counts new objects less freed ones, and a long list as one: it could meet very many at once.
-        if self.machine.storage.write_buffer.is_partial or len(gc.get_objects(0)) > 2 * GARBAGE_THRESHOLDS[0]:
+        makes_lists = self.machine.storage.write_buffer.is_partial or not self.machine.deletions.is_idle
+        if makes_lists or len(gc.get_objects(0)) > 2 * GARBAGE_THRESHOLDS[0]:
             gc.collect()
         replica.leaderless.tick()
         self._tokens.tick()

@@ -145,6 +145,8 @@ class Deletions:
 
     def turn(self, now: float) -> bool:
         """Does one step. True: there is more to do. Not to be called while a command has written in part."""
+        if self._keyspace.settle_counts():
+            return True
         if self._unused and self._unused[-1].free_some():
             self._unused.pop()
         for selection, each in list(self._prepared.items()):
@@ -183,6 +185,7 @@ class Deletions:
         deleted = self._keyspace.delete_many(tombstones) if tombstones.count else None
         if deleted is not None:
             self._on_deleted(deleted)
+            self.is_idle = False
             for each in self._prepared.values():
                 if each.shares_keys_with(tombstones):
                     self._unused.append(each.tombstones)

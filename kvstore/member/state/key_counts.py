@@ -30,6 +30,7 @@ class KeyCounts:
         self._fences_max = fences_max
         self._fences: list[bytes] = [b""]  # segment i starts at fence i and ends at the next one
         self._counts: dict[bytes, int] = {}  # known counts, by the fence where the segment starts
+        self._unsettled: list[list[bytes]] = []  # removed keys that the counts still include
 
     def added(self, key: bytes) -> None:
         fence = self._fences[bisect_right(self._fences, key) - 1]
@@ -46,13 +47,27 @@ class KeyCounts:
                 self._counts[fences[following - 1]] -= end - at
             at = end
 
+    def removed_later(self, keys: list[bytes]) -> None:
+        """As removed(), in settle_some() or before the next count."""
+        self._unsettled.append(keys)
+
+    def settle_some(self) -> bool:
+        """Returns whether there was something to do."""
+        if not self._unsettled:
+            return False
+        self.removed(self._unsettled.pop())
+        return True
+
     def copy(self) -> KeyCounts:
         made = KeyCounts(self._segment_keys, self._fences_max)
         made._fences, made._counts = self._fences.copy(), self._counts.copy()
+        made._unsettled = self._unsettled.copy()
         return made
 
     def learn(self, start: bytes, end: bytes | None, look: Look, keys_max: int) -> bytes | None:
         """Visits the next keys_max keys outside of known segments. Returns where to continue, None at the end."""
+        if self.settle_some():
+            return start
         at, left = start, keys_max
         number = bisect_right(self._fences, at) - 1
         while left > 0:
@@ -76,6 +91,8 @@ class KeyCounts:
     def count(self, start: bytes, end: bytes | None, keys_in: KeysIn) -> int:
         if end is not None and start >= end:
             return 0
+        while self.settle_some():
+            pass
         if len(self._fences) > self._fences_max:
             self._fences, self._counts = [b""], {}
         total, at = 0, start

@@ -168,6 +168,8 @@ class Keyspace:
         tombstones = tombstones_of(keys, [links_after(old) for old in records], main, self._sub)
         self._write_buffer.filling.add_tombstones(keys, tombstones)
         self._removed(keys, lambda start, stop: sum(map(size_of, records[start:stop])))
+        if self._counts is not None:
+            self._counts.removed(keys)
         if self.on_write is not None:
             for key in keys:
                 self.on_write(key)
@@ -181,6 +183,8 @@ class Keyspace:
         self._write_buffer.add(tombstones)
         for block in tombstones.blocks:
             self._removed(block.keys, block.size_of)
+            if self._counts is not None:
+                self._counts.removed_later(block.keys)
         return Deleted(tombstones.revision, tombstones.first, tombstones.count, tombstones.key_range)
 
     def _removed(self, keys: list[bytes], size_between: Callable[[int, int], int]) -> None:
@@ -188,8 +192,6 @@ class Keyspace:
         self.key_count -= len(keys)
         if self.quotas is not None:
             self.quotas.delete(keys, size_between)
-        if self._counts is not None:
-            self._counts.removed(keys)
 
     @property
     def changing(self) -> bool:
@@ -343,6 +345,10 @@ class Keyspace:
                 yield key, not (record if highest is None else self.as_of(record, highest))[FLAGS_AT]
 
         return self._counts_at(revision).learn(start, end, look, keys_max)
+
+    def settle_counts(self) -> bool:
+        """Takes some keys of delete_many() off the counts. Returns whether there were any."""
+        return self._counts is not None and self._counts.settle_some()
 
     def _counts_at(self, revision: int | None) -> KeyCounts:
         """For a past revision: the current counts with later changes undone, if there are at most UNDONE_MAX; otherwise
