@@ -1,64 +1,70 @@
-"""Measures gets of one member alone, and with a read-only one at the same port, which uses another core. With --cpu 0.5
-each has half a core, so that on a machine with two the clients have the other one."""
+"""Measures gets of one member alone, and with a read-only one beside it, which uses another core. Two clusters of one
+member each show the most that the machine allows, where the clients need a part of the cores too."""
 
 import asyncio
 import sys
+import time
+from functools import partial
+from itertools import cycle, islice
 from pathlib import Path
 
 from benchmarks.bench import client_of
-from benchmarks.cpu import cpu_s
 from benchmarks.figures import KVSTORE, Figure
-from benchmarks.load import Shape, run_h2load, write_request
+from benchmarks.raw_client import RepeatedCall
 from benchmarks.rows import GET, RANGE
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 from tools.cluster import MemberProcess
 from tools.programs import free_ports
 
-REUSE = "--socket-reuse-port"
+CONNECTIONS, STREAMS = 8, 32
+MARK = "the end of the value"
 KINDS = {"linearizable": GET, "serializable": RangeRequest(key=GET.key, serializable=True)}
 
 
 async def measure(bench):
-    # Many connections, since the system spreads them at random; a time, since one member may get more of them.
-    shape = Shape(32, 8, seconds=bench.size(3, 1))
-    async with bench.apart(KVSTORE, 1, [REUSE]) as alone, bench.apart(KVSTORE, 1, [REUSE]) as both:
+    async with bench.apart(KVSTORE, 1) as alone, bench.apart(KVSTORE, 1) as both:
         for cluster in (alone, both):
             async with client_of(cluster) as client:
-                await client.put(GET.key.decode(), "v" * 256)
+                await client.put(GET.key.decode(), MARK.rjust(256))
         await _add_reader(bench.place, both)
+        setups = {
+            "one member": alone.members,
+            "and a read-only one": both.members,
+            "two that share nothing": [alone.members[0], both.members[0]],
+        }
         figures = []
         for kind, request in KINDS.items():
-            group, body = f"{kind} gets, {shape} in flight", write_request(bench.folder, request)
-            # In turns, because the machine's own speed changes.
-            turns = [[await _gets(each, shape, body) for each in (alone, both)] for _ in range(bench.turns)]
-            for at, who in enumerate(("one member", "and a read-only one")):
-                figures += [
-                    Figure(group, who, "/s", {KVSTORE: [turn[at][0] for turn in turns]}),
-                    Figure(group, f"{who}: cores in use", "", {KVSTORE: [turn[at][1] for turn in turns]}),
-                ]
-            figures.append(
-                Figure(group, "times as many", "", {KVSTORE: [two[0] / one[0] for one, two in turns]})
-            )
+            group = f"{kind} gets, {CONNECTIONS} x {STREAMS} in flight"
+            # In short turns, because the machine's own speed changes.
+            turns = [[await _gets(each, request) for each in setups.values()] for _ in range(5 * bench.turns)]
+            for at, who in enumerate(setups):
+                figures.append(Figure(group, who, "/s", {KVSTORE: [turn[at] for turn in turns]}))
+                if at:
+                    ratios = [turn[at] / turn[0] for turn in turns]
+                    figures.append(Figure(group, f"{who}: times as many", "", {KVSTORE: ratios}))
     return figures
 
 
-async def _gets(cluster, shape, body):
-    """(gets a second, cores that the members use)."""
-    before = _cpu_s(cluster)
-    load = await run_h2load(f"http://{cluster.members[0].endpoint}{RANGE}", shape, body)
-    return load.per_s, (_cpu_s(cluster) - before) / shape.seconds
-
-
-def _cpu_s(cluster):
-    return sum(cpu_s(member.program.pid) for member in cluster.members)
+async def _gets(members, request):
+    """Gets a second. Each member has as many connections."""
+    loop, opened = asyncio.get_running_loop(), []
+    for member in islice(cycle(members), CONNECTIONS):
+        call = partial(
+            RepeatedCall, member.endpoint, RANGE, request.SerializeToString(), MARK.encode(), STREAMS
+        )
+        opened.append(await loop.create_connection(call, member.host, member.client_port))
+    began, before = time.monotonic(), sum(each.answered for _, each in opened)
+    await asyncio.sleep(0.5)
+    for transport, _ in opened:
+        transport.abort()
+    return (sum(each.answered for _, each in opened) - before) / (time.monotonic() - began)
 
 
 async def _add_reader(place, cluster):
-    """Starts a read-only member that shares the client port of the first."""
-    first, (port,) = cluster.members[0], free_ports(1)
+    first, (client_port, port) = cluster.members[0], free_ports(2)
     reader = MemberProcess(
         "reader",
-        first.client_port,
+        client_port,
         port,
         cluster.folder / "reader.etcd",
         host=first.host,
