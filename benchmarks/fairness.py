@@ -11,6 +11,8 @@ import contextlib
 import re
 import struct
 import sys
+import time
+from statistics import median
 
 from benchmarks.bench import leader_of
 from benchmarks.fairness_calls import (
@@ -31,6 +33,9 @@ from benchmarks.load import LoadFailed
 from benchmarks.raw_client import CallFailed, RawConnection
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tools.programs import Programs
+
+REPEATS, REPEATED_S = 7, 6.0
+"""A short call is repeated, and the median counts: a single one may meet a sync of the database, in either server."""
 
 
 async def measure(bench):
@@ -81,11 +86,8 @@ class Meters:
             with path.open("r+b") as file:
                 file.write(bytes(8))
 
-    def longest_ms(self, without=()):
-        """without: members that do not count."""
-        left_out = {f"{member.program.pid}.turn" for member in without}
-        paths = [path for path in self._folder.glob("*.turn") if path.name not in left_out]
-        return 1e3 * max(struct.unpack("d", path.read_bytes())[0] for path in paths)
+    def longest_ms(self):
+        return 1e3 * max(struct.unpack("d", path.read_bytes())[0] for path in self._folder.glob("*.turn"))
 
 
 async def measure_calls(bench, cluster, sizes, meters, on_etcd):
@@ -93,34 +95,42 @@ async def measure_calls(bench, cluster, sizes, meters, on_etcd):
     leader = await leader_of(cluster)
     scene = Scene(leader.endpoint, await RawConnection.connect(leader.endpoint), sizes, cluster)
     await fill(bench, scene)
-    term, beside = await term_of(scene), LightClient(leader.endpoint)
+    beside = LightClient(leader.endpoint)
     await beside.start()
     for call in CALLS:
         if (on_etcd and not call.on_etcd) or not re.search(bench.rows, call.name):
             continue
         if call.needs_followers and len(cluster.members) == 1:
             continue
-        scene.behind.clear()
-        async with beside:
-            if meters is not None:
-                meters.reset()
-            try:
-                await call.work(scene)
-            except (CallFailed, LoadFailed, TimeoutError) as problem:
-                bench.say(f"{call.name}: {type(problem).__name__}: {problem}")
-                await until_it_writes(scene)
-            await asyncio.sleep(0.2)
-            busy_ms = meters.longest_ms(scene.behind) if meters is not None else 0.0
-        before, term = term, await term_of(scene)
-        bench.say(
-            f"{call.name:<45}{busy_ms:9.1f} ms busy {1e3 * beside.longest_s:9.1f} ms wait"
-            + (f"  {term - before} elections" if term != before else "")
-        )
-        if len(cluster.members) > 1:
-            await lead_again(scene)
+        if meters is not None:
+            meters.reset()
+        waits_ms, elections, until = [], 0, time.monotonic() + REPEATED_S
+        for _ in range(1 if call.once or meters is not None else bench.size(REPEATS, 1)):
             term = await term_of(scene)
-        yield call.name, busy_ms, 1e3 * beside.longest_s
+            async with beside:
+                await run(bench, call, scene)
+            waits_ms.append(1e3 * beside.longest_s)
+            busy_ms = meters.longest_ms() if meters is not None else 0.0
+            elections += await term_of(scene) - term
+            if len(cluster.members) > 1:
+                await lead_again(scene)
+            if time.monotonic() > until:
+                break
+        bench.say(
+            f"{call.name:<45}{busy_ms:9.1f} ms busy {median(waits_ms):9.1f} ms wait"
+            + (f"  {elections} elections" if elections else "")
+        )
+        yield call.name, busy_ms, median(waits_ms)
     await beside.stop()
+
+
+async def run(bench, call, scene):
+    try:
+        await call.work(scene)
+    except (CallFailed, LoadFailed, TimeoutError) as problem:
+        bench.say(f"{call.name}: {type(problem).__name__}: {problem}")
+        await until_it_writes(scene)
+    await asyncio.sleep(0.2)
 
 
 async def until_it_writes(scene):

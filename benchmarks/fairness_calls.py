@@ -55,15 +55,13 @@ TENFOLD = Sizes(1_000_000, 100_000, 10_000, 1_000)
 
 @dataclass
 class Scene:
-    """A filled cluster, as the calls see it. endpoint: the leader's. behind: members that catch up during a call, and
-    serve nobody meanwhile."""
+    """A filled cluster, as the calls see it. endpoint: the leader's."""
 
     endpoint: str
     connection: RawConnection
     sizes: Sizes
     cluster: LocalCluster
     watchers: list[RawConnection] = field(default_factory=list)
-    behind: list[MemberProcess] = field(default_factory=list)
 
     @property
     def follower(self):
@@ -352,7 +350,7 @@ async def until_level(scene, member):
 
 async def catch_up(scene):
     """A follower stands still while a tenth of the keys are written."""
-    scene.behind.append(follower := scene.follower)
+    follower = scene.follower
     follower.program.signal(signal.SIGSTOP)
     try:
         await fill_keys(scene.connection, scene.sizes.keys // 10)
@@ -368,7 +366,6 @@ async def add_member(scene):
     request = pb.MemberAddRequest(peerURLs=[f"http://{member.peer_host}:{member.peer_port}"], isLearner=True)
     added = await scene.ask(CLUSTER + "MemberAdd", request, pb.MemberAddResponse)
     cluster.members.append(member)
-    scene.behind.append(member)
     try:
         await cluster.launch(member, "existing")
         await cluster.ready(member, LIMIT_S)
@@ -438,6 +435,7 @@ class Call:
     work: Work
     on_etcd: bool = True
     needs_followers: bool = False
+    once: bool = False  # it changes what it would meet the next time
 
 
 CALLS = (
@@ -445,7 +443,7 @@ CALLS = (
     Call("get of one key", unary(KV + "Range", pb.RangeRequest(key=b"k/00000000"))),
     Call("range: all keys", ranges()),
     Call("range: the first ten", ranges(limit=10)),
-    Call("range: their number", ranges(count_only=True)),
+    Call("range: their number", ranges(count_only=True), once=True),
     Call("range: names only", ranges(keys_only=True)),
     Call("range: ten by value", ranges(limit=10, sort_order="ASCEND", sort_target="VALUE")),
     Call("range: ten by revision, the last first", ranges(limit=10, sort_order="DESCEND", sort_target="MOD")),
@@ -487,14 +485,15 @@ CALLS = (
     Call(
         "leases: end of a full one",
         until_stored(unary(LEASE + "LeaseRevoke", pb.LeaseRevokeRequest(ID=FULL_LEASE))),
+        once=True,
     ),
-    Call("leases: as many end at once", expire),
-    Call("watches: open all", open_watches),
+    Call("leases: as many end at once", expire, once=True),
+    Call("watches: open all", open_watches, once=True),
     Call("watches: a put for all", put_to_watchers),
-    Call("auth: on, a permission of all watchers, off", change_permissions),
-    Call("watches: end of all", end_watches),
-    Call("watches: come back after 100 changes", come_back),
-    Call("watches: end of all again", end_watches),
+    Call("auth: on, a permission of all watchers, off", change_permissions, once=True),
+    Call("watches: end of all", end_watches, once=True),
+    Call("watches: come back after 100 changes", come_back, once=True),
+    Call("watches: end of all again", end_watches, once=True),
     Call("watches: one, of all that ever was", watch_history),
     Call("watches: all on one stream, on ranges", watch_ranges),
     Call("lock: as many wait as there are users", queue_for_lock),
@@ -509,20 +508,24 @@ CALLS = (
         unary("/kvstore.v1.Changes/Versions", ChangesVersionsRequest(key=b"beside")),
         False,
     ),
-    Call("instances: arrive at once, and end", announce, False),
+    Call("instances: arrive at once, and end", announce, False, once=True),
     Call("auth: list of users", unary(AUTH + "UserList", pb.AuthUserListRequest())),
-    Call("auth: end of everybody's role", unary(AUTH + "RoleDelete", pb.AuthRoleDeleteRequest(role="team"))),
+    Call(
+        "auth: end of everybody's role",
+        unary(AUTH + "RoleDelete", pb.AuthRoleDeleteRequest(role="team")),
+        once=True,
+    ),
     Call("status", unary(MAINTENANCE + "Status", pb.StatusRequest())),
     Call("hash of the keys", unary(MAINTENANCE + "HashKV", pb.HashKVRequest())),
     Call("hash of the database", unary(MAINTENANCE + "Hash", pb.HashRequest())),
     Call("snapshot", lambda scene: scene.stream(MAINTENANCE + "Snapshot", pb.SnapshotRequest())),
-    Call("defragment", unary(MAINTENANCE + "Defragment", pb.DefragmentRequest())),
-    Call("compaction", compact),
-    Call("txn: a tenth of the keys, 100 in each", rewrite),
-    Call("compaction after a tenth has changed", compact),
+    Call("defragment", unary(MAINTENANCE + "Defragment", pb.DefragmentRequest()), once=True),
+    Call("compaction", compact, once=True),
+    Call("txn: a tenth of the keys, 100 in each", rewrite, once=True),
+    Call("compaction after a tenth has changed", compact, once=True),
     Call("alarm: raised, listed, disarmed", alarm),
-    Call("a follower catches up", catch_up, needs_followers=True),
-    Call("a member is added, and removed", add_member, needs_followers=True),
+    Call("a follower catches up", catch_up, needs_followers=True, once=True),
+    Call("a member is added, and removed", add_member, needs_followers=True, once=True),
     Call("another member leads", move_leader, needs_followers=True),
     Call("clients and their costs", unary("/kvstore.v1.Overview/Clients", ClientsRequest()), False),
     Call("member list", unary(CLUSTER + "MemberList", pb.MemberListRequest())),
@@ -530,6 +533,7 @@ CALLS = (
         "quota on all keys",
         unary("/kvstore.v1.Quota/Set", QuotaSetRequest(prefix=b"k/", keys_max=1 << 40)),
         False,
+        once=True,
     ),
     Call("/readyz", page("/readyz")),
     Call("/health", page("/health")),
@@ -539,8 +543,12 @@ CALLS = (
         "the console's overview", lambda scene: scene.stream(OVERVIEW, OverviewRequest(), messages=1), False
     ),
     Call("JSON: all keys", page("/v3/kv/range", '{"key": "ay8=", "range_end": "azA="}')),
-    Call("delete of a tenth, watched, with values", until_stored(delete_watched)),
-    Call("delete of all other keys", until_stored(unary(KV + "DeleteRange", pb.DeleteRangeRequest(**ALL)))),
+    Call("delete of a tenth, watched, with values", until_stored(delete_watched), once=True),
+    Call(
+        "delete of all other keys",
+        until_stored(unary(KV + "DeleteRange", pb.DeleteRangeRequest(**ALL))),
+        once=True,
+    ),
 )
 
 

@@ -20,6 +20,7 @@ from pathlib import Path
 import uvloop
 
 from kvstore.__main__ import main
+from kvstore.member.server.member import MemberServer
 
 SIZE = 8
 
@@ -40,6 +41,9 @@ class MeteredSelector(selectors.EpollSelector):
         self._fastest_s = min(fixed_work_s() for _ in range(1_000))
         self._woke_at = time.thread_time()
 
+    def reset(self):
+        self._longest_s[0], self._woke_at = 0.0, time.thread_time()
+
     def select(self, timeout=None):
         busy_s = time.thread_time() - self._woke_at
         if busy_s > self._longest_s[0]:
@@ -52,6 +56,13 @@ class MeteredSelector(selectors.EpollSelector):
 
 
 if __name__ == "__main__":
-    path = sys.argv.pop(1)
-    uvloop.new_event_loop = lambda: asyncio.SelectorEventLoop(MeteredSelector(path))
+    selector, serve = MeteredSelector(sys.argv.pop(1)), MemberServer.serve_until_signal
+
+    def serve_after_reset(member):
+        """Nobody is served during the start."""
+        selector.reset()
+        return serve(member)
+
+    MemberServer.serve_until_signal = serve_after_reset
+    uvloop.new_event_loop = lambda: asyncio.SelectorEventLoop(selector)
     sys.exit(main())

@@ -9,7 +9,7 @@ import contextlib
 import itertools
 import os
 from collections.abc import Callable, Coroutine
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from kvstore import log
 from kvstore.member.large_files import delete
@@ -19,7 +19,9 @@ from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.recovery import decode_conf
 from kvstore.member.state.machine import StateMachine
+from kvstore.member.state.ranges import Pieces, T
 from kvstore.member.state.storage_process import DAMAGE
+from kvstore.member.state.tables import leases_in_pieces
 from kvstore.pb.internal_pb2 import PeerHello
 from raft import InstallSnapshot, SnapshotMeta
 from raft.membership import EMPTY_CONF
@@ -130,10 +132,12 @@ class SnapshotExchange:
                     await loop.run_in_executor(None, _delete, path)
                     return
                 snapshot = await loop.run_in_executor(None, machine.open_snapshot, path)
-                close_former = machine.switch_to(snapshot)
+                leases = await _in_turns(leases_in_pieces(snapshot.backend.reader))
+                former_leases, close_former = machine.lessor, machine.switch_to(snapshot, leases)
                 log.info("installed a snapshot", index=message.meta.index)
                 self._installed()
             await loop.run_in_executor(None, close_former)
+            await _in_turns(former_leases.discard())
         except Exception as problem:
             self._on_failure(problem)
 
@@ -147,6 +151,16 @@ class SnapshotExchange:
         for task in list(self._sending):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+async def _in_turns(pieces: Pieces[T]) -> T:
+    """Does one piece in each iteration of the event loop."""
+    while True:
+        try:
+            next(pieces)
+        except StopIteration as end:
+            return cast(T, end.value)
+        await asyncio.sleep(0)
 
 
 def _delete(path: str) -> None:

@@ -222,6 +222,13 @@ class Lessor:
             if not self._former[-1]:
                 self._former.pop()
 
+    def discard(self) -> Pieces[None]:
+        """Frees the leases, when a snapshot has replaced them."""
+        while self._leases:
+            self._leases.popitem()
+            if not len(self._leases) % SORTED_AT_ONCE:
+                yield
+
     def schedule(self, now: float) -> None:
         """Sets the deadline of leases that were granted, claimed or began their grace period since the last call."""
         for lease_id in self.unscheduled:

@@ -28,6 +28,7 @@ from kvstore.member.state.change_log import ChangeLogLimits
 from kvstore.member.state.compaction import CallLater, Compaction, Compactor
 from kvstore.member.state.deletions import Deletions
 from kvstore.member.state.kv_hash import KvHash, hash_in_pieces
+from kvstore.member.state.lessor import Lessor
 from kvstore.member.state.meters import StateMeter
 from kvstore.member.state.mvcc import Deleted, Keyspace
 from kvstore.member.state.quotas import Quotas
@@ -451,14 +452,14 @@ class StateMachine:
         applied meanwhile; reading goes on. Blocks, but may be called in a thread. Raises BadSnapshot, UnknownState."""
         return self.storage.replace(path)
 
-    def switch_to(self, snapshot: Replacement) -> Callable[[], None]:
+    def switch_to(self, snapshot: Replacement, leases: Lessor | None = None) -> Callable[[], None]:
         """Replaces the state by that of an opened snapshot. Watchers continue where they were. Leases have no deadline
         until the next promote(). Returns a function that closes the former database; it blocks, and may be called in a
-        thread."""
+        thread. leases: the snapshot's, if the caller has read them in pieces (tables.py)."""
         revision_before, began = self.keyspace.revision, self.meter.clock()
         close_former = self.storage.switch_to(snapshot)
         self._broken = False
-        self._load()
+        self._load(leases)
         self.hub.replaced(self.keyspace, revision_before)
         self._listen(self.hub.listening)
         self.meter.install_seconds.observe(self.meter.clock() - began)
@@ -466,7 +467,7 @@ class StateMachine:
             self.on_durable(self.durable_index)
         return close_former
 
-    def _load(self) -> None:
+    def _load(self, leases: Lessor | None = None) -> None:
         reader = self.storage.reader
         try:
             level = tables.known_level(reader.get(META, tables.LEVEL_KEY), self._directory)
@@ -489,7 +490,7 @@ class StateMachine:
         self.freed_revision = applied.compacted_to
         self._batches = tables.load_batches(reader)
         self._apply_seconds = 0.0
-        self.lessor = tables.load_leases(reader)
+        self.lessor = tables.load_leases(reader) if leases is None else leases
         self.members = tables.load_members(reader)
         self.removed = tables.load_removed(reader)
         self.conf = reader.get(META, tables.CONF_KEY) or b""

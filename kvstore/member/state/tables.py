@@ -31,6 +31,7 @@ from kvstore.member.commands import LEVEL, UnknownState
 from kvstore.member.state.checksums import APPLIED_KEY as APPLIED_KEY
 from kvstore.member.state.checksums import SUMS_KEY
 from kvstore.member.state.lessor import Lessor
+from kvstore.member.state.ranges import Pieces, finish
 from kvstore.member.state.records import (
     ALARMS,
     KEYS,
@@ -57,6 +58,8 @@ BATCH_MARK: Final = struct.Struct(">QQ")
 ALARM: Final = struct.Struct(">IQ")
 ID: Final = struct.Struct(">Q")
 _MASK: Final = (1 << 64) - 1
+LOADED_AT_ONCE: Final = 500
+"""Leases, or keys of them: 1 ms."""
 
 
 class Applied(NamedTuple):
@@ -123,15 +126,24 @@ def removed_key(member_id: int) -> bytes:
 
 
 def load_leases(store: Tables) -> Lessor:
+    return finish(leases_in_pieces(store))
+
+
+def leases_in_pieces(store: Tables) -> Pieces[Lessor]:
+    """The store must not change in between."""
     lessor = Lessor()
-    for _, value in store.table(LEASES):
+    for number, (_, value) in enumerate(store.table(LEASES), 1):
         record = LeaseRecord.FromString(value)
         lease = lessor.grant(record.ID, record.ttl_ms)
         lease.session, lease.grace_ms = record.session, record.grace_ms
         lease.remaining_ms, lease.grant_index = record.remaining_ms, record.grant_index
-    for place, long_key in store.table(LEASE_KEYS):
+        if not number % LOADED_AT_ONCE:
+            yield
+    for number, (place, long_key) in enumerate(store.table(LEASE_KEYS), 1):
         lease_id = _signed(ID.unpack_from(place)[0])
         lessor.attach(lease_id, long_key or place[ID.size :])
+        if not number % LOADED_AT_ONCE:
+            yield
     return lessor
 
 
