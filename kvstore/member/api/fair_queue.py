@@ -22,7 +22,7 @@ from kvstore.member.state.ranges import Pieces
 from kvstore.rpc import StreamCall, UnaryCall
 from kvstore.shared.time_slice import TimeSlice
 
-SLICE_S: Final = 0.002
+SLICE_S: Final = 0.001
 STARTED_MAX: Final = 8
 """So many calls are answered at the same time, because each keeps its partial result in memory. Others wait, and keep
 nothing."""

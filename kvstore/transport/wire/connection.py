@@ -41,6 +41,7 @@ _BYTES_PER_COST_LOG: Final = 10
 """1 KiB of data costs as much as a small frame: checking a transaction with a hundred puts takes half a millisecond."""
 _CALL_COST: Final = 6
 _UNCACHED_CALL_COST: Final = 40  # on top of that, for a call whose head is not cached, or that is a stream
+_MESSAGE_COST: Final = 4  # on an open stream, such as one that creates a watch
 _CONTROL_COST: Final = 2
 _RESET_COST: Final = 20
 """Resets are rare, except in a rapid reset attack, which this spreads over more iterations."""
@@ -177,6 +178,8 @@ class Connection:
                         left -= count // _MESSAGES_PER_COST
                         at = after
                         continue
+                if not flags:
+                    left -= _MESSAGE_COST
                 self._data(number, flags, data[start:stop])
                 continue
             if kind == h2.HEADERS:
