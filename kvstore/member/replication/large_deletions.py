@@ -59,7 +59,7 @@ class LargeDeletions:
 
         def await_others() -> None:
             deadline = began + 2 * (self._now() - began) + ROUND_TRIP_S
-            self._when(lambda: not awaited or self._now() >= deadline, self._propose)
+            self._when(lambda: not awaited, deadline, self._propose)
 
         for peer in sorted(awaited):
             self._peers.request(
@@ -80,17 +80,19 @@ class LargeDeletions:
         self._prepare_here(selections, partial(reply, b""))
 
     def _prepare_here(self, selections: list[Selection], then: Callable[[], None]) -> None:
-        machine = self._driver.machine
+        """Waits for KEPT_S at most: clients may write keys faster than they are looked at again."""
+        machine, now = self._driver.machine, self._now()
         for selection in selections:
-            machine.deletions.prepare(selection, self._now())
+            machine.deletions.prepare(selection, now)
         self._driver.wake()
-        # A snapshot replaces machine.deletions.
-        self._call_later(
-            POLL_S, partial(self._when, lambda: all(map(machine.deletions.is_ready, selections)), then)
-        )
 
-    def _when(self, holds: Callable[[], bool], then: Callable[[], None]) -> None:
-        if holds():
+        def is_ready() -> bool:
+            return all(map(machine.deletions.is_ready, selections))  # a snapshot replaces machine.deletions
+
+        self._call_later(POLL_S, partial(self._when, is_ready, now + KEPT_S, then))
+
+    def _when(self, holds: Callable[[], bool], deadline: float, then: Callable[[], None]) -> None:
+        if holds() or self._now() >= deadline:
             then()
         else:
-            self._call_later(POLL_S, partial(self._when, holds, then))
+            self._call_later(POLL_S, partial(self._when, holds, deadline, then))

@@ -97,11 +97,13 @@ class Watcher:
 
 @dataclass(slots=True, eq=False)
 class LargeDeletion:
+    """One whose events are made after it is applied (deletions.py)."""
+
     revision: int
     keys: KeyRange  # has all that were deleted
     tombstones: Iterator[bytes]  # their records
     replaced_by: Callable[[bytes], bytes]  # the KeyValue bytes before one of them
-    on_end: Callable[[], None]  # neither is used any more
+    on_end: Callable[[], None]  # called when these two are not used any more
     is_begun: bool = False
     waiting: dict[Group, Events] = field(default_factory=dict)
     """The groups that have events and wait for it, each with those of later writes."""

@@ -24,6 +24,7 @@ from kvstore.member.state.tombstones import Tombstones
 RECORD_OVERHEAD_BYTES: Final = 256  # memory for one record in dictionaries and lists, besides its bytes
 INSERT_ONE_BY_ONE_MAX: Final = 64
 KEYS_MAX: Final = 20_000  # changes, after which a long entry goes on in another memtable
+READ_AT_ONCE: Final = 50  # tombstones of a large deletion
 FREED_AT_ONCE: Final = 1_000
 """Records: half a millisecond."""
 FLUSH_SIZE: Final = 5_000
@@ -43,7 +44,6 @@ ROOM_SHARE: Final = 0.9
 """Below this share of the quota there is room again, and the alarm may be disarmed."""
 
 
-READ_AT_ONCE: Final = 50  # tombstones of a large deletion
 NO_AUTHORS: Final = b""
 
 
@@ -116,11 +116,8 @@ class MemTable:
         assert self.tombstones is not None, "it begins with no large deletion"
         keys, records, leases = self.tombstones.between(start, stop)
         part = MemTable(self.number, records=records, changed=keys, deleted=array("I", range(len(keys))))
-        part.authors, part.author_revisions, part.named_to = (
-            self.authors,
-            self.author_revisions,
-            self.named_to,
-        )
+        part.authors, part.author_revisions = self.authors, self.author_revisions
+        part.named_to = self.named_to
         return part, leases
 
     def add_authors(self, before: int, revision: int, authors: bytes) -> None:
@@ -293,16 +290,13 @@ class WriteBuffer:
 
     @property
     def record_count(self) -> int:
-        return sum(
-            [len(each.records) for each in self.memtables] + [each.count for each in self._tombstones()]
-        )
+        deleted = sum([each.count for each in self._tombstones()])
+        return deleted + sum([len(each.records) for each in self.memtables])
 
     @property
     def record_bytes(self) -> int:
-        return sum(
-            [each.record_bytes for each in self.memtables]
-            + [each.record_bytes for each in self._tombstones()]
-        )
+        deleted = sum([each.record_bytes for each in self._tombstones()])
+        return deleted + sum([each.record_bytes for each in self.memtables])
 
     @property
     def byte_count(self) -> int:

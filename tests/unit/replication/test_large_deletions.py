@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.member.replication.large_deletions import LargeDeletions
-from kvstore.member.state.deletions import Selection
+from kvstore.member.state.deletions import KEPT_S, Selection
 from raft import ConfState
 
 ASKED = [Selection(b"a", b"b"), Selection(b"c"), Selection(lease=-7)]
@@ -50,7 +50,8 @@ class Members:
 
 
 @pytest.mark.parametrize(
-    ("takes_s", "proposed_at"), [((1, 0.5, 0.5), 1), ((1, 0.5, 1.5), 1.5), ((1, 60, 0.5), 2.05)]
+    ("takes_s", "proposed_at"),
+    [((1, 0.5, 0.5), 1), ((1, 0.5, 1.5), 1.5), ((1, 60, 0.5), 2.05), ((60, 1, 1), KEPT_S)],
 )
 def test_a_slow_member_is_waited_for_only_a_while(takes_s, proposed_at):
     members, proposed = Members(*takes_s), []
