@@ -60,6 +60,7 @@ class Shared:
     read_queue: ReadQueue
     penalties: AddressPenalties
     connections: set[WireProtocol] = field(default_factory=set)
+    is_ending: bool = False  # also those that are accepted and not made yet, as during a TLS handshake
 
 
 class WireProtocol(asyncio.Protocol):
@@ -90,6 +91,9 @@ class WireProtocol(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         stream = cast(asyncio.Transport, transport)  # uvloop's has the same methods
         self._transport = stream
+        if self._shared.is_ending:
+            stream.abort()
+            return
         peer = stream.get_extra_info("peername")
         if isinstance(peer, tuple):
             self._host, self._address = str(peer[0]), f"{peer[0]}:{peer[1]}"

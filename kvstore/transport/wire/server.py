@@ -32,13 +32,14 @@ class Server:
     def __init__(
         self,
         sock: socket.socket,
-        connections: set[WireProtocol],
+        shared: Shared,
         make_protocol: Callable[[], asyncio.Protocol],
         *,
         is_secure: bool,
     ) -> None:
         self._sock = sock
-        self._connections = connections
+        self._shared = shared
+        self._connections = shared.connections
         self._make_protocol = make_protocol
         self._socket_file = str(sock.getsockname()) if sock.family == socket.AF_UNIX else ""
         self.is_secure = is_secure
@@ -67,6 +68,7 @@ class Server:
         await self._end_connections(grace_s)
 
     async def _end_connections(self, grace_s: float) -> None:
+        self._shared.is_ending = True
         for connection in list(self._connections):
             connection.begin_close()
         deadline = asyncio.get_running_loop().time() + grace_s
@@ -100,6 +102,6 @@ async def serve(
     )
     protocol = partial(WireProtocol, shared)
     make_protocol = protocol if add_tls is None else add_tls(protocol)
-    server = Server(sock, shared.connections, make_protocol, is_secure=add_tls is not None)
+    server = Server(sock, shared, make_protocol, is_secure=add_tls is not None)
     await server.listen()
     return server

@@ -1,0 +1,25 @@
+"""The listening server."""
+
+import asyncio
+import socket
+
+from kvstore.transport.wire.server import serve
+
+
+async def test_a_connection_that_is_half_accepted_ends_with_the_others():
+    """Its client would stay for ever at a member that another cluster has taken over from."""
+    loop, factories = asyncio.get_running_loop(), []
+
+    def add_tls(make_protocol):
+        factories.append(make_protocol)
+        return make_protocol
+
+    server = await serve(socket.create_server(("127.0.0.1", 0)), {}, add_tls=add_tls)
+    await server.switch_protocol(asyncio.Protocol, 0.0)
+    near, far = socket.socketpair()
+    with near:
+        near.setblocking(False)
+        await loop.connect_accepted_socket(factories[0], far)
+        async with asyncio.timeout(2):
+            assert await loop.sock_recv(near, 1) == b""
+    await server.close(0.0)
