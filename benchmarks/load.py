@@ -12,14 +12,11 @@ from kvstore.pb.etcdserverpb_pb2 import PutRequest
 
 @dataclass(frozen=True)
 class Shape:
-    """Number of connections, of concurrent streams on each, and of calls in total, as many on each connection.
-
-    seconds: go on for so long instead, whatever number of calls that is. Connections to a quicker member make more."""
+    """Number of connections, of concurrent streams on each, and of calls in total, as many on each connection."""
 
     connections: int
     streams: int
     calls: int = 0
-    seconds: int = 0
 
     def __str__(self):
         return f"{self.connections} x {self.streams}"
@@ -63,9 +60,8 @@ async def run_h2load(url, shape, request, metadata=None, *, log=False):
     calls.unlink(missing_ok=True)
     given = [f"{name}: {value}" for name, value in (metadata or {}).items()]
     headers = [part for header in given for part in ("-H", header)]
-    amount = ("-D", str(shape.seconds)) if shape.seconds else ("-n", str(shape.calls))
     process = await asyncio.create_subprocess_exec(
-        *(program, *amount, "-c", str(shape.connections), "-m", str(shape.streams)),
+        *(program, "-n", str(shape.calls), "-c", str(shape.connections), "-m", str(shape.streams)),
         *("-d", str(request), "-H", "content-type: application/grpc", "-H", "te: trailers", *headers),
         *(("--log-file", str(calls)) if log else ()),
         "--npn-list=h2",

@@ -165,9 +165,11 @@ class Context:
 
     def when_prepared(self, call: UnaryCall, large: list[Selection], propose: Callable[[], None]) -> None:
         """Calls propose() when the members have prepared these deletions, at once if there are none. Refuses the call
-        if that raises a StoreError."""
+        if that raises a StoreError. Proposes nothing for a client that has given up: it may have written since."""
 
         def prepared() -> None:
+            if large and call.cancelled:
+                return
             try:
                 propose()
             except errors.StoreError as problem:

@@ -13,12 +13,11 @@ from kvstore.member.commands import Kind
 from kvstore.member.state import ranges
 from kvstore.member.state.key_ranges import prefix_range
 from kvstore.member.state.mvcc import CHANGES_AT_ONCE, Keyspace
-from kvstore.member.state.quotas import PREFIX_BYTES_MAX, QUOTAS_MAX, Quota, Quotas
+from kvstore.member.state.quotas import PREFIX_BYTES_MAX, QUOTAS_MAX, Quota, Quotas, pair_size
 from kvstore.member.state.ranges import Pieces
-from kvstore.member.state.records import QUOTAS, Buffer, key_of
+from kvstore.member.state.records import QUOTAS, key_of
 from kvstore.member.state.write_buffer import WriteBuffer
 from kvstore.pb.internal_pb2 import QuotaCount
-from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.pb.quota_pb2 import (
     QuotaRemoveRequest,
     QuotaRemoveResponse,
@@ -100,7 +99,7 @@ def count(keyspace: Keyspace, prefix: bytes) -> Pieces[QuotaCount]:
             now = ranges.past(keyspace, revision)
             fields, rest = keyspace.first_fields(at, end, 0, now, ranges.PARSED_PIECE)
             counted.keys += len(fields) // 2
-            counted.bytes += sum(map(_size, fields[1::2]))
+            counted.bytes += sum(map(pair_size, fields[1::2]))
             if rest is None:
                 return counted
             at = rest
@@ -119,13 +118,6 @@ def _add_changes(keyspace: Keyspace, prefix: bytes, counted: QuotaCount) -> Piec
     for number, key in enumerate(changed, 1):
         before, after = keyspace.get(key, revision), keyspace.get(key)
         counted.keys += (after is not None) - (before is not None)
-        counted.bytes += _size(after) - _size(before)
+        counted.bytes += pair_size(after) - pair_size(before)
         if not number % CHANGES_AT_ONCE:
             yield
-
-
-def _size(kv: Buffer | None) -> int:
-    if kv is None:
-        return 0
-    pair = KeyValue.FromString(bytes(kv))
-    return len(pair.key) + len(pair.value)

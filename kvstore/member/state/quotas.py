@@ -248,7 +248,12 @@ def growth(key: bytes, value_size: int, before: Latest | None) -> tuple[int, int
 
 def size_of(record: Buffer) -> int:
     """What a version uses of a quota."""
-    pair = KeyValue.FromString(bytes(record[KV_AT:]))
+    return pair_size(record[KV_AT:])
+
+
+def pair_size(kv: Buffer | None) -> int:
+    """The same of an encoded KeyValue; 0 for None."""
+    pair = KeyValue.FromString(bytes(kv or b""))
     return len(pair.key) + len(pair.value)
 
 

@@ -137,3 +137,14 @@ def test_a_large_deletion_is_proposed_when_it_is_prepared(member, monkeypatch, s
         assert call.ended is None
         propose()
     assert call.ended is not None
+
+
+def test_a_deletion_that_is_given_up_while_it_is_prepared_deletes_nothing(member, monkeypatch):
+    monkeypatch.setattr(deletions, "LARGE", deletions.LARGE._replace(keys_max=10))
+    preparing = []
+    member.context.prepare_deletions = lambda _, propose: preparing.append(propose)
+    call = answered(member, DELETE, pb.DeleteRangeRequest(**RANGE))
+    call.cancelled = True
+    (propose,) = preparing
+    propose()
+    assert member.replica.range(**RANGE).count == 30
