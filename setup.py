@@ -43,7 +43,11 @@ PATTERNS = {
         ),
         "kvstore/transport/wire/*.py",
         *(f"kvstore/member/{room}/*.py" for room in ("replication", "wal", "peers", "state")),
-        *(f"kvstore/member/api/{name}.py" for name in ("context", "kv", "lease", "readiness", "watch")),
+        *(
+            f"kvstore/member/api/{name}.py"
+            for name in ("context", "kv", "lease", "read_answers", "readiness", "watch")
+        ),
+        "kvstore/member/readers/service.py",
     ],
 }
 """What one library each is made of: the storage process of a member needs one module, and with one library for all
@@ -57,7 +61,14 @@ SELDOM_RUN = [  # what they do in a day is done in no time, and their code would
     ),
     *(
         f"kvstore/member/state/{name}.py"
-        for name in ("auth_commands", "file_checksum", "member_commands", "quota_commands", "snapshot")
+        for name in (
+            "auth_commands",
+            "file_checksum",
+            "member_commands",
+            "mirror",
+            "quota_commands",
+            "snapshot",
+        )
     ),
 ]
 SMALL = ["-s", "-Wl,-z,noseparate-code,-z,norelro"]

@@ -1,5 +1,5 @@
-"""Measures gets of one member alone, and with a read-only one beside it, which uses another core. Two clusters of one
-member each show the most that the machine allows, where the clients need a part of the cores too."""
+"""Measures gets of one process, of a member with its read processes, and of one with a read-only member beside it.
+Two clusters of one member each show the most that the machine allows, whose cores the clients need too."""
 
 import asyncio
 import sys
@@ -8,7 +8,7 @@ from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 
-from benchmarks.bench import client_of
+from benchmarks.bench import client_of, leader_of
 from benchmarks.figures import KVSTORE, Figure
 from benchmarks.raw_client import RepeatedCall
 from benchmarks.rows import GET, RANGE
@@ -17,31 +17,56 @@ from tools.cluster import MemberProcess
 from tools.programs import free_ports
 
 CONNECTIONS, STREAMS = 8, 32
+ONE_PROCESS = ("--max-read-processes=0",)
+WARM_UP_S = 1.5  # until a read process has started, and has its connections
 MARK = "the end of the value"
 KINDS = {"linearizable": GET, "serializable": RangeRequest(key=GET.key, serializable=True)}
 
 
 async def measure(bench):
-    async with bench.apart(KVSTORE, 1) as alone, bench.apart(KVSTORE, 1) as both:
-        for cluster in (alone, both):
-            async with client_of(cluster) as client:
-                await client.put(GET.key.decode(), MARK.rjust(256))
+    async with (
+        bench.apart(KVSTORE, 1, ONE_PROCESS) as alone,
+        bench.apart(KVSTORE, 1, ONE_PROCESS) as both,
+        bench.apart(KVSTORE, 1) as usual,
+    ):
+        await _fill(alone, both, usual)
         await _add_reader(bench.place, both)
         setups = {
-            "one member": alone.members,
-            "and a read-only one": both.members,
+            "one process": alone.members,
+            "with read processes": usual.members,
+            "with a read-only member": both.members,
             "two that share nothing": [alone.members[0], both.members[0]],
         }
-        figures = []
-        for kind, request in KINDS.items():
-            group = f"{kind} gets, {CONNECTIONS} x {STREAMS} in flight"
-            # In short turns, because the machine's own speed changes.
-            turns = [[await _gets(each, request) for each in setups.values()] for _ in range(5 * bench.turns)]
-            for at, who in enumerate(setups):
-                figures.append(Figure(group, who, "/s", {KVSTORE: [turn[at] for turn in turns]}))
-                if at:
-                    ratios = [turn[at] / turn[0] for turn in turns]
-                    figures.append(Figure(group, f"{who}: times as many", "", {KVSTORE: ratios}))
+        figures = await _compare(bench, "one member", setups)
+    async with bench.apart(KVSTORE, 3, ONE_PROCESS) as single, bench.apart(KVSTORE, 3) as usual:
+        await _fill(single, usual)
+        setups = {"one process each": single.members, "with read processes": usual.members}
+        figures += await _compare(bench, "three members, clients at all", setups)
+        setups = {
+            "one process each": [await leader_of(single)],
+            "with read processes": [await leader_of(usual)],
+        }
+        return figures + await _compare(bench, "three members, clients at the leader", setups)
+
+
+async def _fill(*clusters):
+    for cluster in clusters:
+        async with client_of(cluster) as client:
+            await client.put(GET.key.decode(), MARK.rjust(256))
+
+
+async def _compare(bench, where, setups):
+    """setups: the members that are asked, by name. The others are compared with the first."""
+    figures = []
+    for kind, request in KINDS.items():
+        group = f"{where}: {kind} gets, {CONNECTIONS} x {STREAMS} in flight"
+        # In short turns, because the machine's own speed changes.
+        turns = [[await _gets(each, request) for each in setups.values()] for _ in range(2 * bench.turns)]
+        for at, who in enumerate(setups):
+            figures.append(Figure(group, who, "/s", {KVSTORE: [turn[at] for turn in turns]}))
+            if at:
+                ratios = [turn[at] / turn[0] for turn in turns]
+                figures.append(Figure(group, f"{who}: times as many", "", {KVSTORE: ratios}))
     return figures
 
 
@@ -53,6 +78,7 @@ async def _gets(members, request):
             RepeatedCall, member.endpoint, RANGE, request.SerializeToString(), MARK.encode(), STREAMS
         )
         opened.append(await loop.create_connection(call, member.host, member.client_port))
+    await asyncio.sleep(WARM_UP_S)
     began, before = time.monotonic(), sum(each.answered for _, each in opened)
     await asyncio.sleep(0.5)
     for transport, _ in opened:

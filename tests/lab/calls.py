@@ -25,8 +25,8 @@ def reply_to(request):
 class Calls:
     """Errors that the server returns are raised as grpc.RpcError."""
 
-    def __init__(self, endpoint):
-        self.channel = grpc.insecure_channel(endpoint, options=OPTIONS)
+    def __init__(self, endpoint, *options):
+        self.channel = grpc.insecure_channel(endpoint, options=[*OPTIONS, *options])
 
     def close(self):
         self.channel.close()

@@ -16,9 +16,9 @@ from functools import partial
 from typing import Final
 
 from kvstore import errors, log
-from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.mvcc import Keyspace
 from kvstore.member.state.ranges import Pieces
+from kvstore.member.state.readable import Readable
 from kvstore.rpc import StreamCall, UnaryCall
 from kvstore.shared.time_slice import TimeSlice
 
@@ -54,7 +54,7 @@ class _Client:
 class FairQueue:
     def __init__(
         self,
-        machine: StateMachine,
+        machine: Readable,
         call_later: Callable[[float, Callable[[], None]], object],
         client_of: Callable[[UnaryCall | StreamCall], Hashable],
     ) -> None:
@@ -63,6 +63,7 @@ class FairQueue:
         self._client_of = client_of
         self._clients: OrderedDict[Hashable, _Client] = OrderedDict()
         """Those with works, the next one first."""
+        self.seconds = 0.0  # that all calls have taken
         self._started = 0
         self._time = TimeSlice(SLICE_S, machine.meter.clock, partial(call_later, 0.0))
         self._is_scheduled = False
@@ -141,7 +142,9 @@ class FairQueue:
         self._time.start()
         while True:
             has_ended = self._step(work)
-            work.call.usage.seconds += self._time.spend()
+            spent_s = self._time.spend()
+            work.call.usage.seconds += spent_s
+            self.seconds += spent_s
             if has_ended or self._time.left <= 0:
                 return has_ended
 

@@ -10,13 +10,13 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from kvstore import errors
 from kvstore.errors import fail
 from kvstore.member.api import long_ranges
 from kvstore.member.api.context import Context, Reply, decoded
 from kvstore.member.api.large_writes import LARGE_COST, LargeWrites
 from kvstore.member.api.range_stream import RangeStream
 from kvstore.member.api.rates import txn_keys
+from kvstore.member.api.read_answers import ReadAnswers
 from kvstore.member.commands import Kind
 from kvstore.member.replication.proposals import Done
 from kvstore.member.state import checks
@@ -36,6 +36,14 @@ class KvService:
         self._space = context.machine.space
         self._rates = context.rates
         self._large_writes = LargeWrites(context)
+        self._answers = ReadAnswers(
+            context.machine,
+            context.auth,
+            context.long_calls,
+            context.header,
+            context.guard.check,
+            context.now,
+        )
         self._quotas = context.machine.quotas
         self._max_txn_ops = context.config.max_txn_ops
 
@@ -100,24 +108,15 @@ class KvService:
             if self._quotas.rated:
                 self._count(key)
             if is_serializable:
-                self._answer_get(call, key, None)
+                self._answers.get(call, key, None)
             else:
-                self._context.driver.read(partial(self._answer_get, call, key))
+                self._context.driver.read(partial(self._answers.get, call, key))
             return
         request = decoded(pb.RangeRequest, data)
         checks.check_range(request)
         if self._quotas.rated:
             self._count(request.key)
         self._read(call, request, is_serializable=request.serializable)
-
-    def _answer_get(self, call: UnaryCall, key: bytes, problem: errors.StoreError | None) -> None:
-        if problem is not None:
-            fail(call, problem)
-        elif call.congested or self._context.auth.enabled:  # enabled meanwhile
-            self._answer(call, pb.RangeRequest(key=key))
-        elif not call.cancelled:
-            revision, body = self._context.machine.get(key)
-            call.reply(self._context.header(revision) + body)
 
     def txn(self, call: UnaryCall, data: bytes) -> None:
         cost = None if self._quotas.rated else checks.plain_write_cost(data, self._max_txn_ops)
@@ -162,47 +161,8 @@ class KvService:
     def _read(
         self, call: UnaryCall, request: pb.RangeRequest | pb.TxnRequest, *, is_serializable: bool
     ) -> None:
-        answer = partial(self._answer, call, request)
+        answer = partial(self._answers.answer, call, request)
         if is_serializable:
             answer()
         else:
             self._context.read(call, answer)
-
-    def _answer(self, call: UnaryCall, request: pb.RangeRequest | pb.TxnRequest) -> None:
-        if call.cancelled:
-            return
-        if call.congested:
-            call.when_room(partial(self._answer, call, request))
-            return
-        try:
-            self._context.guard.check(call, request)
-            if isinstance(request, pb.TxnRequest) or request.range_end:
-                self._answer_in_pieces(call, request)
-                return
-            revision, body = self._context.machine.range(request)
-        except errors.StoreError as problem:
-            fail(call, problem)
-        else:
-            call.reply(self._context.header(revision) + body)
-
-    def _answer_in_pieces(self, call: UnaryCall, request: pb.RangeRequest | pb.TxnRequest) -> None:
-        context, machine = self._context, self._context.machine
-        began = context.now()
-
-        def answer() -> Pieces[None]:
-            revision, parts = yield from machine.in_pieces(request)
-            call.reply_in_parts([context.header(revision), *parts])
-            record(ok=True)
-
-        def refuse(problem: errors.StoreError) -> None:
-            fail(call, problem)
-            record(ok=False)
-
-        def record(*, ok: bool) -> None:
-            if isinstance(request, pb.RangeRequest):
-                machine.meter.times_read(single=False)
-                machine.meter.read(context.now() - began, ok, request.key, request.range_end)
-            else:
-                machine.meter.txns += 1
-
-        context.long_calls.run(call, answer, refuse)

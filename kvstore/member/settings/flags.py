@@ -85,6 +85,9 @@ SECTIONS: dict[str, dict[str, Flag]] = {
         "max-concurrent-streams": Flag(
             "10000", _count, "most calls at a time on one connection; 0: no limit"
         ),
+        "max-read-processes": Flag(
+            "8", _count, "most processes that answer reads on idle cores while the member's is busy; 0: none"
+        ),
         PROGRESS_FLAG: Flag(
             "10m", parse_duration, "how often an idle watch that asks for progress is sent the revision"
         ),

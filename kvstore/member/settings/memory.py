@@ -8,32 +8,33 @@ from collections.abc import Iterator
 
 GROUPS = "/sys/fs/cgroup"
 _OWN = "/proc/self/cgroup"
-_LIMITS = {"": ("", "memory.max"), "memory": ("memory", "memory.limit_in_bytes")}
-"""Where the limits are, by controller: those of version 2 of control groups, which names none, and of version 1."""
 
 
 def available_bytes(groups: str = GROUPS, own: str = _OWN) -> int:
     """groups, own: other paths are for tests."""
     machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return min([machine, *_limits(groups, own)])
+    files = [
+        *group_files("", "memory.max", groups, own),
+        *group_files("memory", "memory.limit_in_bytes", groups, own),
+    ]
+    limits = [read_text(path).strip() for path in files]
+    return min([machine, *(int(limit) for limit in limits if limit.isdecimal())])
 
 
-def _limits(groups: str, own: str) -> Iterator[int]:
-    """The limits of this process's group and of those that it is in. A container may see its own group as the root."""
-    for line in _read(own).splitlines():
+def group_files(controller: str, name: str, groups: str = GROUPS, own: str = _OWN) -> Iterator[str]:
+    """The paths of a file in this process's group and in those that it is in. A container may see its own group as the
+    root. controller: "" for version 2 of control groups, which names none."""
+    for line in read_text(own).splitlines():
         _, controllers, path = line.split(":", 2)
-        for controller, (folder, name) in _LIMITS.items():
-            if controller in controllers.split(","):
-                while True:
-                    limit = _read(os.path.join(groups, folder, path.strip("/"), name)).strip()
-                    if limit.isdecimal():
-                        yield int(limit)
-                    if path in ("", "/"):
-                        break
-                    path = os.path.dirname(path)
+        while controller in controllers.split(","):
+            yield os.path.join(groups, controller, path.strip("/"), name)
+            if path in ("", "/"):
+                break
+            path = os.path.dirname(path)
 
 
-def _read(path: str) -> str:
+def read_text(path: str) -> str:
+    """Empty if the file cannot be read."""
     try:
         with open(path, encoding="utf-8") as file:
             return file.read()

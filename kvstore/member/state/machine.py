@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.member.commands import ETCD_ORIGIN, READ_ONLY_LEVEL, UnknownState, decode_commands, decode_header
-from kvstore.member.state import file_checksum, ranges, snapshot, tables, txn
+from kvstore.member.state import file_checksum, ranges, snapshot, tables
 from kvstore.member.state.apply import Applier, Outcome
 from kvstore.member.state.auth import AuthStore
 from kvstore.member.state.backend import DATABASE, BackendOptions, CallSoon, Failed, OpenBackend, open_backend
@@ -32,12 +32,13 @@ from kvstore.member.state.lessor import Lessor
 from kvstore.member.state.meters import StateMeter
 from kvstore.member.state.mvcc import Deleted, Keyspace
 from kvstore.member.state.quotas import Quotas
+from kvstore.member.state.readable import Readable
 from kvstore.member.state.records import ALARMS, MEMBERS, META, QUOTAS
 from kvstore.member.state.storage import Replacement, Storage
 from kvstore.member.state.storage_process import META_BYTES
 from kvstore.member.state.watch_hub import LargeDeletion, WatchHub
 from kvstore.member.state.write_buffer import FLUSH_BYTES, MemTable, Space
-from kvstore.pb.etcdserverpb_pb2 import AlarmType, RangeRequest, TxnRequest
+from kvstore.pb.etcdserverpb_pb2 import AlarmType
 from kvstore.pb.internal_pb2 import MemberRecord
 
 MAP_BYTES: Final = 64 << 30
@@ -86,7 +87,7 @@ def _raise(problem: Exception) -> None:
     raise problem
 
 
-class StateMachine:
+class StateMachine(Readable):
     def __init__(
         self,
         directory: str,
@@ -124,6 +125,8 @@ class StateMachine:
         self.wake = wake
         self.on_durable: Callable[[int], None] | None = None
         """Called with the index up to which everything is in LMDB."""
+        self.on_applied: Callable[[int], None] | None = None
+        """Called with the index of each entry, before anybody is told of its effect."""
         self.auth = AuthStore()
         self.quotas = Quotas()
         self.on_auth: Callable[[], None] = _nothing
@@ -310,36 +313,6 @@ class StateMachine:
 
     # Reading
 
-    def range(self, request: RangeRequest) -> tuple[int, bytes]:
-        """(current revision, RangeResponse without its header). Raises Compacted, FutureRevision."""
-        meter, single = self.meter, not request.range_end
-        if not meter.times_read(single):
-            return self.keyspace.revision, ranges.answer(self.keyspace, request)
-        began, ok = meter.clock(), False
-        try:
-            answer = self.keyspace.revision, ranges.answer(self.keyspace, request)
-            ok = True
-        finally:
-            meter.read(meter.clock() - began, ok, request.key, request.range_end)
-        return answer
-
-    def get(self, key: bytes) -> tuple[int, bytes]:
-        """As range(), for a request with this key and nothing else."""
-        meter = self.meter
-        if not meter.times_read(single=True):
-            return self.keyspace.revision, ranges.answer_get(self.keyspace, key)
-        began = meter.clock()
-        answer = self.keyspace.revision, ranges.answer_get(self.keyspace, key)
-        meter.read(meter.clock() - began, True, key, b"")
-        return answer
-
-    def in_pieces(self, request: RangeRequest | TxnRequest) -> ranges.Pieces[tuple[int, ranges.Parts]]:
-        """Answers a range, or a transaction with ranges only, a few milliseconds at a time. The result is (the
-        revision when it began, response without header)."""
-        if isinstance(request, RangeRequest):
-            return ranges.in_pieces(self.keyspace, request)
-        return txn.read_only(self.keyspace, request)
-
     def hash_kv(self, revision: int = 0) -> KvHash:
         """revision 0: the current one. Blocks: members use hash_in_pieces()."""
         return ranges.finish(hash_in_pieces(self.keyspace, revision))
@@ -460,6 +433,8 @@ class StateMachine:
         close_former = self.storage.switch_to(snapshot)
         self._broken = False
         self._load(leases)
+        if self.on_applied is not None:
+            self.on_applied(self.applied_index)
         self.hub.replaced(self.keyspace, revision_before)
         self._listen(self.hub.listening)
         self.meter.install_seconds.observe(self.meter.clock() - began)
@@ -519,6 +494,8 @@ class StateMachine:
 
     def _applied(self, index: int, term: int) -> None:
         self.applied_index, self.applied_term = index, term
+        if self.on_applied is not None:
+            self.on_applied(index)
         filling = self._write_buffer.filling
         filling.applied_index = index
         if (

@@ -13,7 +13,7 @@ import lmdb
 
 from kvstore.member.state.backend import DATABASE
 from kvstore.member.state.records import META, TABLES
-from kvstore.member.state.storage_process import sync_directory
+from kvstore.member.state.storage_process import lock_folder, sync_directory
 from kvstore.member.state.tables import APPLIED, APPLIED_KEY, LEVEL_KEY, Applied, known_level
 
 
@@ -77,7 +77,11 @@ def install(directory: str, path: str) -> None:
     finally:
         os.close(descriptor)
     target = os.path.join(directory, DATABASE)
-    if os.path.exists(target + "-lock"):
-        os.unlink(target + "-lock")
-    os.replace(path, target)
+    folder = lock_folder(directory, exclusive=True)
+    try:
+        if os.path.exists(target + "-lock"):
+            os.unlink(target + "-lock")
+        os.replace(path, target)
+    finally:
+        os.close(folder)
     sync_directory(directory)

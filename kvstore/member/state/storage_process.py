@@ -82,6 +82,25 @@ def open_environment(path: str, *, map_bytes: int, sync: bool, read_only: bool =
     """Opens the database with LMDB's safe defaults: two meta pages, and data synced before them."""
     if not read_only and os.path.isfile(path) and os.path.getsize(path) < META_BYTES:
         os.unlink(path)  # the disk was full when it was created, and LMDB would call it damaged
+    folder = lock_folder(os.path.dirname(path) or ".", exclusive=False) if read_only else None
+    try:
+        return _environment(path, map_bytes, sync, read_only)
+    finally:
+        if folder is not None:
+            os.close(folder)
+
+
+def lock_folder(path: str, *, exclusive: bool) -> int:
+    """Returns a descriptor, which holds the lock until it is closed. LMDB opens a database and its lock file one after
+    the other, and a snapshot must not replace them in between: the writer would take up the old file's last commit."""
+    import fcntl  # the storage process does without
+
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    fcntl.flock(descriptor, fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH)
+    return descriptor
+
+
+def _environment(path: str, map_bytes: int, sync: bool, read_only: bool) -> Any:
     return lmdb.Environment(
         path,
         map_size=map_bytes,

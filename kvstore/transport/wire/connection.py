@@ -19,7 +19,7 @@ from kvstore import log
 from kvstore.rpc import Methods, Status, StreamHandler, StreamMethod, UnaryHandler, UnaryMethod
 from kvstore.shared.meters import NOBODY
 from kvstore.transport.wire import frames as h2
-from kvstore.transport.wire.call_metrics import CallMetrics
+from kvstore.transport.wire.call_metrics import CallCounts, CallMetrics
 from kvstore.transport.wire.control_frames import ControlFrames
 from kvstore.transport.wire.frames import FRAME, FRAME_BYTES, ConnectionFault, frame
 from kvstore.transport.wire.headers import CLOCK_LAG_S, DEADLINE_TEXT, FIELDS_FREE, Head, HeadReader
@@ -53,6 +53,7 @@ _CANCELLED_AT_ONCE: Final = 20
 # A client above one of these is throttled: its many small reads, or its unfinished messages, could take a whole core.
 _THROTTLE_ABOVE_STREAMS: Final = 1_000  # open when another one is opened
 _THROTTLE_ABOVE_BYTES: Final = 4 << 20  # of unfinished messages
+_OF_BLOCKS: Final = (h2.HEADERS, h2.CONTINUATION)
 
 TakeMessages = Callable[[list[bytes]], None]
 
@@ -79,9 +80,9 @@ class Connection:
         self._limits = limits
         self._open_http = open_http
         self._call_metrics = call_metrics or CallMetrics()
-        self._heads = HeadReader(methods, limits, self._call_metrics)
+        self.heads = HeadReader(methods, limits, self._call_metrics)
         self.sender = Sender(limits, self._call_metrics, on_output, self._stop_opening)
-        self._partial = b""  # input that is not parsed yet: a part of a frame, or all that has_more speaks of
+        self.unparsed = b""  # input that is not parsed yet: a part of a frame, or all that has_more speaks of
         self.has_received_preface = False  # the client has shown that it speaks HTTP/2
         self.streams: dict[int, Stream] = {}  # open ones, by number
         self.last_stream = 0  # the highest number that the client has used
@@ -92,12 +93,18 @@ class Connection:
         self._waiting: dict[int, Callable[[], None]] = {}  # calls whose large reply waits for room, by stream
         # BatchHandler.messages of open streams that have it, by number.
         self._batched: dict[int, TakeMessages] = {}
-        self._unacknowledged_bytes = 0  # received since the last window update for the connection
+        self.unacknowledged_bytes = 0  # received since the last window update for the connection
         self._partial_bytes = 0  # of messages that are incomplete, or not handed to the service yet
         self._block: bytearray | None = None  # a header block waiting for its CONTINUATION frames
         self._block_stream = self._block_flags = 0
         self.now = now
         """Event-loop time of the last input or timer."""
+        self.last_counts: CallCounts | None = None  # tell the method of the last call
+        self.same_method_since = now
+        self.held: bytearray | None = None
+        """While the connection is about to move to another process (handover.py): the frames of new calls."""
+        self.on_other_call: Callable[[], None] | None = None
+        """If set, a call that none of the methods serves is not refused: it is held, and this is called."""
         self._control_frames = ControlFrames(limits, now)
         self._send_settings()
 
@@ -125,6 +132,10 @@ class Connection:
         return not self.streams
 
     @property
+    def is_in_block(self) -> bool:
+        return self._block is not None
+
+    @property
     def throttle_factor(self) -> float:
         """Multiplier of the throttle delay: one for each 4 MiB of unfinished messages, at least 1."""
         return max(1.0, self._partial_bytes / _THROTTLE_ABOVE_BYTES)
@@ -137,7 +148,7 @@ class Connection:
         self.now = now
         self.sender.is_corked = True
         try:
-            self._receive(self._partial + data if self._partial else data)
+            self._receive(self.unparsed + data if self.unparsed else data)
         finally:
             self.sender.is_corked = False
 
@@ -147,14 +158,14 @@ class Connection:
             if end < len(h2.PREFACE):
                 if not h2.PREFACE.startswith(data):
                     raise ConnectionFault(h2.PROTOCOL_ERROR, "this is not HTTP/2")
-                self._partial = data
+                self.unparsed = data
                 return
             if not data.startswith(h2.PREFACE):
                 raise ConnectionFault(h2.PROTOCOL_ERROR, "this is not HTTP/2")
             self.has_received_preface, at = True, len(h2.PREFACE)
         if not self.has_more:
             self.is_throttled = False
-        left, seen, last = self._limits.slice_frames, self._heads.seen, self.last_stream
+        left, seen, last = self._limits.slice_frames, self.heads.seen, self.last_stream
         while end - at >= FRAME_BYTES and left > 0:
             high, low, kind, flags, number = FRAME.unpack_from(data, at)
             size = high << 8 | low
@@ -166,8 +177,15 @@ class Connection:
                 break
             at = stop
             number &= 0x7FFF_FFFF
-            if self._block is not None and kind != h2.CONTINUATION:
-                raise ConnectionFault(h2.PROTOCOL_ERROR, "a header block was interrupted")
+            if self._block is not None:
+                if kind != h2.CONTINUATION:
+                    raise ConnectionFault(h2.PROTOCOL_ERROR, "a header block was interrupted")
+            elif self.held is not None and (number > self.last_stream or kind in _OF_BLOCKS):
+                left -= 1
+                self.held += data[start - FRAME_BYTES : stop]
+                if len(self.held) > self._limits.partial_bytes:
+                    raise ConnectionFault(h2.ENHANCE_YOUR_CALM, "too many calls behind an unread reply")
+                continue
             if kind == h2.DATA:
                 left -= 1 + (size >> _BYTES_PER_COST_LOG)
                 if number in self._batched and not flags:
@@ -203,18 +221,18 @@ class Connection:
             else:
                 left -= _RESET_COST if kind == h2.RST_STREAM else _CONTROL_COST
                 self._control_frames.receive(self, kind, flags, number, data[start:stop])
-            if self._heads.decoded_bytes:
-                left -= self._heads.decoded_bytes // _DECODED_BYTES_PER_COST
-                self._heads.decoded_bytes = 0
+            if self.heads.decoded_bytes:
+                left -= self.heads.decoded_bytes // _DECODED_BYTES_PER_COST
+                self.heads.decoded_bytes = 0
         self.has_more = left <= 0 and end - at >= FRAME_BYTES
-        self._partial = data[at:]
+        self.unparsed = data[at:]
         if self._partial_bytes > _THROTTLE_ABOVE_BYTES or (
             self.last_stream > last and len(self.streams) > _THROTTLE_ABOVE_STREAMS
         ):
             self.is_throttled = True
-        if self._unacknowledged_bytes >= _WINDOW_UPDATE_AT:
-            self.sender.output.append(frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(self._unacknowledged_bytes)))
-            self._unacknowledged_bytes = 0
+        if self.unacknowledged_bytes >= _WINDOW_UPDATE_AT:
+            self.sender.output.append(frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(self.unacknowledged_bytes)))
+            self.unacknowledged_bytes = 0
 
     def _fast_call(self, head: Head, handler: UnaryHandler, number: int, data: bytes, at: int) -> int:
         """Handles the common unary call in one step: its head is cached, and the frame at `at` is its whole request.
@@ -239,15 +257,17 @@ class Connection:
             or length != size - PREFIX_BYTES
             or stop > len(data)
             or size > h2.MAX_FRAME_BYTES
-            or self._unacknowledged_bytes + size > self._limits.connection_window_bytes
+            or self.unacknowledged_bytes + size > self._limits.connection_window_bytes
         ):
             return 0
-        self._unacknowledged_bytes += size
+        self.unacknowledged_bytes += size
         self.last_stream = number
         self.streams[number] = stream = Stream(self, number, head, self.sender.stream_window, self.now)
         stream.unacknowledged_bytes = size
         stream.remote_closed = True
         counts = head.counts
+        if counts is not self.last_counts:
+            self.last_counts, self.same_method_since = counts, self.now
         counts.started += 1
         if not counts.started & self._call_metrics.time_mask:
             self._call_metrics.start_timing(stream)
@@ -265,11 +285,11 @@ class Connection:
         size = after - at - count * FRAME_BYTES
         if (
             not count
-            or self._unacknowledged_bytes + size > self._limits.connection_window_bytes
+            or self.unacknowledged_bytes + size > self._limits.connection_window_bytes
             or stream.unacknowledged_bytes + size > self._limits.stream_window_bytes
         ):
             return 0, at
-        self._unacknowledged_bytes += size
+        self.unacknowledged_bytes += size
         stream.unacknowledged_bytes += size
         stream.head.counts.received += count
         self._batched[number](messages)
@@ -304,7 +324,17 @@ class Connection:
             self._open(number, self._block_flags, block)
 
     def _open(self, number: int, flags: int, block: bytes) -> None:
-        head = self._heads.seen.get(block) or self._heads.read(block)
+        head = self.heads.seen.get(block)
+        if head is None and self.on_other_call is not None and number > self.last_stream:
+            head = self.heads.read_if_served(block)
+            if head is None:
+                self.held = bytearray(
+                    frame(h2.HEADERS, flags & h2.END_STREAM | h2.END_HEADERS, number, block)
+                )
+                self.on_other_call()
+                return
+        if head is None:
+            head = self.heads.read(block)
         if len(head.fields) > FIELDS_FREE:
             self._control_frames.count(self.now, (len(head.fields) - FIELDS_FREE) / _FIELDS_PER_CONTROL)
         if not number & 1:
@@ -313,6 +343,8 @@ class Connection:
             self._trailers_received(number, flags)
             return
         self.last_stream = number
+        if head.counts is not self.last_counts:
+            self.last_counts, self.same_method_since = head.counts, self.now
         if self.is_closing or len(self.streams) >= self._limits.max_concurrent_streams:
             self._control_frames.count(self.now)
             self.sender.output.append(frame(h2.RST_STREAM, 0, number, h2.U32.pack(h2.REFUSED_STREAM)))
@@ -365,8 +397,8 @@ class Connection:
 
     def _data(self, number: int, flags: int, payload: bytes) -> None:
         size = len(payload)
-        self._unacknowledged_bytes += size
-        if self._unacknowledged_bytes > self._limits.connection_window_bytes:
+        self.unacknowledged_bytes += size
+        if self.unacknowledged_bytes > self._limits.connection_window_bytes:
             raise ConnectionFault(h2.FLOW_CONTROL_ERROR, "beyond the connection's window")
         if flags & h2.PADDED:
             payload = h2.unpadded(payload, flags)

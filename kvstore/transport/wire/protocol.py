@@ -14,10 +14,12 @@ from typing import Final, cast
 
 from kvstore.rpc import Methods, StreamHandler
 from kvstore.shared.time_slice import TimeSlice
+from kvstore.transport.wire import handover
 from kvstore.transport.wire.address_penalties import AddressPenalties
 from kvstore.transport.wire.call_metrics import CallMetrics
 from kvstore.transport.wire.connection import Connection
 from kvstore.transport.wire.frames import PING, PREFACE, ConnectionFault, frame
+from kvstore.transport.wire.handover import Handover
 from kvstore.transport.wire.headers import CLOCK_LAG_S
 from kvstore.transport.wire.http1_bridge import Http1Bridge, Http1Factory
 from kvstore.transport.wire.limits import Limits
@@ -46,6 +48,7 @@ CLOSE_S: Final = 0.00003
 """What it takes to close a socket. The event loop does that later, where it cannot be measured."""
 THROTTLE_ONLY_IF_OTHERS_WITHIN_S: Final = 0.05
 """If no other connection was active for this long, throttled clients are not delayed."""
+MOVE_POLL_S: Final = 0.001
 
 
 @dataclass
@@ -85,6 +88,10 @@ class WireProtocol(asyncio.Protocol):
         self._timer_at = 0.0
         self._last_received = 0.0
         self._keepalive: asyncio.TimerHandle | None = None
+        self.is_away = False  # another process has the connection, or is about to get it
+        self.borrowed: tuple[Handover, Callable[[], None]] | None = None
+        """Set before connection_made(): a connection of another process, and what to call when it has a call that only
+        that one serves."""
 
     # From the socket
 
@@ -102,6 +109,9 @@ class WireProtocol(asyncio.Protocol):
         if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         stream.set_write_buffer_limits(high=4 << 20)
+        if self.borrowed is not None:
+            self.attach(self.borrowed[0])
+            return
         self._keepalive = self._loop.call_later(self._shared.limits.preface_timeout_s, self._check_preface)
         wait_s = self._shared.penalties.wait_s(self._host, self._loop.time())
         if wait_s > 0:
@@ -215,24 +225,26 @@ class WireProtocol(asyncio.Protocol):
                 self._early = data
                 return None
             self._early = b""
-            self._connection = Connection(
-                self._shared.methods,
-                self._shared.limits,
-                now=self._loop.time(),
-                on_output=self._schedule_flush,
-                call_metrics=self._call_metrics,
-                open_http=self._open_http if self._shared.http1_factory is not None else None,
-            )
-            self._connection.common_name = self._common_name
-            self._connection.remote = self._address
-            self._connection.usage = self._call_metrics.usages.of(self._host)
-            return self._connection
+            return self._open_connection()
         words = any(verb.startswith(data[: len(verb)]) for verb in _HTTP1_VERBS)
         if words and self._shared.http1_factory is not None:
             self._switch_to_http1(data)
         else:
             self._end()
         return None
+
+    def _open_connection(self) -> Connection:
+        self._connection = connection = Connection(
+            self._shared.methods,
+            self._shared.limits,
+            now=self._loop.time(),
+            on_output=self._schedule_flush,
+            call_metrics=self._call_metrics,
+            open_http=self._open_http if self._shared.http1_factory is not None else None,
+        )
+        connection.common_name, connection.remote = self._common_name, self._address
+        connection.usage = self._call_metrics.usages.of(self._host)
+        return connection
 
     def _open_http(self, stream: Stream, has_body: bool) -> StreamHandler:
         assert self._transport is not None and self._shared.http1_factory is not None
@@ -319,7 +331,7 @@ class WireProtocol(asyncio.Protocol):
                 return
         if connection.needs_resume:
             self._schedule_resume()
-        if self._closing and connection.is_idle:
+        if self._closing and connection.is_idle and not self.is_away:
             self._end()
 
     def _schedule_resume(self) -> None:
@@ -386,6 +398,66 @@ class WireProtocol(asyncio.Protocol):
 
         self._keepalive = self._loop.call_later(self._shared.limits.keepalive_timeout_s, check_response)
 
+    # Moving to another process, and back (handover.py)
+
+    def only_calls(self, path: str, since: float) -> bool:
+        """Whether the client has been active since that time, and has called no other method."""
+        connection, transport = self._connection, self._transport
+        if self._last_received < since or connection is None or transport is None:
+            return False
+        counts = connection.last_counts
+        return (
+            counts is not None
+            and counts.path == path
+            and connection.same_method_since <= since
+            and not (self.is_away or self._closing)
+            and transport.get_extra_info("ssl_object") is None  # OpenSSL's state cannot be moved
+            and all(stream.head.counts is counts for stream in connection.streams.values())
+        )
+
+    def detach(self, within_s: float, done: Callable[[Handover, int], bool]) -> None:
+        """Holds new calls until the connection can move, and calls done() with it and the socket's descriptor. Goes on
+        serving if that returns False, or after within_s. Else the socket is left alone until attach()."""
+        if self._connection is not None and not self.is_away:
+            self.is_away = True
+            if self._connection.held is None:
+                self._connection.held = bytearray()
+            self._loop.call_soon(self._try_to_detach, self._loop.time() + within_s, done)
+
+    def _try_to_detach(self, deadline: float, done: Callable[[Handover, int], bool]) -> None:
+        connection, transport = self._connection, self._transport
+        if connection is None or transport is None or transport.is_closing():
+            return
+        if self._closing or self._loop.time() > deadline:
+            held, connection.held, self.is_away = connection.held or b"", None, False
+            connection.unparsed = bytes(held) + connection.unparsed
+            self._receive(connection, b"")
+        elif transport.get_write_buffer_size() or not handover.can_move(connection):
+            self._loop.call_later(MOVE_POLL_S, self._try_to_detach, deadline, done)
+        else:
+            transport.pause_reading()
+            if self._keepalive is not None:
+                self._keepalive.cancel()
+            connection.unparsed, self._late, self._connection = connection.unparsed + self._late, b"", None
+            state = handover.export(connection)
+            if not done(state, transport.get_extra_info("socket").fileno()):
+                self.attach(state)
+
+    def attach(self, state: Handover) -> None:
+        """Goes on where detach() has stopped, in this or another process."""
+        self.is_away = False
+        if self._transport is None or self._transport.is_closing():
+            return
+        connection = self._open_connection()
+        if self.borrowed is not None:
+            connection.on_other_call = self.borrowed[1]
+        self._transport.resume_reading()
+        handover.restore(connection, state)
+        self._check_preface()
+        self._receive(connection, b"")
+        if self._closing:
+            self.begin_close()
+
     # Ending
 
     _closing = False
@@ -393,11 +465,11 @@ class WireProtocol(asyncio.Protocol):
     def begin_close(self) -> None:
         """Sends GOAWAY, lets open calls finish, then closes."""
         self._closing = True
-        if self._connection is None:
-            self._end()
-        else:
+        if self._connection is not None:
             self._connection.begin_close()
             self._schedule_flush()
+        elif not self.is_away:
+            self._end()
 
     def abort(self) -> None:
         if self._transport is not None:

@@ -67,7 +67,7 @@ class Sender:
         self.ping_strikes = 0  # pings that came too early, since the last message was sent
         self.stream_window = h2.DEFAULT_WINDOW  # initial send window of new streams
         self.frame_bytes = h2.MAX_FRAME_BYTES
-        self._window = h2.DEFAULT_WINDOW
+        self.window = h2.DEFAULT_WINDOW  # of the connection
         self._blocked: OrderedDict[int, Stream] = OrderedDict()
         """The streams with queued data, by number, the next one to send first. See invariant 2."""
         self._queued_bytes = 0
@@ -94,7 +94,7 @@ class Sender:
         size = len(message) + PREFIX_BYTES
         number = stream.number
         if (
-            size > self._window
+            size > self.window
             or size > stream.window
             or size > h2.MAX_FRAME_BYTES
             or self._is_socket_full
@@ -105,7 +105,7 @@ class Sender:
             return
         if not self.output and not self.is_corked:
             self._on_output()
-        self._window -= size
+        self.window -= size
         self._output_bytes += size
         self.ping_strikes = 0
         # fmt: off
@@ -140,7 +140,7 @@ class Sender:
         the same may go to a thousand watchers."""
         size = len(message) + PREFIX_BYTES
         if (
-            size > self._window
+            size > self.window
             or size > stream.window
             or size > h2.MAX_FRAME_BYTES
             or self._is_socket_full
@@ -152,7 +152,7 @@ class Sender:
             return
         if not self.output and not self.is_corked:
             self._on_output()
-        self._window -= size
+        self.window -= size
         stream.window -= size
         self._output_bytes += size
         self.ping_strikes = 0
@@ -168,11 +168,9 @@ class Sender:
             self.emit(frame(h2.HEADERS, h2.END_HEADERS, stream.number, REPLY_HEADERS))
         self.ping_strikes = 0
         size = len(framed)
-        room = min(
-            self._window, stream.window, self.frame_bytes, self._limits.sent_bytes - self._output_bytes
-        )
+        room = min(self.window, stream.window, self.frame_bytes, self._limits.sent_bytes - self._output_bytes)
         if size <= room and not self._is_socket_full and not stream.pending:
-            self._window -= size
+            self.window -= size
             stream.window -= size
             self.emit(FRAME.pack(size >> 8, size & 0xFF, h2.DATA, 0, stream.number) + framed)
             return
@@ -273,8 +271,8 @@ class Sender:
 
     def add_connection_window(self, more: int) -> None:
         """Enlarges the connection's send window."""
-        self._window += more
-        if self._window > h2.WINDOW_MAX:
+        self.window += more
+        if self.window > h2.WINDOW_MAX:
             raise ConnectionFault(h2.FLOW_CONTROL_ERROR, "window update out of range")
 
     def resume(self) -> None:
@@ -293,7 +291,7 @@ class Sender:
 
     def send_blocked(self) -> None:
         """Sends queued data in order, as far as possible. Handlers of streams that have sent all may then send more."""
-        while self._blocked and self._window > 0 and not (self._is_socket_full or self._is_held_back):
+        while self._blocked and self.window > 0 and not (self._is_socket_full or self._is_held_back):
             stream = next(iter(self._blocked.values()))
             if self._send_pending(stream):
                 if stream.trailers is not None:
@@ -307,7 +305,7 @@ class Sender:
         while pending and not self._is_socket_full:
             data = pending[0]
             size = len(data)
-            room = min(self._window, stream.window)
+            room = min(self.window, stream.window)
             if room <= 0:
                 if stream.window <= 0:
                     self._blocked.pop(stream.number, None)  # add_window() puts it back
@@ -323,7 +321,7 @@ class Sender:
                 data, pending[0], size = whole[:room], whole[room:], room
             else:
                 pending.popleft()
-            self._window -= size
+            self.window -= size
             stream.window -= size
             stream.pending_bytes -= size
             self._queued_bytes -= size
@@ -410,6 +408,7 @@ class Stream:
         "pending_bytes",
         "reader",
         "remote_closed",
+        "request",
         "timed_from",
         "trailers",
         "unacknowledged_bytes",
@@ -433,6 +432,7 @@ class Stream:
         self.holds_window = False  # True: no WINDOW_UPDATE is sent, so that the client has to wait
         self.reader: MessageReader | None = None
         self.message: bytes | None = None  # a unary request that is complete, before END_STREAM
+        self.request: bytes  # set only on a borrowed connection, whose calls may have to be made again
         self.handler: StreamHandler | None = None
         self.pending: deque[bytes | memoryview] | None = None  # framed messages that wait for a window
         self.pending_bytes = 0

@@ -38,8 +38,7 @@ class Server:
         is_secure: bool,
     ) -> None:
         self._sock = sock
-        self._shared = shared
-        self._connections = shared.connections
+        self.shared = shared
         self._make_protocol = make_protocol
         self._socket_file = str(sock.getsockname()) if sock.family == socket.AF_UNIX else ""
         self.is_secure = is_secure
@@ -68,13 +67,13 @@ class Server:
         await self._end_connections(grace_s)
 
     async def _end_connections(self, grace_s: float) -> None:
-        self._shared.is_ending = True
-        for connection in list(self._connections):
+        self.shared.is_ending = True
+        for connection in list(self.shared.connections):
             connection.begin_close()
         deadline = asyncio.get_running_loop().time() + grace_s
-        while self._connections and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110
+        while self.shared.connections and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        for connection in list(self._connections):
+        for connection in list(self.shared.connections):
             connection.abort()
 
 

@@ -24,10 +24,10 @@ def check(connection):
         assert streams.get(number) is stream and stream.pending, f"{number} is blocked with nothing to send"
     assert sender._queued_bytes == queued
     assert connection._partial_bytes == partial
-    if sender._window > 0 and not sender._is_socket_full and not sender.is_over_limit:
+    if sender.window > 0 and not sender._is_socket_full and not sender.is_over_limit:
         assert not sender._blocked, "there is a window and a socket, and something waits"
     assert len(streams) <= limits.max_concurrent_streams
-    assert len(connection._partial) < h2.MAX_FRAME_BYTES + h2.FRAME_BYTES
+    assert len(connection.unparsed) < h2.MAX_FRAME_BYTES + h2.FRAME_BYTES
     assert len(connection._block or b"") <= limits.header_block_bytes
     assert partial <= limits.partial_bytes
     assert queued <= limits.queued_bytes

@@ -215,7 +215,7 @@ def heard(peer, pieces):
     except ConnectionFault as problem:
         fault = problem.reason
     check(peer.connection)
-    return fault, peer.replies(), peer.service.ends, peer.connection._unacknowledged_bytes
+    return fault, peer.replies(), peer.service.ends, peer.connection.unacknowledged_bytes
 
 
 @pytest.mark.parametrize("rest", REST.values(), ids=REST)
@@ -227,7 +227,7 @@ def test_fast_path_equals_the_general_path(rest):
         for number in (1, 3):  # the first fills the table, from the second on the block is known
             peer.call(number, b"x")
         peer.take()
-        assert len(peer.connection._heads.seen) == 1
+        assert len(peer.connection.heads.seen) == 1
         pieces = [h2.frame(h2.HEADERS, h2.END_HEADERS, 5, peer.head()), rest(5)]
         found.append(heard(peer, pieces if in_pieces else [b"".join(pieces)]))
     assert found[0] == found[1]
