@@ -64,6 +64,7 @@ SELDOM_RUN = [  # what they do in a day is done in no time, and their code would
         for name in (
             "auth_commands",
             "file_checksum",
+            "mapped_pages",
             "member_commands",
             "mirror",
             "quota_commands",

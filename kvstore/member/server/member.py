@@ -308,6 +308,7 @@ class MemberServer:
             wake=self._wake,
             call_later=self._loop.call_later,
             memory_bytes=available_bytes(),
+            uniform=self._random.uniform,
             change_log=ChangeLogLimits(
                 retention_ms=int(self.config.change_log_retention_s * 1000),
                 bytes_max=self.config.change_log_size,

@@ -48,6 +48,7 @@ CHECKPOINTS_BESIDE_RENEWALS: Final = CHECKPOINTS_MAX // 10
 class Lease:
     id: int
     ttl_ms: int
+    place: int = 0  # in Lessor._ids
     keys: dict[bytes, None] = field(default_factory=dict)
     """A dictionary, because the garbage collector does not visit it."""
     lowest: bytes = b""
@@ -71,7 +72,7 @@ class Lease:
 
 
 def keys_in_order(lease: Lease) -> Pieces[Sorted]:
-    ordered, keys = Sorted(), list(lease.keys)
+    ordered, keys = Sorted(), tuple(lease.keys)  # the garbage collector visits it only once
     for start in range(0, len(keys), SORTED_AT_ONCE):
         if start:
             yield
@@ -82,6 +83,8 @@ def keys_in_order(lease: Lease) -> Pieces[Sorted]:
 class Lessor:
     def __init__(self) -> None:
         self._leases: dict[int, Lease] = {}
+        self._ids: array[int] = array("q")
+        """The same in any order, to be copied at once. Those of the dictionary take 15 ms for 100,000."""
         self._heap: list[tuple[float, int]] = []
         self.unscheduled: list[int] = []  # on the leader: leases that schedule() will give a deadline
         self._former: list[list[tuple[float, int]]] = []
@@ -99,7 +102,8 @@ class Lessor:
             raise errors.LeaseNotFound
         if lease_id in self._leases:
             raise errors.LeaseExists
-        lease = self._leases[lease_id] = Lease(lease_id, ttl_ms)
+        lease = self._leases[lease_id] = Lease(lease_id, ttl_ms, len(self._ids))
+        self._ids.append(lease_id)
         self._restart_clock(lease)
         return lease
 
@@ -108,6 +112,9 @@ class Lessor:
         lease = self._leases.pop(lease_id, None)
         if lease is None:
             raise errors.LeaseNotFound
+        last = self._ids.pop()
+        if last != lease_id:
+            self._ids[lease.place], self._leases[last].place = last, lease.place
         return lease
 
     def claim(self, lease_id: int, session: int) -> Lease:
@@ -160,16 +167,12 @@ class Lessor:
     def leases(self) -> list[int]:
         return sorted(self._leases)
 
-    def _ids(self) -> array[int]:
-        """Not a list, which the garbage collector would go through several times: 10 ms each for 100,000."""
-        return array("q", list(self._leases))
-
     def by_expiry(self, now: float) -> Pieces[Sorted]:
         """Every lease, the first to expire first. In order of ids where this member does not lead and keeps no time."""
         if self.leading:
             self.schedule(now)
         ordered, forever, leading = Sorted(), float("inf"), self.leading
-        ids = self._ids()
+        ids = self._ids[:]
         for start in range(0, len(ids), SORTED_AT_ONCE):
             if start:
                 yield
@@ -193,7 +196,7 @@ class Lessor:
         some are left for the next call."""
         if self._starting is None:
             self.demote()
-            self._starting = self._ids()
+            self._starting = self._ids[:]
         some = self._starting[-LEASES_AT_ONCE:]
         del self._starting[-LEASES_AT_ONCE:]
         for lease in filter(None, map(self._leases.get, some)):

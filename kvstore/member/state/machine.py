@@ -37,7 +37,7 @@ from kvstore.member.state.records import ALARMS, MEMBERS, META, QUOTAS
 from kvstore.member.state.storage import Replacement, Storage
 from kvstore.member.state.storage_process import META_BYTES
 from kvstore.member.state.watch_hub import LargeDeletion, WatchHub
-from kvstore.member.state.write_buffer import FLUSH_BYTES, MemTable, Space
+from kvstore.member.state.write_buffer import FLUSH_BYTES, JITTER_MIN, MemTable, Space
 from kvstore.pb.etcdserverpb_pb2 import AlarmType
 from kvstore.pb.internal_pb2 import MemberRecord
 
@@ -104,6 +104,7 @@ class StateMachine(Readable):
         call_later: CallLater | None = None,
         opener: OpenBackend = open_backend,
         memory_bytes: int = 1 << 40,
+        uniform: Callable[[float, float], float] = max,
         change_log: ChangeLogLimits = ChangeLogLimits(),  # noqa: B008  a frozen value
     ) -> None:
         """Opens or creates the state in an existing directory. Blocks for the start of the storage process.
@@ -114,7 +115,7 @@ class StateMachine(Readable):
         call_soon_threadsafe: runs a call on the loop. now: monotonic seconds; without it every turn stores all it can.
         wake: requests a turn(). call_later(seconds, call): with it and `now` the rate of compactions is
         limited; else each turn does a slice. opener: opens the database; simulations have their own. memory_bytes: that
-        the member may use; with little, changes are stored sooner.
+        the member may use; with little, changes are stored sooner. uniform: as of Random, for the jitter of commits.
         """
         if backend not in ("lmdb", "sync"):
             raise ValueError(f"backend is 'lmdb' or 'sync', not {backend!r}")
@@ -157,6 +158,7 @@ class StateMachine(Readable):
             change_log=change_log,
         )
         self._now = now
+        self._uniform = uniform
         self._seal_bytes = min(SEAL_BYTES, memory_bytes // 16)
         self._broken = False
         """Applying an entry or the storage has failed: nothing more is applied or stored."""
@@ -306,6 +308,7 @@ class StateMachine(Readable):
             storage.free_some()
         if not storage.is_committing and self._write_buffer.is_due(None if now is None else now(), urgent):
             storage.flush()
+            self._write_buffer.jitter = self._uniform(JITTER_MIN, 1.0)
 
     def store_soon(self) -> None:
         """Flushes to LMDB within URGENT_FLUSH_AFTER_S (write_buffer.py)."""

@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
+from kvstore import log
 from kvstore.member.large_files import free
-from kvstore.member.state import snapshot
+from kvstore.member.state import mapped_pages, snapshot
 from kvstore.member.state.backend import DATABASE, Backend, BackendOptions, CallSoon, Failed, OpenBackend
 from kvstore.member.state.change_log import PIECE_KEYS, ChangeLog, ChangeLogLimits
 from kvstore.member.state.meters import StateMeter
@@ -169,14 +170,25 @@ class Storage:
         self._on_committed(spent[-1])
 
     def _renew_reader(self, number: int) -> None:
-        """Now and then maps the file again, which releases the memory of the pages that were read."""
-        if number % COMMITS_A_MAP == 0 and self.map_lock.acquire(blocking=False):
+        """Now and then releases the memory of the pages that were read."""
+        if number % COMMITS_A_MAP or not self.map_lock.acquire(blocking=False):
+            self.reader.renew()
+        elif mapped_pages.are_many():
+            threading.Thread(target=self._unmap, name="unmap", daemon=True).start()
+            self.reader.renew()
+        else:
             try:
                 self.reader.renew(map_anew=True)
             finally:
                 self.map_lock.release()
-        else:
-            self.reader.renew()
+
+    def _unmap(self) -> None:
+        try:
+            mapped_pages.unmap(os.path.join(self._directory, DATABASE))
+        except (OSError, ImportError) as problem:
+            log.warn("cannot release the memory of the database's pages", error=str(problem))
+        finally:
+            self.map_lock.release()
 
     def _failed(self, problem: Exception) -> None:
         self.is_committing = False

@@ -38,6 +38,7 @@ URGENT_FLUSH_AFTER_S: Final = 0.1
 """For what needs the changes in LMDB: a compaction, a snapshot, a range with hundreds of unflushed keys (slower), or a
 change of members. After a restart the member table is consulted before the log is replayed, to refuse a peer that lost
 its data directory."""
+JITTER_MIN: Final = 0.6
 PUT_COST_BYTES: Final = 256
 LEASE_COST_BYTES: Final = 64
 """What etcd counts for a put, besides its key and value, and for a lease."""
@@ -186,6 +187,9 @@ class WriteBuffer:
         self._last_number = 1
         self.waiting_since: float | None = None  # the oldest change that is not being committed
         self.is_urgent = False  # the memtable that is being filled should be stored soon
+        self.jitter = 1.0
+        """The share of each limit at which it is due. All members get the same changes, and would else sync their
+        databases at the same moment: a write then finds no majority whose disks are free."""
         self.is_partial = False  # it has a part of a log entry, and must not be stored yet
         self.filling = MemTable(1)
         self.memtables: deque[MemTable] = deque([self.filling])
@@ -198,11 +202,16 @@ class WriteBuffer:
             return not self.is_partial or self.memtables[0].number != first.number
         if first.empty or self.is_partial:
             return False
-        if now is None or first.size >= FLUSH_SIZE or first.record_bytes >= self._flush_bytes:
+        jitter = self.jitter
+        if (
+            now is None
+            or first.size >= FLUSH_SIZE * jitter
+            or first.record_bytes >= self._flush_bytes * jitter
+        ):
             return True
         if self.waiting_since is None:
             self.waiting_since = now
-        return now - self.waiting_since >= (
+        return now - self.waiting_since >= jitter * (
             URGENT_FLUSH_AFTER_S if urgent or self.is_urgent else FLUSH_AFTER_S
         )
 

@@ -11,7 +11,7 @@ import lmdb
 import pytest
 
 from benchmarks.memory import mappings
-from kvstore.member.state import backend
+from kvstore.member.state import backend, mapped_pages
 from kvstore.member.state.backend import DATABASE, DatabaseDamaged, StorageFailed
 from kvstore.member.state.records import NO_REVISION, REVISION
 from kvstore.member.state.storage_process import (
@@ -107,8 +107,10 @@ def test_storage_process_has_few_imports():
     assert not {"typing", "enum", "re", "socket", "signal", "contextlib", "site", "google"} & set(modules)
 
 
-def test_read_pages_are_unmapped(tmp_path):
+@pytest.mark.parametrize("many_bytes", [0, 1 << 40], ids=["in a thread", "at once"])
+def test_read_pages_are_unmapped(tmp_path, monkeypatch, many_bytes):
     """But not while a snapshot is read from the same map."""
+    monkeypatch.setattr(mapped_pages, "MANY_BYTES", many_bytes)
     replica = Replica(str(tmp_path), "lmdb")
 
     def commits(count):
@@ -125,7 +127,8 @@ def test_read_pages_are_unmapped(tmp_path):
         commits(COMMITS_A_MAP)
         assert mapped_kib("self", tmp_path) > 16 << 10
     commits(COMMITS_A_MAP)
-    assert mapped_kib("self", tmp_path) < 4 << 10
+    with replica.machine.storage.map_lock:
+        assert mapped_kib("self", tmp_path) < 4 << 10
     assert replica.range(b"large7").kvs[0].value == bytes(1 << 20)
     assert replica.machine.hash_kv()[0] != whole
     assert mapped_kib(replica.machine.storage.backend._process.pid, tmp_path) < 4 << 10
