@@ -22,6 +22,7 @@ from kvstore.version import VERSION
 PROTOCOL: Final = f"{VERSION}/1"
 """An upgrade replaces the files of a member that still runs, and a process started from the new ones must notice. So
 any change of the messages needs another number."""
+OTHER_VERSION: Final = 3  # its exit status then
 LEND, ANSWER, RECALL, ASK, BACK, REPORT, LOG = range(7)
 RANGE: Final = "/etcdserverpb.KV/Range"
 UNKNOWN_INDEX: Final = -1

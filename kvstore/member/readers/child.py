@@ -21,7 +21,9 @@ from kvstore.member.readers.channel import (
     BACK,
     LEND,
     LOG,
+    OTHER_VERSION,
     PROTOCOL,
+    RANGE,
     RECALL,
     REPORT,
     Channel,
@@ -33,7 +35,6 @@ from kvstore.transport.wire.handover import Handover
 from kvstore.transport.wire.protocol import WireProtocol
 from raft.membership import members_of
 
-DETACH_WITHIN_S = 0.02
 SILENT_MAX_S = 5.0
 ENDING_MAX_S = 30.0
 """For a client to take the replies that have begun."""
@@ -66,6 +67,7 @@ class Child:
         self._ending_since: float | None = None
         self._heard_at = self._busy_at = context.now()
         self._cpu_s = 0.0
+        self._silent_s = 0.0  # counted in ticks, because the member itself may have stood still
         self._channel = Channel(
             {ASK: self._asked, BACK: self._back, REPORT: self._report, LOG: _log}, self._ended
         )
@@ -74,6 +76,7 @@ class Child:
         self._sockets.setblocking(False)
         with far, far_sockets:
             settings = settings._replace(channel_fd=far.fileno(), sockets_fd=far_sockets.fileno())
+            # It keeps the data directory locked: it would not know of the writes of the member's next start.
             self._process = subprocess.Popen(
                 [
                     sys.executable,
@@ -84,7 +87,12 @@ class Child:
                     json.dumps(settings),
                 ],
                 stdin=subprocess.DEVNULL,
-                pass_fds=(far.fileno(), far_sockets.fileno(), settings.applied_fd),
+                pass_fds=(
+                    far.fileno(),
+                    far_sockets.fileno(),
+                    settings.applied_fd,
+                    *context.machine.inherit_fds,
+                ),
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
             )
         loop = asyncio.get_running_loop()
@@ -103,14 +111,14 @@ class Child:
             self._channel.send(LEND, self._last_number, handover)
             return True
 
-        protocol.detach(DETACH_WITHIN_S, detached)
+        protocol.lend(RANGE, detached)
 
     def _back(self, number: int, handover: Handover | None) -> None:
         protocol = self.lent.pop(number)
         if handover is None:
             protocol.abort()
         else:
-            log.contained(partial(protocol.attach, handover))
+            protocol.take_back(handover)
 
     def _asked(self, number: int, is_linearizable: bool) -> None:
         if is_linearizable or self._is_alone:
@@ -132,7 +140,7 @@ class Child:
             self._revision, self.is_ready = changes[0], True
         elif self._ending_since is None:
             machine.store_soon()
-            self._recall()
+            self.recall()
         position = machine.applied_index, machine.durable_index, self._context.driver.term
         self._channel.send(ANSWER, number, *position, is_linearizable and self._is_alone, changes)
 
@@ -140,7 +148,8 @@ class Child:
     def _can_go_on(self) -> bool:
         return can_lend(self._context) and self._context.machine.keyspace is self._keyspace
 
-    def _recall(self) -> None:
+    def recall(self) -> None:
+        """Takes all connections back. The process is ready again with its next question."""
         if self.is_ready:
             self.is_ready = False
             self._channel.send(RECALL)
@@ -149,7 +158,7 @@ class Child:
         now = self._context.now()
         if cpu_s - self._cpu_s > IDLE_BELOW * (now - self._heard_at):
             self._busy_at = now
-        self._heard_at, self._cpu_s = now, cpu_s
+        self._heard_at, self._cpu_s, self._silent_s = now, cpu_s, 0.0
         counts.add(self._context.machine.meter, self._metrics, counted)
         if self._ending_since is not None and not self.lent:
             self.kill()
@@ -159,15 +168,16 @@ class Child:
         self.was_idle = self._heard_at - self._busy_at > IDLE_MAX_S
         if self.was_idle or not self._can_go_on:
             self.end()
+        self._silent_s += self._context.config.heartbeat_interval_ms / 1000
         is_late = self._ending_since is not None and now - self._ending_since > ENDING_MAX_S
-        if is_late or now - self._heard_at > SILENT_MAX_S:
+        if is_late or self._silent_s > SILENT_MAX_S:
             self.kill()
 
     def end(self) -> None:
         """The process ends when it has given everything back."""
         if self._ending_since is None:
             self._ending_since = self._context.now()
-            self._recall()
+            self.recall()
 
     def kill(self) -> None:
         self.is_ready = False
@@ -176,12 +186,13 @@ class Child:
     def _ended(self) -> None:
         self.kill()
         status = self._process.wait()  # it has closed its files, so this takes no time
-        if self._ending_since is None or self.lent:
+        if status == OTHER_VERSION:
+            log.warn("another version is installed: reads stay on one core until this member is restarted")
+        elif self._ending_since is None or self.lent:
             log.warn(
                 "a read process has ended; its clients connect again", status=status, clients=len(self.lent)
             )
-        for protocol in self.lent.values():
-            protocol.abort()
+        self._context.for_each(list(self.lent.values()), WireProtocol.abort)
         self.lent.clear()
         self._sockets.close()
         self._on_end(self)

@@ -24,7 +24,8 @@ BUSY_FOR_S = 0.25
 IDLE_CORES_MIN = 0.4
 PROCESS_BYTES = 256 << 20
 """Of memory for the member and for each process. One takes some 40 MiB, and the replies that it has begun."""
-LENT_AT_ONCE = 16
+LENT_AT_ONCE = 32
+UNEVEN = 1.25  # times the mean number of connections
 BACKOFF_S = 10.0
 
 
@@ -80,6 +81,13 @@ class ReadPool:
         own: list[WireProtocol] = [
             each for server in self._servers for each in server.connections if each.only_calls(RANGE, since)
         ]
+        fullest = max(ready, key=ready.__getitem__, default=None)
+        if (
+            fullest is not None
+            and ready[fullest] > UNEVEN * (sum(ready.values()) + len(own)) / (len(ready) + 1) + 1
+        ):
+            fullest.recall()  # to be divided anew
+            return
         for _ in range(LENT_AT_ONCE if ready else 0):
             child = min(ready, key=ready.__getitem__)
             if ready[child] >= len(own):
@@ -135,7 +143,7 @@ class ReadPool:
             self._start_after = self._context.now() + BACKOFF_S
         self._context.machine.release_dead_readers()
 
-    def recall(self) -> None:
+    def close(self) -> None:
         """The member stops. Its processes end with it at the latest."""
         self._count_max = 0
         for child in self.children:

@@ -16,7 +16,6 @@ import socket
 import sys
 import time
 from functools import partial
-from math import inf
 from typing import Any
 
 import uvloop
@@ -29,6 +28,7 @@ from kvstore.member.readers.channel import (
     BACK,
     LEND,
     LOG,
+    OTHER_VERSION,
     PROTOCOL,
     RANGE,
     RECALL,
@@ -49,7 +49,6 @@ from kvstore.transport.wire.limits import Limits
 from kvstore.transport.wire.protocol import ReadQueue, Shared, WireProtocol, WriteScheduler
 
 REPORT_EVERY_S = 0.1
-OTHER_VERSION = 3  # exit status
 
 
 class ReadProcess(logging.Handler):
@@ -109,7 +108,7 @@ class ReadProcess(logging.Handler):
             self.channel.send(BACK, number, handover)
             return True
 
-        protocol.detach(inf, detached)
+        protocol.give_back(detached)
 
     def _recall(self) -> None:
         self._recalls += 1

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import cast
 
 from google.protobuf.message import Message
 
@@ -26,7 +25,6 @@ from kvstore.member.state.mirror import Changes, Mirror
 from kvstore.member.state.protobuf import plain_get
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from kvstore.rpc import UnaryCall
-from kvstore.transport.wire.sender import Stream
 
 Waiting = list[Callable[[], None]]
 
@@ -56,7 +54,6 @@ class RangeService:
         self._last_number = 0
 
     def range(self, call: UnaryCall, data: bytes) -> None:
-        cast(Stream, call).request = data
         is_current = self._applied[0] == self._index
         plain = plain_get(data)
         answer: Callable[[], None]

@@ -515,7 +515,7 @@ class MemberServer:
         notify(STOPPING)
         replica = self._replica
         if self._read_pool is not None:
-            self._read_pool.recall()
+            self._read_pool.close()
         await replica.transfer_leadership()
         for server in self._servers:
             await server.close(STOP_GRACE_S)

@@ -121,6 +121,7 @@ class StateMachine(Readable):
             raise ValueError(f"backend is 'lmdb' or 'sync', not {backend!r}")
         self.map_bytes = map_bytes
         self.memory_bytes = memory_bytes
+        self.inherit_fds = tuple(inherit_fds)
         self._directory = directory
         self._on_failure = on_failure
         self.wake = wake
@@ -146,7 +147,7 @@ class StateMachine(Readable):
         self.storage = Storage(
             directory,
             BackendOptions(
-                in_process=backend == "sync", map_bytes=map_bytes, sync=sync, inherit_fds=tuple(inherit_fds)
+                in_process=backend == "sync", map_bytes=map_bytes, sync=sync, inherit_fds=self.inherit_fds
             ),
             opener=opener,
             call_soon=call_soon_threadsafe,

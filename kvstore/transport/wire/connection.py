@@ -53,6 +53,8 @@ _CANCELLED_AT_ONCE: Final = 20
 # A client above one of these is throttled: its many small reads, or its unfinished messages, could take a whole core.
 _THROTTLE_ABOVE_STREAMS: Final = 1_000  # open when another one is opened
 _THROTTLE_ABOVE_BYTES: Final = 4 << 20  # of unfinished messages
+MOVED_CALLS_MAX: Final = 256
+"""Open on a connection that is lent. To make twice as many again, when it comes back, takes some milliseconds."""
 _OF_BLOCKS: Final = (h2.HEADERS, h2.CONTINUATION)
 
 TakeMessages = Callable[[list[bytes]], None]
@@ -102,9 +104,10 @@ class Connection:
         self.last_counts: CallCounts | None = None  # tell the method of the last call
         self.same_method_since = now
         self.held: bytearray | None = None
-        """While the connection is about to move to another process (handover.py): the frames of new calls."""
-        self.on_other_call: Callable[[], None] | None = None
-        """If set, a call that none of the methods serves is not refused: it is held, and this is called."""
+        """While a borrowed connection is about to go back (handover.py): the frames of new calls."""
+        self.on_unwanted: Callable[[], None] | None = None
+        """Set on a borrowed connection. Called when it has to go back: for a call that none of the methods serves,
+        which is held and not refused, or when very many are open."""
         self._control_frames = ControlFrames(limits, now)
         self._send_settings()
 
@@ -226,6 +229,8 @@ class Connection:
                 self.heads.decoded_bytes = 0
         self.has_more = left <= 0 and end - at >= FRAME_BYTES
         self.unparsed = data[at:]
+        if self.on_unwanted is not None and len(self.streams) > 2 * MOVED_CALLS_MAX:
+            self.on_unwanted()
         if self._partial_bytes > _THROTTLE_ABOVE_BYTES or (
             self.last_stream > last and len(self.streams) > _THROTTLE_ABOVE_STREAMS
         ):
@@ -271,7 +276,8 @@ class Connection:
         counts.started += 1
         if not counts.started & self._call_metrics.time_mask:
             self._call_metrics.start_timing(stream)
-        handler(stream, data[at + MESSAGE_HEADS.size : stop])
+        stream.request = request = data[at + MESSAGE_HEADS.size : stop]
+        handler(stream, request)
         return stop
 
     def _batch(self, number: int, data: bytes, at: int, count_max: int) -> tuple[int, int]:
@@ -325,13 +331,13 @@ class Connection:
 
     def _open(self, number: int, flags: int, block: bytes) -> None:
         head = self.heads.seen.get(block)
-        if head is None and self.on_other_call is not None and number > self.last_stream:
+        if head is None and self.on_unwanted is not None and number > self.last_stream:
             head = self.heads.read_if_served(block)
             if head is None:
                 self.held = bytearray(
                     frame(h2.HEADERS, flags & h2.END_STREAM | h2.END_HEADERS, number, block)
                 )
-                self.on_other_call()
+                self.on_unwanted()
                 return
         if head is None:
             head = self.heads.read(block)
@@ -428,7 +434,8 @@ class Connection:
                     stream.remote_closed = True  # the whole request came in one frame, as usual
                     method = stream.head.method
                     assert isinstance(method, UnaryMethod), "stream methods have a handler"
-                    method.handler(stream, payload[PREFIX_BYTES:])
+                    stream.request = payload[PREFIX_BYTES:]
+                    method.handler(stream, stream.request)
                     return
             stream.reader = MessageReader(self._limits.max_message_bytes, stream.head.encoding)
         for message in self._messages_in(stream, payload):
@@ -517,9 +524,9 @@ class Connection:
         else:
             method = stream.head.method
             assert isinstance(method, UnaryMethod), "stream methods have a handler"
-            message, stream.message = stream.message, None
-            self._partial_bytes -= len(message)
-            method.handler(stream, message)
+            stream.request, stream.message = stream.message, None
+            self._partial_bytes -= len(stream.request)
+            method.handler(stream, stream.request)
 
     # Large replies
 

@@ -1,9 +1,10 @@
 """Moves a connection to another process, unnoticed by its client. Pure: protocol.py has the socket.
 
-    calls that are open end, new ones are held ─► export() ─► plain data, and the socket ─► restore()
+    can_move() ─► export() ─► plain data, and the socket ─► restore()
 
-The process that borrows a connection serves only some unary methods, which change nothing. So it need not end their
-calls to give the connection back: they are made again. Only a reply that has begun must be sent to its end first.
+Only connections move whose open calls change nothing, so these are simply made again on the other side. A reply that
+has begun must be sent to its end first. The process that borrows a connection holds all new calls from the first one on
+that it does not serve.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ Handover = dict[str, Any]
 """All that both ends of a connection have agreed on, and input that is not handled yet. Of builtin types only."""
 
 
-def can_move(connection: Connection) -> bool:
-    if connection.sender.output or connection.is_in_block:
-        return False
-    if connection.on_other_call is None:
-        return connection.is_idle
-    return all(stream.remote_closed and not stream.headers_sent for stream in connection.streams.values())
+def can_move(connection: Connection, after: int = 0) -> bool:
+    """after: calls up to this stream number must have ended."""
+    return not (connection.sender.output or connection.is_in_block) and all(
+        number > after and stream.remote_closed and not stream.headers_sent
+        for number, stream in connection.streams.items()
+    )
 
 
 def export(connection: Connection) -> Handover:
@@ -32,7 +33,7 @@ def export(connection: Connection) -> Handover:
     for stream in streams:
         connection.forget(stream)
     sender.close()
-    connection.on_other_call = None
+    connection.on_unwanted = None
     return {
         "table": connection.heads.table,
         "last_stream": connection.last_stream,
@@ -58,8 +59,8 @@ def restore(connection: Connection, handover: Handover) -> None:
     connection.unparsed = handover["input"]
     for number, fields, request, window, deadline in handover["calls"]:
         head = connection.heads.head_of(fields)
-        assert isinstance(head.method, UnaryMethod), "the borrower has served it"
+        assert isinstance(head.method, UnaryMethod), "both sides serve it"
         stream = connection.streams[number] = Stream(connection, number, head, window, connection.now)
-        stream.remote_closed, stream.deadline = True, deadline
+        stream.remote_closed, stream.deadline, stream.request = True, deadline, request
         head.method.handler(stream, request)
     connection.check_deadlines(connection.now)

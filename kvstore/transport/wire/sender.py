@@ -432,7 +432,7 @@ class Stream:
         self.holds_window = False  # True: no WINDOW_UPDATE is sent, so that the client has to wait
         self.reader: MessageReader | None = None
         self.message: bytes | None = None  # a unary request that is complete, before END_STREAM
-        self.request: bytes  # set only on a borrowed connection, whose calls may have to be made again
+        self.request: bytes  # of a unary call, set when it is complete: another process may go on with it
         self.handler: StreamHandler | None = None
         self.pending: deque[bytes | memoryview] | None = None  # framed messages that wait for a window
         self.pending_bytes = 0

@@ -1,9 +1,12 @@
 """Leases with explicit times: deadlines, renewals, grace periods and checkpoints."""
 
+from random import Random
+
 import pytest
 
 from kvstore.errors import LeaseExists, LeaseNotFound, NotLeader
 from kvstore.member.state.lessor import EXPIRED, HAS_CHECKPOINT, NO_LEASE, Lessor
+from kvstore.member.state.ranges import finish
 
 
 def leading(*leases):
@@ -199,3 +202,16 @@ def test_checkpoint_of_a_revoked_lease_does_not_affect_its_successor():
     assert marks(lessor, 115.0) == [(1, 90_000)]
     lessor.demote()
     assert marks(lessor, 200.0) == []
+
+
+def test_all_are_listed_after_grants_and_revocations():
+    lessor, random = Lessor(), Random(1)
+    for _ in range(500):
+        lease_id = random.choice((-1, 1)) * random.randint(1, 15)
+        if lessor.exists(lease_id):
+            lessor.revoke(lease_id)
+        else:
+            lessor.grant(lease_id, 1000)
+        assert [
+            lease.id for piece in finish(lessor.by_expiry(0.0)).pieces() for lease in piece
+        ] == lessor.leases()

@@ -1,5 +1,7 @@
 """The state machine as a whole: durability, backlog, sizes, snapshots, hashes."""
 
+from random import Random
+
 import pytest
 
 from kvstore.errors import Compacted, FutureRevision
@@ -123,3 +125,19 @@ def test_invalid_snapshot_is_not_installed(replica, tmp_path):
     with pytest.raises(BadSnapshot):
         install(str(tmp_path), str(tmp_path / "wrong"))
     assert Replica(str(tmp_path)).values() == {b"k": b"1"}
+
+
+def test_members_store_the_same_changes_at_different_moments(tmp_path):
+    def stored_at(seed):
+        now, moments = 0.0, set()
+        replica = Replica(str(tmp_path / str(seed)), now=lambda: now, uniform=Random(seed).uniform)
+        for step in range(400):
+            now = step / 10
+            replica.put(b"k")
+            replica.turns()
+            if replica.machine.durable_index == replica.machine.applied_index:
+                moments.add(step)
+        return moments
+
+    first, second = stored_at(1), stored_at(2)
+    assert len(first) >= 7 and len(first & second) <= 2

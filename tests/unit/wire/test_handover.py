@@ -25,24 +25,24 @@ class Moving(Peer):
 
     @property
     def is_lent(self):
-        return self.connection.on_other_call is not None
+        return self.connection.on_unwanted is not None
 
     def _keep(self, call, data):
-        call.request = data
         self.borrowed.append((call, data))
 
     def move(self):
         """Returns whether it could."""
-        if self.connection.held is None:
+        if self.is_lent and self.connection.held is None:
             self.connection.held = bytearray()
         self.take()
-        if not handover.can_move(self.connection):
+        has_others = any(stream.head.counts.path != ECHO for stream in self.connection.streams.values())
+        if has_others or not handover.can_move(self.connection):
             return False
         was_lent, self.moves = self.is_lent, self.moves + 1
         state = marshal.loads(marshal.dumps(handover.export(self.connection)))
         methods = self.service.methods() if was_lent else {ECHO: UnaryMethod(self._keep)}
         self.connection = Connection(methods, self.limits, now=self.now, on_output=lambda: None)
-        self.connection.on_other_call = None if was_lent else lambda: None
+        self.connection.on_unwanted = None if was_lent else lambda: None
         handover.restore(self.connection, state)
         self.feed(b"")
         return True
@@ -89,7 +89,7 @@ def test_each_call_is_answered_once_within_its_windows(seed):
     assert sorted(ends) == list(sent)
     assert peer.connection.sender.window == h2.DEFAULT_WINDOW - sum(map(len, data.values()))
     assert [frame.flags for frame in peer.received if frame.kind == h2.SETTINGS] == [0, h2.ACK]
-    assert peer.moves > 10
+    assert peer.moves >= 2
 
 
 def test_a_call_that_is_made_again_keeps_its_deadline():
@@ -120,3 +120,12 @@ def test_held_calls_have_a_bound():
     peer.move()
     with pytest.raises(ConnectionFault, match="behind an unread reply"):
         peer.feed(peer.request(1, HOLD, b"x" * 1000))
+
+
+def test_a_long_call_does_not_begin_again():
+    peer = Moving()
+    peer.feed(peer.request(1, HOLD) + peer.request(3, HOLD))
+    assert not handover.can_move(peer.connection, after=1)
+    peer.service.held[0][0].reply(b"")
+    peer.take()
+    assert handover.can_move(peer.connection, after=1)
