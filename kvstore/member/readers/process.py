@@ -6,6 +6,7 @@ argv: PROTOCOL, then Settings as JSON.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import json
 import logging
@@ -96,7 +97,8 @@ class ReadProcess(logging.Handler):
 
     async def _open(self, number: int, protocol: WireProtocol, sock: socket.socket, recalls: int) -> None:
         self._borrowed[number] = protocol
-        await self._loop.connect_accepted_socket(lambda: protocol, sock)
+        with contextlib.suppress(OSError):  # report() tells that it has ended
+            await self._loop.connect_accepted_socket(lambda: protocol, sock)
         del self._opening[number]
         if recalls != self._recalls:
             self._give_back(number, protocol)
