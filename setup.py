@@ -66,7 +66,6 @@ SELDOM_RUN = [  # what they do in a day is done in no time, and their code would
             "file_checksum",
             "mapped_pages",
             "member_commands",
-            "mirror",
             "quota_commands",
             "snapshot",
         )

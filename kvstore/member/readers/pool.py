@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import mmap
 import os
 import time
 from collections.abc import Sequence
@@ -123,6 +122,8 @@ class ReadPool:
     def _share_applied_index(self) -> int:
         """The descriptor of memory that has it. Raises OSError."""
         if self._applied_fd is None:
+            import mmap  # late, because an idle member does not need it
+
             descriptor = os.memfd_create("applied-index")
             os.ftruncate(descriptor, 8)
             shared = memoryview(mmap.mmap(descriptor, 8)).cast("q")
@@ -131,7 +132,7 @@ class ReadPool:
                 shared[0] = index
 
             applied(self._context.machine.applied_index)
-            self._context.machine.on_applied = applied
+            self._context.machine.on_apply = applied
             # A new member may acknowledge writes before this one has applied that it exists.
             self._context.driver.on_config.append(lambda *_: applied(UNKNOWN_INDEX))
             self._applied_fd = descriptor

@@ -1,6 +1,6 @@
 """KV.Range in a read process: waits until the mirror of the member's state is new enough, and answers from it.
 
-The member writes the index of each entry to shared memory before anybody can know of its effect. While that is the
+The member writes the index of each entry to shared memory before it applies that. While it is the
 mirror's index, a serializable read needs nothing else. Neither does a linearizable one if the cluster has no other
 member. All other reads of an event-loop iteration share one question to the member.
 """

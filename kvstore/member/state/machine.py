@@ -127,8 +127,8 @@ class StateMachine(Readable):
         self.wake = wake
         self.on_durable: Callable[[int], None] | None = None
         """Called with the index up to which everything is in LMDB."""
-        self.on_applied: Callable[[int], None] | None = None
-        """Called with the index of each entry, before anybody is told of its effect."""
+        self.on_apply: Callable[[int], None] | None = None
+        """Called with the index of each entry before it is applied, and with that of a snapshot."""
         self.auth = AuthStore()
         self.quotas = Quotas()
         self.on_auth: Callable[[], None] = _nothing
@@ -188,6 +188,8 @@ class StateMachine(Readable):
             return None
         if self._broken:
             raise RuntimeError("the state machine has failed, and applies no further entries")
+        if self.on_apply is not None:
+            self.on_apply(index)
         if not data:
             self._applied(index, term)
             return []
@@ -233,6 +235,8 @@ class StateMachine(Readable):
             return
         if self._broken:
             raise RuntimeError("the state machine has failed, and applies no further entries")
+        if self.on_apply is not None:
+            self.on_apply(index)
         operations = self._write_buffer.filling.operations
         self._write_buffer.is_urgent = True
         for record in added:
@@ -437,8 +441,8 @@ class StateMachine(Readable):
         close_former = self.storage.switch_to(snapshot)
         self._broken = False
         self._load(leases)
-        if self.on_applied is not None:
-            self.on_applied(self.applied_index)
+        if self.on_apply is not None:
+            self.on_apply(self.applied_index)
         self.hub.replaced(self.keyspace, revision_before)
         self._listen(self.hub.listening)
         self.meter.install_seconds.observe(self.meter.clock() - began)
@@ -498,8 +502,6 @@ class StateMachine(Readable):
 
     def _applied(self, index: int, term: int) -> None:
         self.applied_index, self.applied_term = index, term
-        if self.on_applied is not None:
-            self.on_applied(index)
         filling = self._write_buffer.filling
         filling.applied_index = index
         if (

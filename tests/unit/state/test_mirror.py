@@ -91,3 +91,10 @@ def test_it_does_not_read_what_was_stored_with_authentication_on(replica):
     machine.flush()
     with pytest.raises(AuthEnabled):
         copy.follow(changes, renew=True)
+
+
+def test_an_entry_is_told_of_before_watchers_can_see_a_part_of_it(replica):
+    machine, told = replica.machine, []
+    machine.on_apply = lambda index: told.append((index, machine.revision))
+    replica.put(b"k")
+    assert told == [(1, 1)]
