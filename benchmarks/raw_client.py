@@ -273,13 +273,18 @@ class RepeatedCall(asyncio.Protocol):
         at = FRAME_BYTES - U32.size
         self._around_stream = head[:at], block + body[:at], data
         self._mark, self._in_flight = mark, in_flight
+        self.is_running = False
         self._next, self._rest, self._received = 1, b"", 0
         self.answered = 0
 
     def connection_made(self, transport):
         self._transport = transport
         transport.write(GREETING + frame(SETTINGS, ACK, 0))
-        self._send(self._in_flight)
+
+    def start(self):
+        """Again after `is_running` was cleared."""
+        self.is_running = True
+        self._send(self._in_flight - (self._next // 2 - self.answered))
 
     def data_received(self, data):
         count = (self._rest + data).count(self._mark)
@@ -287,7 +292,8 @@ class RepeatedCall(asyncio.Protocol):
         self.answered += count
         self._received += len(data)
         assert self._received < WINDOW_MAX, "too long a run for one window"
-        self._send(count)
+        if self.is_running:
+            self._send(count)
 
     def _send(self, count):
         streams = range(self._next, self._next + 2 * count, 2)

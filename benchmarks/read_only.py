@@ -5,7 +5,7 @@ import asyncio
 import sys
 import time
 from functools import partial
-from itertools import cycle, islice
+from itertools import chain, cycle, islice
 from pathlib import Path
 
 from benchmarks.bench import client_of, leader_of
@@ -18,7 +18,8 @@ from tools.programs import free_ports
 
 CONNECTIONS, STREAMS = 8, 32
 ONE_PROCESS = ("--max-read-processes=0",)
-WARM_UP_S = 1.5  # until a read process has started, and has its connections
+TURN_S = 0.2
+WARM_UP_S = 2.0  # until a read process has started, and has its connections
 MARK = "the end of the value"
 KINDS = {"linearizable": GET, "serializable": RangeRequest(key=GET.key, serializable=True)}
 
@@ -60,8 +61,13 @@ async def _compare(bench, where, setups):
     figures = []
     for kind, request in KINDS.items():
         group = f"{where}: {kind} gets, {CONNECTIONS} x {STREAMS} in flight"
+        clients = [await _connect(members, request) for members in setups.values()]
+        for each in clients:
+            await _gets(each, WARM_UP_S)
         # In short turns, because the machine's own speed changes.
-        turns = [[await _gets(each, request) for each in setups.values()] for _ in range(2 * bench.turns)]
+        turns = [[await _gets(each, TURN_S) for each in clients] for _ in range(10 * bench.turns)]
+        for transport, _ in chain(*clients):
+            transport.abort()
         for at, who in enumerate(setups):
             figures.append(Figure(group, who, "/s", {KVSTORE: [turn[at] for turn in turns]}))
             if at:
@@ -70,20 +76,29 @@ async def _compare(bench, where, setups):
     return figures
 
 
-async def _gets(members, request):
-    """Gets a second. Each member has as many connections."""
+async def _connect(members, request):
+    """Each member has as many connections."""
     loop, opened = asyncio.get_running_loop(), []
     for member in islice(cycle(members), CONNECTIONS):
         call = partial(
             RepeatedCall, member.endpoint, RANGE, request.SerializeToString(), MARK.encode(), STREAMS
         )
         opened.append(await loop.create_connection(call, member.host, member.client_port))
-    await asyncio.sleep(WARM_UP_S)
-    began, before = time.monotonic(), sum(each.answered for _, each in opened)
-    await asyncio.sleep(0.5)
-    for transport, _ in opened:
-        transport.abort()
-    return (sum(each.answered for _, each in opened) - before) / (time.monotonic() - began)
+    return opened
+
+
+async def _gets(opened, seconds):
+    """Gets a second."""
+    calls = [each for _, each in opened]
+    began, before = time.monotonic(), sum(each.answered for each in calls)
+    for each in calls:
+        each.start()
+    await asyncio.sleep(seconds)
+    rate = (sum(each.answered for each in calls) - before) / (time.monotonic() - began)
+    for each in calls:
+        each.is_running = False
+    await asyncio.sleep(0.01)  # for the last replies
+    return rate
 
 
 async def _add_reader(place, cluster):

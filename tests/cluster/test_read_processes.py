@@ -12,6 +12,7 @@ import grpc
 import pytest
 
 from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.version import COMPILED
 from tests.cluster.eager_readers import EAGER_READERS
 from tests.lab.calls import Calls
 from tests.lab.members import QUICK_ELECTIONS, running_cluster
@@ -192,6 +193,9 @@ def test_a_member_that_is_added_ends_reads_without_a_majority():
             calls.range(b"k", timeout_s=0.3)
 
 
+@pytest.mark.skipif(
+    COMPILED, reason="the compiled build keeps its log for the follower: no constant can be patched"
+)
 def test_a_snapshot_replaces_the_database_under_it():
     with eager(3, "--snapshot-count=10") as cluster:
         leader = cluster.leader()
