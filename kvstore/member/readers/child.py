@@ -128,7 +128,9 @@ class Child:
 
     @property
     def _is_alone(self) -> bool:
-        return len(members_of(self._context.driver.node.conf)) == 1
+        """Only when that is applied: a member that was removed may have acknowledged entries before."""
+        node = self._context.driver.node
+        return len(members_of(node.conf)) == 1 and node.log.conf_index <= self._context.machine.applied_index
 
     def _answer(self, number: int, is_linearizable: bool, problem: errors.StoreError | None) -> None:
         machine, changes = self._context.machine, None
