@@ -257,7 +257,7 @@ def test_check_perf(endpoint, brief, monkeypatch):
         "Defragmenting",
         "Defragmented",
     ]
-    verdicts = [line for line in lines[4:] if line.startswith(("PASS", "FAIL", "Slow"))]
+    verdicts = [line for line in lines[4:] if line.startswith(("PASS", "FAIL", "Slow", "Stddev"))]
     for word in ("writes/s", "request", "tddev"):
         # What it says of this machine is not the test's matter.
         assert any(word in line for line in verdicts), shown
