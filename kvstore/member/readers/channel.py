@@ -1,7 +1,7 @@
 """The messages between a member and one of its read processes: tuples of builtin types, which begin with their kind.
 
 to the process     (LEND, id, handover)       the socket's descriptor has come on a socket for those
-                   (ANSWER, number, applied index, durable index, term, is alone, changes)
+                   (ANSWER, number, applied index, durable index, term, is the only member, changes)
                    (RECALL,)                  give all connections back
 to the member      (ASK, number, is linearizable)
                    (BACK, id, handover)       None: the connection has ended

@@ -1,4 +1,4 @@
-"""Unmaps the pages of the database that were read, in a thread. They stay in the page cache, and count no longer as the
+"""Unmaps the pages of the database that were read, in a thread. They stay in the page cache, and do not count as the
 member's memory. Mapping the file again does the same on the event loop, in 2 ms for each 100 MiB."""
 
 from __future__ import annotations
