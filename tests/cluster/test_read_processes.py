@@ -1,6 +1,7 @@
 """Clients notice nothing of read processes: not when their connection moves there, nor when it comes back."""
 
 import contextlib
+import glob
 import os
 import re
 import signal
@@ -37,32 +38,37 @@ def read_processes(member):
     return found
 
 
-def lent_count(member):
-    """Of TCP connections that its read processes have."""
-    tcp = {f"socket:[{line.split()[9]}]" for line in Path("/proc/net/tcp").read_text().splitlines()[1:]}
-    with contextlib.suppress(OSError):
-        return sum(
-            os.readlink(fd) in tcp
-            for pid in read_processes(member)
-            for fd in Path(f"/proc/{pid}/fd").iterdir()
-        )
-    return 0
+def sockets_of(pid):
+    found = set()
+    for path in glob.glob(f"/proc/{pid}/fd/*"):
+        with contextlib.suppress(OSError):
+            found.add(os.readlink(path))
+    return {name for name in found if name.startswith("socket:")}
+
+
+class Reader(Calls):
+    """A new connection to a member. It knows its own socket there, because any other one may be lent too."""
+
+    def __init__(self, member):
+        super().__init__(member.endpoint, ("grpc.use_local_subchannel_pool", 1))
+        member.calls.range(b"k")
+        self._member, self._others = member, sockets_of(member.process.pid)
+
+    def is_lent(self):
+        """The member keeps a descriptor of what it lends."""
+        own = sockets_of(self._member.process.pid) - self._others
+        return any(own & sockets_of(pid) for pid in read_processes(self._member))
+
+    def read_until_lent(self):
+        wait_for(lambda: [self.range(b"k") for _ in range(30)] and self.is_lent(), "a lent connection")
 
 
 @contextlib.contextmanager
 def lent(member):
     """Calls on a connection that a read process has."""
-    calls = Calls(member.endpoint, ("grpc.use_local_subchannel_pool", 1))
-    try:
-        lend(member, calls)
+    with contextlib.closing(Reader(member)) as calls:
+        calls.read_until_lent()
         yield calls
-    finally:
-        calls.close()
-
-
-def lend(member, calls):
-    wait_for(lambda: lent_count(member) == 0, "earlier connections have ended")
-    wait_for(lambda: [calls.range(b"k") for _ in range(30)] and lent_count(member), "a lent connection")
 
 
 @pytest.fixture(scope="module", params=[1, 3], ids=["alone", "follower"])
@@ -85,7 +91,7 @@ def test_reads_have_every_acknowledged_write(members):
                 min(5, number + 1),
             )
         assert one.header == reader.calls.range(b"k").header
-        assert lent_count(reader) == 1
+        assert calls.is_lent()
 
 
 def test_serializable_reads_need_nothing_of_the_member(members):
@@ -96,6 +102,11 @@ def test_serializable_reads_need_nothing_of_the_member(members):
             assert calls.range(b"k", range_end=b"l", serializable=True) == expected
         finally:
             reader.resume()
+
+
+def test_a_lent_connection_that_is_idle_leaves_room_for_a_busy_one(members):
+    with lent(members[1]) as idle, lent(members[1]) as busy:
+        assert idle.is_lent() and busy.is_lent()
 
 
 def test_errors_are_the_members(members):
@@ -110,7 +121,7 @@ def test_errors_are_the_members(members):
         ):
             with pytest.raises(grpc.RpcError, match=text):
                 calls("KV/Range", request)
-        assert lent_count(reader) == 1
+        assert calls.is_lent()
 
 
 def test_any_other_call_brings_the_connection_back_with_its_open_reads(members):
@@ -131,7 +142,7 @@ def test_any_other_call_brings_the_connection_back_with_its_open_reads(members):
             for number in range(5):
                 calls.put(b"own", b"%d" % number)
                 assert calls.range(b"own").kvs[0].value == b"%d" % number
-                wait_for(lambda: lent_count(reader), "it is lent again")
+                wait_for(calls.is_lent, "it is lent again")
         finally:
             done.set()
             thread.join()
@@ -169,7 +180,7 @@ def test_clients_of_a_process_that_fails_connect_again(number):
         member.wait_said("a read process has ended")
         with contextlib.suppress(grpc.RpcError):
             calls.range(b"k")
-        lend(member, calls)
+        calls.read_until_lent()
 
 
 def test_authentication_holds_from_the_next_call_on():

@@ -5,7 +5,7 @@ to the process     (LEND, id, handover)       the socket's descriptor has come o
                    (RECALL,)                  give all connections back
 to the member      (ASK, number, is linearizable)
                    (BACK, id, handover)       None: the connection has ended
-                   (REPORT, seconds of CPU time so far, counts)
+                   (REPORT, seconds of CPU time so far, how many connections are idle, counts)
                    (LOG, level, message, fields)
 """
 
@@ -19,13 +19,14 @@ from typing import Any, Final, NamedTuple, cast
 
 from kvstore.version import VERSION
 
-PROTOCOL: Final = f"{VERSION}/1"
+PROTOCOL: Final = f"{VERSION}/2"
 """An upgrade replaces the files of a member that still runs, and a process started from the new ones must notice. So
 any change of the messages needs another number."""
 OTHER_VERSION: Final = 3  # its exit status then
 LEND, ANSWER, RECALL, ASK, BACK, REPORT, LOG = range(7)
 RANGE: Final = "/etcdserverpb.KV/Range"
 UNKNOWN_INDEX: Final = -1
+IDLE_AFTER_S: Final = 0.25  # of a connection
 _SIZE: Final = Struct("=I")
 
 

@@ -62,6 +62,7 @@ class Child:
         self._revision = 0  # that it has been given
         self._last_number = 0
         self.lent: dict[int, WireProtocol] = {}
+        self._idle_count = 0
         self.is_ready = False  # its mirror follows
         self.was_idle = False
         self._ending_since: float | None = None
@@ -156,8 +157,13 @@ class Child:
             self.is_ready = False
             self._channel.send(RECALL)
 
-    def _report(self, cpu_s: float, counted: counts.Counts) -> None:
-        now = self._context.now()
+    @property
+    def active_count(self) -> int:
+        """Of the lent connections."""
+        return max(0, len(self.lent) - self._idle_count)
+
+    def _report(self, cpu_s: float, idle_count: int, counted: counts.Counts) -> None:
+        now, self._idle_count = self._context.now(), idle_count
         if cpu_s - self._cpu_s > IDLE_BELOW * (now - self._heard_at):
             self._busy_at = now
         self._heard_at, self._cpu_s, self._silent_s = now, cpu_s, 0.0

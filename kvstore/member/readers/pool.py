@@ -67,8 +67,8 @@ class ReadPool:
         return is_busy
 
     def _spread(self, now: float, idle_cores: float) -> None:
-        """Gives all the same number of the connections that only read. Starts a process if that is not enough."""
-        ready = {child: len(child.lent) for child in self.children if child.is_ready}
+        """Gives all the same number of active connections that only read. Starts a process if that is not enough."""
+        ready = {child: child.active_count for child in self.children if child.is_ready}
         may_start = (
             idle_cores >= IDLE_CORES_MIN
             and len(ready) == len(self.children) < self._count_max

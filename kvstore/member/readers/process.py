@@ -27,6 +27,7 @@ from kvstore.member.readers.channel import (
     ANSWER,
     ASK,
     BACK,
+    IDLE_AFTER_S,
     LEND,
     LOG,
     OTHER_VERSION,
@@ -126,7 +127,10 @@ class ReadProcess(logging.Handler):
                 del self._borrowed[number]
                 self.channel.send(BACK, number, None)
         self._mirror.keyspace.garbage.clear()
-        self.channel.send(REPORT, time.process_time(), counts.take(self._mirror.meter, shared.call_metrics))
+        since = self._loop.time() - IDLE_AFTER_S
+        idle = sum(not protocol.is_active(since) for protocol in self._borrowed.values())
+        counted = counts.take(self._mirror.meter, shared.call_metrics)
+        self.channel.send(REPORT, time.process_time(), idle, counted)
         self._service.join(is_linearizable=False)  # an old read transaction would make the database grow
 
 

@@ -403,13 +403,17 @@ class WireProtocol(asyncio.Protocol):
 
     # Moving to another process, and back (handover.py)
 
+    def is_active(self, since: float) -> bool:
+        """Whether the client has sent anything since that time, or has an open call."""
+        return self._last_received >= since or (self._connection is not None and not self._connection.is_idle)
+
     def only_calls(self, path: str, since: float) -> bool:
         """Whether it could be lent: the client has been active since that time, and has called no other method."""
         connection, transport = self._connection, self._transport
         if connection is None or transport is None or self._is_moving:
             return False
         return (
-            (self._last_received >= since or not connection.is_idle)
+            self.is_active(since)
             and connection.same_method_since <= since
             and self._has_only(connection, path)
             and transport.get_extra_info("ssl_object") is None  # OpenSSL's state cannot be moved

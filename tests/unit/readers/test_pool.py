@@ -14,6 +14,10 @@ class FakeChild:
     def __init__(self):
         self.lent, self.is_ready = [], True
 
+    @property
+    def active_count(self):
+        return len(self.lent)
+
     def tick(self): ...
 
     def recall(self):
