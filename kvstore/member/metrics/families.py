@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, chain
 
 from google.protobuf import descriptor_pool
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from kvstore.member.commands import Kind
@@ -20,7 +19,7 @@ from kvstore.member.metrics.names import ROWS
 from kvstore.member.metrics.sources import Reading
 from kvstore.pb.etcdserverpb_pb2 import AlarmType
 from kvstore.shared.instance import State
-from kvstore.shared.meters import DISK_SECONDS, REQUEST_SECONDS, Histogram, SnapshotMeter, doubling
+from kvstore.shared.meters import DISK_SECONDS, REQUEST_SECONDS, Histogram, doubling
 from kvstore.transport.wire.call_metrics import HANDLING_SECONDS, CallCounts
 from kvstore.version import CLUSTER_VERSION, ETCD_VERSION
 
@@ -51,31 +50,34 @@ EMPTY = {
 """The buckets of histograms that are always empty, where they are not those of a disk."""
 Samples = Iterable[tuple[Sequence[str], float]]
 """(values of the labels, number)"""
+Lines = Iterator[str]
+"""Made one at a time, so that the event loop can do other work in between. prometheus-client makes a whole family at
+once, and cannot name a counter without _total, as etcd does."""
+_ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
 
 
-def render(reading: Reading, instances: Mapping[tuple[str, str], int], scrapes: Sequence[int]) -> str:
-    """The text of /metrics. instances: numbers by (service, state). scrapes: numbers of successful and failed ones."""
+def lines(reading: Reading, instances: Mapping[tuple[str, str], int], scrapes: Sequence[int]) -> Lines:
+    """The text of /metrics, without process_text(). instances: numbers by (service, state). scrapes: numbers of
+    successful and failed ones."""
+    for family in chain(_families(reading, scrapes), [_instances(instances)]):
+        yield from family
+
+
+def process_text() -> str:
+    """Blocking: it counts the open files."""
     registry = CollectorRegistry()
-    registry.register(_Families([*_families(reading, scrapes), _instances(instances)]))
     ProcessCollector(registry=registry)
-    return generate_latest(registry).decode() + "".join(_bare_counters(reading))
+    return generate_latest(registry).decode()
 
 
-class _Families(Collector):
-    def __init__(self, families: list[Metric]) -> None:
-        self._families = families
-
-    def collect(self) -> Iterable[Metric]:
-        return self._families
-
-
-def _families(reading: Reading, scrapes: Sequence[int]) -> Iterator[Metric]:
+def _families(reading: Reading, scrapes: Sequence[int]) -> Iterator[Lines]:
     for name, value in reading.values.items():
-        if not _is_bare(name):
-            yield _family(name, [((), value)])
+        yield _family(name, [((), value)])
     for name, row in ROWS.items():
         if row.text.startswith("Always 0") and not row.labels:
             yield _family(name, [((), 0)])
+    refused = [([reason], count) for reason, count in sorted(reading.failed_promotions.items())]
+    yield _family("etcd_server_learner_promote_failures", refused)
     yield from _identity(reading)
     yield from _histograms(reading)
     yield from _peers(reading)
@@ -101,53 +103,37 @@ def _families(reading: Reading, scrapes: Sequence[int]) -> Iterator[Metric]:
     yield _family("promhttp_metric_handler_requests_total", answered)
 
 
-def _is_bare(name: str) -> bool:
-    """Whether it is a counter whose name does not end in _total. etcd has some, but prometheus-client always adds that
-    suffix, so their text is created here."""
-    return ROWS[name].kind == "counter" and not name.endswith("_total")
-
-
-def _bare_counters(reading: Reading) -> Iterator[str]:
-    for name, value in reading.values.items():
-        if _is_bare(name):
-            yield _bare(name, [((), value)])
-    refused = [([reason], count) for reason, count in sorted(reading.failed_promotions.items())]
-    yield _bare("etcd_server_learner_promote_failures", refused)
-    for way, meters in _snapshot_meters(reading):
-        name = f"etcd_network_snapshot_{way}"
-        yield _bare(f"{name}_success", [([node], meter.successes) for node, meter in meters])
-        yield _bare(f"{name}_failures", [([node], meter.failures) for node, meter in meters])
-
-
-def _bare(name: str, samples: Samples) -> str:
-    row, lines = ROWS[name], ""
-    for values, number in samples:
-        labels = ",".join(f'{label}="{value}"' for label, value in zip(row.labels, values))
-        lines += f"{name}{'{' + labels + '}' if labels else ''} {_text(number)}\n"
-    return f"# HELP {name} {row.text}\n# TYPE {name} counter\n{lines}"
-
-
-def _family(name: str, samples: Samples = ()) -> Metric:
+def _head(name: str) -> str:
     row = ROWS[name]
-    kind = CounterMetricFamily if row.kind == "counter" else GaugeMetricFamily
-    family = kind(name, row.text, labels=row.labels)
+    return f"# HELP {name} {row.text}\n# TYPE {name} {row.kind}\n"
+
+
+def _labels(pairs: Iterable[tuple[str, str]]) -> str:
+    text = ",".join([f'{label}="{value.translate(_ESCAPES)}"' for label, value in sorted(pairs)])
+    return f"{{{text}}}" if text else ""
+
+
+def _family(name: str, samples: Samples = ()) -> Lines:
+    row = ROWS[name]
+    # Scripts may compare the text: a whole number ends in .0, except in counters whose name lacks _total.
+    text_of = _text if row.kind == "counter" and not name.endswith("_total") else _float_text
+    yield _head(name)
     for values, number in samples:
-        family.add_metric(values, number)
-    return family
+        yield f"{name}{_labels(zip(row.labels, values))} {text_of(number)}\n"
 
 
-def _histogram(name: str, histograms: Iterable[tuple[Sequence[str], Histogram]]) -> Metric:
-    family = HistogramMetricFamily(name, ROWS[name].text, labels=ROWS[name].labels)
+def _histogram(name: str, histograms: Iterable[tuple[Sequence[str], Histogram]]) -> Lines:
+    yield _head(name)
     for values, histogram in histograms:
-        total, buckets = 0, []
-        for bound, count in zip((*histogram.bounds, float("inf")), list(histogram.counts)):
-            total += count
-            buckets.append((_text(bound), float(total)))
-        family.add_metric(list(values), buckets, histogram.sum)
-    return family
+        pairs = list(zip(ROWS[name].labels, values))
+        totals, seconds = list(accumulate(histogram.counts)), histogram.sum
+        for bound, total in zip((*histogram.bounds, float("inf")), totals):
+            yield f"{name}_bucket{_labels([*pairs, ('le', _text(bound))])} {_float_text(total)}\n"
+        yield f"{name}_count{_labels(pairs)} {_float_text(totals[-1])}\n"
+        yield f"{name}_sum{_labels(pairs)} {_float_text(seconds)}\n"
 
 
-def _identity(reading: Reading) -> Iterator[Metric]:
+def _identity(reading: Reading) -> Iterator[Lines]:
     import platform
 
     yield _family("etcd_cluster_version", [([CLUSTER_VERSION.rpartition(".")[0]], 1)])
@@ -156,7 +142,7 @@ def _identity(reading: Reading) -> Iterator[Metric]:
     yield _family("etcd_server_go_version", [([f"python{platform.python_version()}"], 1)])
 
 
-def _histograms(reading: Reading) -> Iterator[Metric]:
+def _histograms(reading: Reading) -> Iterator[Lines]:
     state = reading.sources.context.machine.meter
     for name, row in ROWS.items():
         if row.text.startswith("Always empty") and row.kind == "histogram":
@@ -177,7 +163,7 @@ def _operation(kind: int) -> str:
     return f"Auth{words}" if words.startswith(("User", "Role")) else words
 
 
-def _peers(reading: Reading) -> Iterator[Metric]:
+def _peers(reading: Reading) -> Iterator[Lines]:
     own, peers = (
         f"{reading.sources.context.member_id:x}",
         [(f"{node:x}", meter) for node, meter in reading.peers],
@@ -193,21 +179,19 @@ def _peers(reading: Reading) -> Iterator[Metric]:
         yield _family(f"etcd_network_peer_{counted}_total", numbers)
     times = [([node], meter.round_trip) for node, meter in peers]
     yield _histogram("etcd_network_peer_round_trip_time_seconds", times)
-    for way, meters in _snapshot_meters(reading):
+    sent = [(node, meter.snapshots_sent) for node, meter in peers]
+    received = [(node, meter.snapshots_received) for node, meter in peers]
+    for way, meters in (("send", sent), ("receive", received)):
         name = f"etcd_network_snapshot_{way}"
+        yield _family(f"{name}_success", [([node], meter.successes) for node, meter in meters])
+        yield _family(f"{name}_failures", [([node], meter.failures) for node, meter in meters])
         yield _family(f"{name}_inflights_total", [([node], meter.in_flight) for node, meter in meters])
         yield _histogram(
             f"{name}_total_duration_seconds", [([node], meter.seconds) for node, meter in meters]
         )
 
 
-def _snapshot_meters(reading: Reading) -> Iterator[tuple[str, list[tuple[str, SnapshotMeter]]]]:
-    """(direction, [(member id, meter)])"""
-    yield "send", [(f"{node:x}", meter.snapshots_sent) for node, meter in reading.peers]
-    yield "receive", [(f"{node:x}", meter.snapshots_received) for node, meter in reading.peers]
-
-
-def _quotas(reading: Reading) -> Iterator[Metric]:
+def _quotas(reading: Reading) -> Iterator[Lines]:
     """Metrics that etcd does not have. Missing limits have no sample."""
     limits, used, refused = [], [], []
     for prefix, record, refusals in reading.quotas:
@@ -220,7 +204,7 @@ def _quotas(reading: Reading) -> Iterator[Metric]:
     yield _family("kvstore_quota_refusals_total", refused)
 
 
-def _instances(numbers: Mapping[tuple[str, str], int]) -> Metric:
+def _instances(numbers: Mapping[tuple[str, str], int]) -> Lines:
     """A metric that etcd does not have. A service has a sample for each state, so that none ready is 0, not nothing."""
     services = sorted({service for service, _ in numbers})
     places = [(service, state.value) for service in services for state in State]
@@ -236,7 +220,7 @@ class _Method:
         self.labels = [service, method, self.kind]
         self.path = path
         self.started = sum(each.started for each in counts)
-        self.codes = [sum(each.codes[code] for each in counts) for code in range(len(CODES))]
+        self.codes = list(map(sum, zip([0] * len(CODES), *(each.codes for each in counts))))
         self.codes[0] += sum(each.ok for each in counts)
         if self.kind == "unary":
             self.received, self.sent = self.started, self.codes[0]
@@ -257,14 +241,14 @@ def _kind_of(service: str, method: str) -> str:
     return "server_stream"
 
 
-def _calls(reading: Reading) -> Iterator[Metric]:
+def _calls(reading: Reading) -> Iterator[Lines]:
     everything = reading.sources.call_metrics.all()
     methods = [
         _Method(path, is_stream, [each for each in everything if each.path == path])
         for path, is_stream in reading.paths.items()
     ]
     yield _family("grpc_server_started_total", [(method.labels, method.started) for method in methods])
-    ended = [([*each.labels, code], count) for each in methods for code, count in zip(CODES, each.codes)]
+    ended = (([*each.labels, code], count) for each in methods for code, count in zip(CODES, each.codes))
     yield _family("grpc_server_handled_total", ended)
     yield _family("grpc_server_msg_received_total", [(method.labels, method.received) for method in methods])
     yield _family("grpc_server_msg_sent_total", [(method.labels, method.sent) for method in methods])
@@ -293,7 +277,11 @@ def _calls(reading: Reading) -> Iterator[Metric]:
 
 def _text(number: float) -> str:
     """The number as Go formats it: 1, 1.048576e+06. Queries select buckets by this text."""
-    return str(floatToGoString(number)).removesuffix(".0")  # type: ignore[no-untyped-call]
+    return _float_text(number).removesuffix(".0")
+
+
+def _float_text(number: float) -> str:
+    return str(floatToGoString(number))  # type: ignore[no-untyped-call]
 
 
 def merged(histograms: Sequence[Histogram], bounds: Sequence[float]) -> Histogram:

@@ -1,7 +1,7 @@
-"""GET /metrics. Values are read on the event loop, and converted to text in a thread.
+"""GET /metrics. The text has some 2,000 lines, and the event loop makes a few of them in each iteration.
 
-The text has some 2,000 lines and takes a few milliseconds, which would delay calls. Its library is imported at the
-first scrape.
+A thread would delay calls more: they would wait for the GIL after each system call. The code for the text is imported
+at the first scrape.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from kvstore.member.http.checks import Checks
@@ -21,10 +22,11 @@ from kvstore.transport.wire.server import AddTls, Server, serve
 if TYPE_CHECKING:
     from kvstore.member.api.context import Context
     from kvstore.member.metrics.instances import InstanceCounts
-    from kvstore.member.metrics.sources import Reading, Sources
+    from kvstore.member.metrics.sources import Sources
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 METRICS = "/metrics"
+LINES_AT_ONCE = 50  # 0.1 ms
 
 
 class MetricsPage:
@@ -40,26 +42,32 @@ class MetricsPage:
             self._instances = await loop.run_in_executor(None, _load)
         stored, context = await self._sources.stored_instances(), self._sources.context
         count = partial(self._instances.count, stored, dict(context.announced), context.now())
-        reading = self._sources.read()
         try:
-            text = await loop.run_in_executor(None, _render, reading, count, (self._answered, self._failed))
+            text = await self._text(count)
         except Exception:
             self._failed += 1
             raise
         self._answered += 1
         return Page(text, content_type=CONTENT_TYPE)
 
+    async def _text(self, count: Callable[[], Counter[tuple[str, str]]]) -> str:
+        from kvstore.member.metrics import families
+
+        loop = asyncio.get_running_loop()
+        instances = await loop.run_in_executor(None, count)
+        parts = [await loop.run_in_executor(None, families.process_text)]
+        lines = families.lines(self._sources.read(), instances, (self._answered, self._failed))
+        while part := "".join(islice(lines, LINES_AT_ONCE)):
+            parts.append(part)
+            await asyncio.sleep(0)
+        return "".join(parts)
+
 
 def _load() -> InstanceCounts:
+    from kvstore.member.metrics import families  # noqa: F401  takes 10 ms or more
     from kvstore.member.metrics.instances import InstanceCounts
 
     return InstanceCounts()
-
-
-def _render(reading: Reading, count: Callable[[], Counter[tuple[str, str]]], scrapes: tuple[int, int]) -> str:
-    from kvstore.member.metrics.families import render  # takes 10 ms or more at first
-
-    return render(reading, count(), scrapes)
 
 
 class MetricsServer:

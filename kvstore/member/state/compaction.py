@@ -32,7 +32,7 @@ from kvstore.member.state.write_buffer import MemTable
 
 SLICE_RECORDS: Final = 200  # takes 0.25 ms on the loop and 0.5 ms in the storage process
 SLICE_EVERY_S: Final = 0.005
-SLICES_AT_ONCE: Final = 4  # at most, if the loop is late
+SLICES_AT_ONCE: Final = 4  # at most
 DONE_WITHIN_S: Final = 10.0
 DROPS_PER_MEMTABLE: Final = 20_000
 """More would make a transaction of the storage process too long."""
@@ -100,21 +100,22 @@ class Compaction:
 
 class CompactionRate:
     """Limits how fast a compaction removes records. Without a limit every member's loop and storage process would be
-    busy with it at the same time. The rate is 40,000 records a second, or higher if needed to finish within
-    DONE_WITHIN_S. After a delay the next slice is larger, so that the removal also finishes under load."""
+    busy with it at the same time. The rate is up to 40,000 records a second more than are written, or what is needed to
+    finish within DONE_WITHIN_S. A late slice is no larger: on a busy machine it would make the next one later still."""
 
     def __init__(self) -> None:
         self._last_slice_at = float("-inf")
+        self._puts = 0
 
-    def due(self, now: float, left: int) -> int:
+    def due(self, now: float, left: int, puts: int) -> int:
         """How many records the next slice may visit now, 0 for none yet. now: monotonic seconds; left: remaining
-        revisions."""
+        revisions; puts: how many the member has applied so far."""
         elapsed = now - self._last_slice_at
         if elapsed < 0.9 * SLICE_EVERY_S:  # timers have a resolution of 1 ms
             return 0
-        self._last_slice_at = now
-        haste = max(1.0, left * SLICE_EVERY_S / (SLICE_RECORDS * DONE_WITHIN_S))
-        return int(SLICE_RECORDS * min(haste * elapsed / SLICE_EVERY_S, SLICES_AT_ONCE))
+        wanted = max(SLICE_RECORDS + puts - self._puts, left * min(1.0, elapsed / DONE_WITHIN_S))
+        self._last_slice_at, self._puts = now, puts
+        return int(min(wanted, SLICE_RECORDS * SLICES_AT_ONCE))
 
 
 class Compactor:
@@ -144,7 +145,7 @@ class Compactor:
             return
         records = None
         if self._now is not None and self._call_later is not None:
-            records = self._rate.due(self._now(), compaction.target - compaction.progress)
+            records = self._rate.due(self._now(), compaction.target - compaction.progress, self._meter.puts)
             if not records:
                 return
         began, before = self._meter.clock(), compaction.removed

@@ -9,8 +9,8 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, cast
 
-MERGED_AT_ONCE: Final = 500
-"""Items: half a millisecond."""
+MERGED_AT_ONCE: Final = 200
+"""Items: a fifth of a millisecond, and about twice as much for a reply with them."""
 RUN_MIN: Final = 2_500
 """A shorter run takes the next items, too: the first step of a merge visits every run, 5 ms for a thousand."""
 _SORT_KEY: Final = itemgetter(0)

@@ -57,14 +57,14 @@ def test_compaction_in_slices_continues_after_a_crash(replica):
 
 
 def test_rate_limit():
-    pace = CompactionRate()
-    assert pace.due(100.0, 1000) == SLICE_RECORDS * SLICES_AT_ONCE, "nothing was done for long"
-    assert pace.due(100.0 + SLICE_EVERY_S / 2, 1000) == 0, "a turn that came for something else"
-    assert pace.due(100.0 + 0.95 * SLICE_EVERY_S, 1000) == int(0.95 * SLICE_RECORDS)
-    assert pace.due(100.0 + 2.95 * SLICE_EVERY_S, 1000) in (2 * SLICE_RECORDS, 2 * SLICE_RECORDS - 1)
-    assert pace.due(200.0, 1000) == SLICE_RECORDS * SLICES_AT_ONCE, "however late it is"
-    pace.due(300.0, 1)
-    assert pace.due(300.0 + SLICE_EVERY_S, 1_000_000) > 2 * SLICE_RECORDS, "a long one has a higher rate"
+    rate = CompactionRate()
+    assert rate.due(100.0, 1000, 0) == SLICE_RECORDS * SLICES_AT_ONCE, "nothing was done for long"
+    assert rate.due(100.0 + SLICE_EVERY_S / 2, 1000, 0) == 0, "a turn that came for something else"
+    assert rate.due(100.0 + 0.95 * SLICE_EVERY_S, 1000, 0) == SLICE_RECORDS
+    assert rate.due(100.1, 1000, 0) == SLICE_RECORDS, "a late slice is no larger"
+    assert rate.due(100.2, 1000, 70) == SLICE_RECORDS + 70, "it gains on the writes"
+    assert rate.due(100.3, 1000, 70) == SLICE_RECORDS
+    assert rate.due(100.3 + SLICE_EVERY_S, 1_000_000, 70) > 2 * SLICE_RECORDS, "a long one has a higher rate"
 
 
 def test_compaction_is_spread_over_time(tmp_path):
