@@ -1,4 +1,4 @@
-"""Answers calls that take long in slices: one in each iteration of the event loop, clients in turns.
+"""Answers calls that take long in slices: at most one in an iteration of the event loop, clients in turns.
 
     call ─► first slice ─► answered at once, which is usual
                 └─► queue of its client ─► slice ─► … ─► reply
@@ -23,6 +23,9 @@ from kvstore.rpc import StreamCall, UnaryCall
 from kvstore.shared.time_slice import TimeSlice
 
 SLICE_S: Final = 0.001
+PAUSE_ITERATIONS: Final = 3
+"""Pass between two slices, unless they take as long as a slice. A put needs several iterations from one wait for the
+network to the next, and would wait for a slice in each. An idle iteration takes some microseconds."""
 STARTED_MAX: Final = 8
 """So many calls are answered at the same time, because each keeps its partial result in memory. Others wait, and keep
 nothing."""
@@ -67,6 +70,7 @@ class FairQueue:
         self._started = 0
         self._time = TimeSlice(SLICE_S, machine.meter.clock, partial(call_later, 0.0))
         self._is_scheduled = False
+        self._pauses_left, self._pause_ends_at = 0, 0.0
 
     def run(
         self,
@@ -111,8 +115,14 @@ class FairQueue:
 
     def _run(self) -> None:
         self._is_scheduled = False
-        while self._time.left > 0 and self._clients:
-            self._serve(next(filter(self._can_go_on, self._clients)))
+        clock = self._machine.meter.clock
+        if self._pauses_left and clock() < self._pause_ends_at:
+            self._pauses_left -= 1
+        elif self._time.left > 0:
+            while self._time.left > 0 and self._clients:
+                self._serve(next(filter(self._can_go_on, self._clients)))
+            self._pauses_left = PAUSE_ITERATIONS if self._clients else 0
+            self._pause_ends_at = clock() + SLICE_S
         if self._clients:
             self._schedule()
 

@@ -45,6 +45,7 @@ THROTTLE_DELAY_S: Final = 0.002
 """Delay before reading more from a throttled client, producing more replies for a slow reader, or cancelling more calls
 of a closed connection. Longer than one put, so that other clients get a turn."""
 READ_SLICE_S: Final = 0.003
+BEHIND_ITERATIONS: Final = 4
 CLOSE_S: Final = 0.00003
 """What it takes to close a socket. The event loop does that later, where it cannot be measured."""
 THROTTLE_ONLY_IF_OTHERS_WITHIN_S: Final = 0.05
@@ -513,8 +514,8 @@ class ReadQueue:
     all clients that lost another member. Small input of many connections is handled at once, as usual.
 
     Connections that are new in the queue go first. Those that have more to do than was done at once follow, in turns.
-    While the server is behind with what it has accepted, only one of these goes on in each iteration: the more they
-    hand in, the longer others would wait behind it.
+    While the server is behind with what it has accepted, only one of these goes on, in one of BEHIND_ITERATIONS: the
+    more they hand in, and the more time that takes, the longer others would wait.
     """
 
     def __init__(
@@ -530,6 +531,7 @@ class ReadQueue:
         self._new: deque[Callable[[], None]] = deque()
         self._old: deque[Callable[[], None]] = deque()
         self._is_scheduled = False
+        self._iterations = 0
         self._last_reader = 0
         self.switched_at = float("-inf")  # when data last came from another connection than before
 
@@ -553,8 +555,10 @@ class ReadQueue:
         self._is_scheduled = False
         while self._new and self.time.left > 0:
             self._call(self._new.popleft())
+        self._iterations += 1
+        is_skipped = self._iterations % BEHIND_ITERATIONS and self._is_behind()
         # Without those that are added meanwhile, because they had their turn.
-        for number in range(len(self._old)):
+        for number in range(0 if is_skipped else len(self._old)):
             if number and (self.time.left <= 0 or self._is_behind()):
                 break
             self._call(self._old.popleft())

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore import errors
-from kvstore.member.api.fair_queue import SLICE_S, STARTED_MAX, FairQueue
+from kvstore.member.api.fair_queue import PAUSE_ITERATIONS, SLICE_S, STARTED_MAX, FairQueue
 from tests.fakes import FakeCall
 
 
@@ -42,6 +42,13 @@ class Bench:
         return call
 
     def turn(self):
+        """What the next slice does."""
+        while self.due:
+            if done := self.iterate():
+                return done
+        return []
+
+    def iterate(self):
         """What the next iteration of the event loop does."""
         self.done.clear()
         for _ in range(len(self.due)):
@@ -69,6 +76,15 @@ def test_a_slice_ends_by_its_time_and_not_by_a_number_of_steps():
     bench.call("a", "one", 12, SLICE_S / 4)
     assert bench.turn() == [("one", number) for number in range(5, 9)]
     assert bench.turn() == [*[("one", number) for number in range(9, 13)], ("one", "end")]
+
+
+def test_a_few_iterations_pass_between_slices_unless_they_are_long():
+    bench = Bench()
+    bench.call("a", "one", 9)
+    assert bench.iterate() == [("one", 2)]
+    assert [bench.iterate() for _ in range(PAUSE_ITERATIONS + 1)] == [[]] * PAUSE_ITERATIONS + [[("one", 3)]]
+    bench.now += SLICE_S
+    assert bench.iterate() == [("one", 4)]
 
 
 def test_clients_take_turns_however_many_calls_they_have():

@@ -6,7 +6,13 @@ from itertools import count
 import pytest
 
 from kvstore.transport.wire.limits import Limits
-from kvstore.transport.wire.protocol import CLOSE_S, READ_SLICE_S, ReadQueue, WriteScheduler
+from kvstore.transport.wire.protocol import (
+    BEHIND_ITERATIONS,
+    CLOSE_S,
+    READ_SLICE_S,
+    ReadQueue,
+    WriteScheduler,
+)
 from tests.unit.wire.fake_loop import FakeLoop
 from tests.unit.wire.peer import HOLD
 from tests.unit.wire.test_protocol import START, sides
@@ -104,6 +110,9 @@ def test_busy_connections_wait_while_the_server_is_behind():
     for name in "xy":
         queue.add(partial(done.append, name), is_new=True)
     loop.iterate()
+    assert done == ["x", "y"]
+    for _ in range(BEHIND_ITERATIONS):
+        loop.iterate()
     assert done == ["x", "y", "a"]
     behind[0] = False
     loop.iterate()
