@@ -8,6 +8,7 @@ ordinary amounts of data, and ten times as much.
 
 import asyncio
 import contextlib
+import math
 import re
 import struct
 import sys
@@ -26,6 +27,7 @@ from benchmarks.fairness_calls import (
     Scene,
     fill,
     lead_again,
+    move_leader,
 )
 from benchmarks.figures import KVSTORE, Figure
 from benchmarks.light_client import LightClient
@@ -36,6 +38,8 @@ from tools.programs import Programs
 
 REPEATS, REPEATED_S = 7, 6.0
 """A short call is repeated, and the median counts: a single one may meet a sync of the database, in either server."""
+TURN_MS_MAX, CLUSTERS_MAX = 10.0, 3
+LOG_LINES = 12  # of each member, beside an election that nobody asked for
 
 
 async def measure(bench):
@@ -43,24 +47,37 @@ async def measure(bench):
     for sizes in bench.size((USUAL, TENFOLD), (USUAL,))[: 1 + (bench.keys >= TENFOLD.keys)]:
         busy = {}
         waits = {}
+        calls = [call for call in CALLS if re.search(bench.rows, call.name)]
         for server in bench.alternate():
             # Members that measure themselves are slower, so others show how long a client waits.
-            for metered in (True, False) if server == KVSTORE else (False,):
-                bench.say(f"{server}: {sizes}{', turns' if metered else ''}")
-                async with Programs() as programs:
-                    meters = Meters(bench.folder) if metered else None
-                    program = bench.program(server) if meters is None else str(meters.program)
-                    cluster = await start(bench, program, programs)
-                    on_etcd = server != KVSTORE
-                    async for name, busy_ms, wait_ms in measure_calls(bench, cluster, sizes, meters, on_etcd):
-                        if metered:
-                            busy.setdefault(name, []).append(busy_ms)
-                        else:
-                            waits.setdefault(name, {}).setdefault(server, []).append(wait_ms)
+            if server == KVSTORE:
+                for name, busy_ms in (await longest_turns(bench, sizes, calls)).items():
+                    busy.setdefault(name, []).append(busy_ms)
+            bench.say(f"{server}: {sizes}")
+            its_calls = [call for call in calls if server == KVSTORE or call.on_etcd]
+            async for name, _, wait_ms in measure_calls(bench, bench.program(server), sizes, its_calls, None):
+                waits.setdefault(name, {}).setdefault(server, []).append(wait_ms)
         group = f"{sizes.keys:,} keys"
         figures += [Figure(f"busy, {group}", name, "ms", {KVSTORE: each}) for name, each in busy.items()]
         figures += [Figure(f"wait, {group}", name, "ms", each) for name, each in waits.items()]
     return figures
+
+
+async def longest_turns(bench, sizes, calls):
+    """In milliseconds, by name. A virtual machine that stands still counts that as CPU time, which makes a turn longer
+    but never shorter. So a call with a long turn is made again in a new cluster, and the shorter one counts."""
+    found = {}
+    for _ in range(bench.size(CLUSTERS_MAX, 1)):
+        bench.say(f"{KVSTORE}: {sizes}, turns")
+        meters = Meters(bench.folder)
+        async for name, busy_ms, _ in measure_calls(bench, str(meters.program), sizes, calls, meters):
+            if found.get(name, math.inf) > TURN_MS_MAX:
+                found[name] = min(busy_ms, found.get(name, math.inf))
+        long = [call for call in calls if found.get(call.name, 0.0) > TURN_MS_MAX]
+        if not long:
+            break
+        calls = [call for call in calls[: calls.index(long[-1]) + 1] if call.once or call in long]
+    return found
 
 
 async def start(bench, program, programs):
@@ -90,38 +107,47 @@ class Meters:
         return 1e3 * max(struct.unpack("d", path.read_bytes())[0] for path in self._folder.glob("*.turn"))
 
 
-async def measure_calls(bench, cluster, sizes, meters, on_etcd):
-    """Yields for each call its name, the longest turn and the longest wait, in milliseconds."""
-    leader = await leader_of(cluster)
-    scene = Scene(leader.endpoint, await RawConnection.connect(leader.endpoint), sizes, cluster)
-    await fill(bench, scene)
-    beside = LightClient(leader.endpoint)
-    await beside.start()
-    for call in CALLS:
-        if (on_etcd and not call.on_etcd) or not re.search(bench.rows, call.name):
-            continue
-        if call.needs_followers and len(cluster.members) == 1:
-            continue
-        if meters is not None:
-            meters.reset()
-        waits_ms, elections, until = [], 0, time.monotonic() + REPEATED_S
-        for _ in range(1 if call.once or meters is not None else bench.size(REPEATS, 1)):
-            term = await term_of(scene)
-            async with beside:
-                await run(bench, call, scene)
-            waits_ms.append(1e3 * beside.longest_s)
-            busy_ms = meters.longest_ms() if meters is not None else 0.0
-            elections += await term_of(scene) - term
-            if len(cluster.members) > 1:
-                await lead_again(scene)
-            if time.monotonic() > until:
-                break
-        bench.say(
-            f"{call.name:<45}{busy_ms:9.1f} ms busy {median(waits_ms):9.1f} ms wait"
-            + (f"  {elections} elections" if elections else "")
-        )
-        yield call.name, busy_ms, median(waits_ms)
-    await beside.stop()
+async def measure_calls(bench, program, sizes, calls, meters):
+    """Fills a new cluster. Yields for each call its name, the longest turn and the longest wait, in milliseconds."""
+    async with Programs() as programs:
+        cluster = await start(bench, program, programs)
+        leader = await leader_of(cluster)
+        scene = Scene(leader.endpoint, await RawConnection.connect(leader.endpoint), sizes, cluster)
+        await fill(bench, scene)
+        beside = LightClient(leader.endpoint)
+        await beside.start()
+        for call in calls:
+            if len(cluster.members) > 1 or not call.needs_followers:
+                yield call.name, *await measure_call(bench, call, scene, beside, meters)
+        await beside.stop()
+
+
+async def measure_call(bench, call, scene, beside, meters):
+    members = scene.cluster.members
+    if meters is not None:
+        meters.reset()
+    logged = [len(member.program.lines) for member in members]
+    waits_ms, elections, until = [], 0, time.monotonic() + REPEATED_S
+    for _ in range(1 if call.once or meters is not None else bench.size(REPEATS, 1)):
+        term = await term_of(scene)
+        async with beside:
+            await run(bench, call, scene)
+        waits_ms.append(1e3 * beside.longest_s)
+        busy_ms = meters.longest_ms() if meters is not None else 0.0
+        elections += await term_of(scene) - term
+        if len(members) > 1:
+            await lead_again(scene)
+        if time.monotonic() > until:
+            break
+    bench.say(
+        f"{call.name:<45}{busy_ms:9.1f} ms busy {median(waits_ms):9.1f} ms wait"
+        + (f"  {elections} elections" if elections else "")
+    )
+    if elections and call.work is not move_leader:
+        for member, first in zip(members, logged):
+            for line in member.program.lines[first : first + LOG_LINES]:
+                bench.say(f"  {member.name}: {line}")
+    return busy_ms, median(waits_ms)
 
 
 async def run(bench, call, scene):

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import operator
 from typing import Any
 
 from kvstore.member.state.meters import StateMeter
 from kvstore.shared.meters import Histogram
 from kvstore.transport.wire.call_metrics import CallMetrics
 
-Counts = tuple[list[float], list[float], dict[tuple[str, str], list[float]], dict[str, list[float]]]
+Counts = tuple[list[Any], list[Any], dict[tuple[str, str], list[Any]], dict[str, list[Any]]]
 """Of the state, of all connections, by method and client version, and by client address."""
 _OF_STATE = ("ranges", "range_seconds")
 _OF_CONNECTIONS = ("received_bytes", "sent_bytes")
 _OF_METHOD = ("started", "ok", "codes", "handling", "requests")
+_OF_HISTOGRAM = ("counts", "sum")
 _OF_CLIENT = ("calls", "seconds", "received_bytes", "sent_bytes")
 
 
@@ -35,25 +37,30 @@ def add(meter: StateMeter, calls: CallMetrics, counts: Counts) -> None:
         _add(calls.usages.of(address), _OF_CLIENT, numbers)
 
 
-def _take(owner: object, names: tuple[str, ...]) -> list[float]:
-    taken: list[float] = []
-    _change(owner, names, lambda number: taken.append(number) or number * 0)  # type: ignore[func-returns-value]
+def _take(owner: object, names: tuple[str, ...]) -> list[Any]:
+    """The values of these attributes, which it sets to zero. A histogram's is a list of its own."""
+    taken: list[Any] = []
+    for name in names:
+        value = getattr(owner, name)
+        if isinstance(value, Histogram):
+            taken.append(_take(value, _OF_HISTOGRAM))
+        elif isinstance(value, tuple):
+            taken.append([_take(histogram, _OF_HISTOGRAM) for histogram in value])
+        else:
+            taken.append(value)
+            setattr(owner, name, [0] * len(value) if isinstance(value, list) else value * 0)
     return taken
 
 
-def _add(owner: object, names: tuple[str, ...], numbers: list[float]) -> None:
-    more = iter(numbers)
-    _change(owner, names, lambda number: number + next(more))
-
-
-def _change(owner: object, names: tuple[str, ...], change: Any) -> None:
-    """Replaces each number in these attributes, always in the same order."""
-    for name in names:
+def _add(owner: object, names: tuple[str, ...], taken: list[Any]) -> None:
+    for name, more in zip(names, taken):
         value = getattr(owner, name)
-        if isinstance(value, list):
-            value[:] = map(change, value)
-        elif isinstance(value, Histogram | tuple):
-            for histogram in value if isinstance(value, tuple) else (value,):
-                _change(histogram, ("counts", "sum"), change)
+        if isinstance(value, Histogram):
+            _add(value, _OF_HISTOGRAM, more)
+        elif isinstance(value, tuple):
+            for histogram, its in zip(value, more):
+                _add(histogram, _OF_HISTOGRAM, its)
         else:
-            setattr(owner, name, change(value))
+            setattr(
+                owner, name, list(map(operator.add, value, more)) if isinstance(value, list) else value + more
+            )

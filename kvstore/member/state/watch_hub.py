@@ -38,6 +38,7 @@ WATCHER_COST: Final = 4 << 10
 """In bytes, besides its events."""
 _BEHIND_COST: Final = 256
 """In bytes, of a watcher for which there are no events."""
+_GO_LIVE_COST: Final = 2 << 10
 POSTPONED_ABOVE: Final = 100
 """More watchers than this get their events one turn later: after the client has its reply, and the other members know
 that they may tell theirs."""
@@ -401,6 +402,7 @@ class WatchHub:
         if watcher.alive and watcher.next_revision > self._history.revision:
             self._leave(watcher)
             self._go_live(watcher)
+            size += _GO_LIVE_COST
         return size
 
     def _read(self, reading: _Slice) -> bool:

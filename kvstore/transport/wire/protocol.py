@@ -414,9 +414,9 @@ class WireProtocol(asyncio.Protocol):
         if connection is None or transport is None or self._is_moving:
             return False
         return (
-            self.is_active(since)
+            self._has_only(connection, path)  # first, because it rules out the most
+            and self.is_active(since)
             and connection.same_method_since <= since
-            and self._has_only(connection, path)
             and transport.get_extra_info("ssl_object") is None  # OpenSSL's state cannot be moved
         )
 
