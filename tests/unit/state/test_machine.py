@@ -1,14 +1,18 @@
 """The state machine as a whole: durability, backlog, sizes, snapshots, hashes."""
 
+import os
+from concurrent.futures import ThreadPoolExecutor, wait
 from random import Random
 
 import pytest
 
 from kvstore.errors import Compacted, FutureRevision
 from kvstore.member.commands import LEVEL, Kind, UnknownState
+from kvstore.member.state.backend import DATABASE
 from kvstore.member.state.machine import SEAL_RECORDS
 from kvstore.member.state.records import META
 from kvstore.member.state.snapshot import BadSnapshot, install
+from kvstore.member.state.storage_process import lock_folder, open_environment
 from kvstore.member.state.tables import ID, LEVEL_KEY
 from kvstore.member.state.write_buffer import FLUSH_AFTER_S, URGENT_FLUSH_AFTER_S
 from kvstore.pb.quota_pb2 import QuotaSetRequest
@@ -88,6 +92,26 @@ def test_snapshot_has_the_state_at_its_index(tmp_path, backend):
     assert other.machine.hash_kv() == replica.machine.hash_kv()
     other.machine.flush_and_close()
     replica.machine.flush_and_close()
+
+
+@pytest.mark.parametrize("first", ["opening", "installing"])
+def test_a_database_is_not_replaced_while_another_process_opens_it(replica, tmp_path, first):
+    copy, folder = str(tmp_path / "copy"), str(replica.directory)
+    replica.machine.snapshot_to(copy)
+    replica.machine.flush_and_close()
+    lock = lock_folder(folder, exclusive=first == "installing")
+    with ThreadPoolExecutor() as threads:
+        if first == "opening":
+            second = threads.submit(install, folder, copy)
+        else:
+            path = f"{folder}/{DATABASE}"
+            second = threads.submit(
+                lambda: open_environment(path, map_bytes=1 << 20, sync=False, read_only=True).close()
+            )
+        has_waited = not wait([second], timeout=0.3).done
+        os.close(lock)
+        second.result(timeout=20)
+    assert has_waited
 
 
 def test_snapshot_names_the_command_level_it_needs(replica, tmp_path):

@@ -281,3 +281,13 @@ def test_thousands_of_watchers_are_told_over_several_turns(replica, start):
         assert told - before <= at_once
         assert sum(replica.machine.hub.synced(watcher) for _, watcher in watches) == told
     assert all(sink.keys == [(2, b"k")] for sink, _ in watches)
+
+
+def test_thousands_of_watchers_that_have_missed_nothing_go_live_over_several_turns(replica):
+    replica.put(b"other")
+    watches = [watched(replica, b"k", start=2) for _ in range(4_000)]
+    live = 0
+    while live < len(watches):
+        replica.machine.turn()
+        before, live = live, sum(replica.machine.hub.synced(watcher) for _, watcher in watches)
+        assert live - before <= 500
