@@ -35,6 +35,7 @@ class MetricsPage:
         self._instances: InstanceCounts | None = None
         self._answered = 0
         self._failed = 0
+        self._one_at_a_time = asyncio.Lock()  # or many scrapes would make an iteration long
 
     async def __call__(self, query: Query) -> Page:
         loop = asyncio.get_running_loop()
@@ -56,10 +57,11 @@ class MetricsPage:
         loop = asyncio.get_running_loop()
         instances = await loop.run_in_executor(None, count)
         parts = [await loop.run_in_executor(None, families.process_text)]
-        lines = families.lines(self._sources.read(), instances, (self._answered, self._failed))
-        while part := "".join(islice(lines, LINES_AT_ONCE)):
-            parts.append(part)
-            await asyncio.sleep(0)
+        async with self._one_at_a_time:
+            lines = families.lines(self._sources.read(), instances, (self._answered, self._failed))
+            while part := "".join(islice(lines, LINES_AT_ONCE)):
+                parts.append(part)
+                await asyncio.sleep(0)
         return "".join(parts)
 
 

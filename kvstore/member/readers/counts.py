@@ -60,7 +60,7 @@ def _add(owner: object, names: tuple[str, ...], taken: list[Any]) -> None:
         elif isinstance(value, tuple):
             for histogram, its in zip(value, more):
                 _add(histogram, _OF_HISTOGRAM, its)
+        elif isinstance(value, list):
+            value[:] = map(operator.add, value, more)
         else:
-            setattr(
-                owner, name, list(map(operator.add, value, more)) if isinstance(value, list) else value + more
-            )
+            setattr(owner, name, value + more)

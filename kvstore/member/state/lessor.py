@@ -31,7 +31,7 @@ HAS_CHECKPOINT: Final = -2
 LEASES_AT_ONCE: Final = 250
 """Whose time begins or comes up, in one iteration of the event loop: half a millisecond."""
 SORTED_AT_ONCE: Final = 400
-"""Leases, or keys of one: half a millisecond."""
+"""Leases, or keys of one: a fifth of a millisecond."""
 EXPIRE_AGAIN_S: Final = 3.0
 """A lease that tick() has returned and that still exists after this long is returned again."""
 STEP_SHARE: Final = 0.1

@@ -514,8 +514,8 @@ class ReadQueue:
     all clients that lost another member. Small input of many connections is handled at once, as usual.
 
     Connections that are new in the queue go first. Those that have more to do than was done at once follow, in turns.
-    While the server is behind with what it has accepted, only one of these goes on, in one of BEHIND_ITERATIONS: the
-    more they hand in, and the more time that takes, the longer others would wait.
+    While the server is behind with what it has accepted, only one of these goes on in BEHIND_ITERATIONS iterations:
+    the more they hand in, and the more time that takes, the longer others would wait.
     """
 
     def __init__(
