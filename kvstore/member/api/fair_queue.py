@@ -24,8 +24,8 @@ from kvstore.shared.time_slice import TimeSlice
 
 SLICE_S: Final = 0.001
 PAUSE_ITERATIONS: Final = 3
-"""So many pass between two slices, unless they take as long as a slice. A put needs several iterations from one wait for
-the network to the next, and would wait for a slice in each. An idle iteration takes some microseconds."""
+"""So many pass between two slices, unless they take as long as a slice. A put needs several iterations from one wait
+for the network to the next, and would wait for a slice in each. An idle iteration takes some microseconds."""
 STARTED_MAX: Final = 8
 """So many calls are answered at the same time, because each keeps its partial result in memory. Others wait, and keep
 nothing."""
