@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 METRICS = "/metrics"
-LINES_AT_ONCE = 50  # 0.1 ms
+LINES_AT_ONCE = 50  # about half a millisecond
 
 
 class MetricsPage:

@@ -100,8 +100,9 @@ class Compaction:
 
 class CompactionRate:
     """Limits how fast a compaction removes records. Without a limit every member's loop and storage process would be
-    busy with it at the same time. The rate is up to 40,000 records a second more than are written, or what is needed to
-    finish within DONE_WITHIN_S. A late slice is no larger: on a busy machine it would make the next one later still."""
+    busy with it at the same time. A slice has SLICE_RECORDS and one more for each put since the last, or what is needed
+    to finish within DONE_WITHIN_S, and at most SLICES_AT_ONCE times as many. Only that deadline makes a late slice
+    larger, because on a busy machine the next one is then later still."""
 
     def __init__(self) -> None:
         self._last_slice_at = float("-inf")

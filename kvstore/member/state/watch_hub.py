@@ -39,6 +39,7 @@ WATCHER_COST: Final = 4 << 10
 _BEHIND_COST: Final = 256
 """In bytes, of a watcher for which there are no events."""
 _GO_LIVE_COST: Final = 2 << 10
+"""In bytes, of a watcher that has caught up and moves to the live ones."""
 POSTPONED_ABOVE: Final = 100
 """More watchers than this get their events one turn later: after the client has its reply, and the other members know
 that they may tell theirs."""

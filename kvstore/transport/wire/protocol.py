@@ -46,6 +46,7 @@ THROTTLE_DELAY_S: Final = 0.002
 of a closed connection. Longer than one put, so that other clients get a turn."""
 READ_SLICE_S: Final = 0.003
 BEHIND_ITERATIONS: Final = 4
+"""While the server is behind, a busy connection is read in only one of so many iterations (ReadQueue)."""
 CLOSE_S: Final = 0.00003
 """What it takes to close a socket. The event loop does that later, where it cannot be measured."""
 THROTTLE_ONLY_IF_OTHERS_WITHIN_S: Final = 0.05
