@@ -227,6 +227,7 @@ def assemble(
         tokens=tokens,
         certificates=config.client_tls.client_cert_auth,
         prepare_deletions=large_deletions.prepare,
+        round_trip_s=lambda: delays.own.disk + delays.own.network,
     )
     passwords = Passwords(cost=config.bcrypt_cost, run=background, now=clock.now, call_later=clock.call_later)
     watches = WatchService(context, random)

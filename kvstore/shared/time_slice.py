@@ -7,9 +7,30 @@ a step decides only by how much a slice is exceeded, on a fast machine or a slow
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 RENEWED_BELOW: Final = 0.8
+PAUSE_ITERATIONS: Final = 3
+PAUSE_S: Final = 0.001
+
+CallSoon = Callable[[Callable[[], None]], object]
+"""Runs a call in the next iteration of the event loop."""
+
+
+def after_pause(go_on: Callable[[], None], clock: Callable[[], float], call_soon: CallSoon) -> None:
+    """Calls the next slice of a long work after PAUSE_ITERATIONS, or earlier if these take PAUSE_S. A put needs several
+    iterations from one wait for the network to the next, and would wait for a slice in each. An idle iteration takes
+    some microseconds."""
+    ends_at = clock() + PAUSE_S
+
+    def wait(left: int) -> None:
+        if left and clock() < ends_at:
+            call_soon(partial(wait, left - 1))
+        else:
+            go_on()
+
+    call_soon(partial(wait, PAUSE_ITERATIONS))
 
 
 class TimeSlice:
@@ -17,10 +38,8 @@ class TimeSlice:
 
     __slots__ = ("_call_soon", "_clock", "_is_ending", "_seconds", "_since", "left")
 
-    def __init__(
-        self, seconds: float, clock: Callable[[], float], call_soon: Callable[[Callable[[], None]], object]
-    ) -> None:
-        """clock: precise seconds. call_soon: runs a call in the next iteration of the event loop."""
+    def __init__(self, seconds: float, clock: Callable[[], float], call_soon: CallSoon) -> None:
+        """clock: precise seconds."""
         self._seconds = seconds
         self._clock = clock
         self._call_soon = call_soon

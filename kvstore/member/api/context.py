@@ -9,6 +9,7 @@ machine encodes bodies without knowing which member answers.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import partial
@@ -55,6 +56,7 @@ from kvstore.rpc import (
     UnaryMethod,
 )
 from kvstore.shared.meters import HealthMeter, Usages
+from kvstore.shared.time_slice import after_pause
 from raft.membership import members_of
 
 M = TypeVar("M", bound=Message)
@@ -81,6 +83,8 @@ class Context:
     """Called when a write is refused for want of space: raises the alarm NOSPACE, then calls back."""
     prepare_deletions: Callable[[list[Selection], Callable[[], None]], None] = lambda _, propose: propose()
     """LargeDeletions.prepare()."""
+    round_trip_s: Callable[[], float] = lambda: math.inf
+    """What a write waits for disk and network, as measured last."""
     announced: dict[bytes, float] = field(default_factory=dict)
     """When an instance was last announced here, by the key without the instance's name. For metrics: a service may come
     and go between two scrapes."""
@@ -221,7 +225,10 @@ class Context:
             work(item)
         del items[:EACH_AT_ONCE]
         if items:
-            self.call_later(0.0, partial(self.for_each, items, work))
+            self.after_pause(partial(self.for_each, items, work))
+
+    def after_pause(self, go_on: Callable[[], None]) -> None:
+        after_pause(go_on, self.machine.meter.clock, partial(self.call_later, 0.0))
 
     def refuse_for_space(self, refused: Callable[[errors.StoreError], None]) -> None:
         """Refuses a write with NoSpace once the alarm that explains it is raised: clients ask for the alarms next."""

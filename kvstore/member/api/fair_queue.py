@@ -20,12 +20,9 @@ from kvstore.member.state.mvcc import Keyspace
 from kvstore.member.state.ranges import Pieces
 from kvstore.member.state.readable import Readable
 from kvstore.rpc import StreamCall, UnaryCall
-from kvstore.shared.time_slice import TimeSlice
+from kvstore.shared.time_slice import TimeSlice, after_pause
 
 SLICE_S: Final = 0.001
-PAUSE_ITERATIONS: Final = 3
-"""So many pass between two slices, unless they take as long as a slice. A put needs several iterations from one wait
-for the network to the next, and would wait for a slice in each. An idle iteration takes some microseconds."""
 STARTED_MAX: Final = 8
 """So many calls are answered at the same time, because each keeps its partial result in memory. Others wait, and keep
 nothing."""
@@ -62,15 +59,14 @@ class FairQueue:
         client_of: Callable[[UnaryCall | StreamCall], Hashable],
     ) -> None:
         self._machine = machine
-        self._call_later = call_later
+        self._call_soon = partial(call_later, 0.0)
         self._client_of = client_of
         self._clients: OrderedDict[Hashable, _Client] = OrderedDict()
         """Those with works, the next one first."""
         self.seconds = 0.0  # that all calls have taken
         self._started = 0
-        self._time = TimeSlice(SLICE_S, machine.meter.clock, partial(call_later, 0.0))
+        self._time = TimeSlice(SLICE_S, machine.meter.clock, self._call_soon)
         self._is_scheduled = False
-        self._pauses_left, self._pause_ends_at = 0, 0.0
 
     def run(
         self,
@@ -111,20 +107,18 @@ class FairQueue:
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._call_later(0.0, self._run)
+            self._call_soon(self._run)
 
     def _run(self) -> None:
         self._is_scheduled = False
-        clock = self._machine.meter.clock
-        if self._pauses_left and clock() < self._pause_ends_at:
-            self._pauses_left -= 1
-        elif self._time.left > 0:
-            while self._time.left > 0 and self._clients:
-                self._serve(next(filter(self._can_go_on, self._clients)))
-            self._pauses_left = PAUSE_ITERATIONS if self._clients else 0
-            self._pause_ends_at = clock() + SLICE_S
-        if self._clients:
+        if self._time.left <= 0:
             self._schedule()
+            return
+        while self._time.left > 0 and self._clients:
+            self._serve(next(filter(self._can_go_on, self._clients)))
+        if self._clients and not self._is_scheduled:
+            self._is_scheduled = True
+            after_pause(self._run, self._machine.meter.clock, self._call_soon)
 
     def _serve(self, key: Hashable) -> None:
         client = self._clients[key]

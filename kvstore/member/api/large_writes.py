@@ -19,6 +19,8 @@ LARGE_COST: Final = 8 << 10
 """From here on a transaction is large, as checks.put_cost() counts: some 25 small puts."""
 PROPOSED_COST_MAX: Final = 384 << 10
 """Of large transactions that are not applied yet: some 1,000 small puts. Other writes wait for these."""
+FULL_WINDOW_FROM_S: Final = 0.006
+"""So many are needed only while they wait that long for disk and network. With less, down to a third is proposed."""
 WAITING_BYTES_MAX: Final = 64 << 20
 
 
@@ -37,7 +39,7 @@ class LargeWrites:
             fail(call, errors.TooManyRequests())
             return
         self._waiting.setdefault(self._context.client_of(call), deque()).append(
-            (call, payload, min(cost, PROPOSED_COST_MAX // 3))  # three at a time, however large they are
+            (call, payload, min(cost, PROPOSED_COST_MAX // 3))  # up to three, however large they are
         )
         self._waiting_bytes += len(payload)
         self._propose()
@@ -46,8 +48,9 @@ class LargeWrites:
         if self._is_proposing:  # one was refused at once
             return
         self._is_proposing = True
+        window = PROPOSED_COST_MAX * min(1.0, max(1 / 3, self._context.round_trip_s() / FULL_WINDOW_FROM_S))
         try:
-            while self._waiting and self._proposed_cost < PROPOSED_COST_MAX:
+            while self._waiting and self._proposed_cost < window:
                 client, writes = self._waiting.popitem(last=False)
                 call, payload, cost = writes.popleft()
                 if writes:

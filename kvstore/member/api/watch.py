@@ -95,7 +95,7 @@ class WatchService:
         for stream in list(islice(self.unchecked.values(), EACH_AT_ONCE)):
             stream.check_permissions()
         if self.unchecked:
-            self.context.call_later(0.0, self._check_some)
+            self.context.after_pause(self._check_some)
 
     def tick(self) -> None:
         """Sends progress."""

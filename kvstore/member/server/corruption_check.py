@@ -20,13 +20,12 @@ from kvstore.member.replication.driver import Driver
 from kvstore.member.state.kv_hash import KvHash, hash_in_pieces
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, AlarmType
+from kvstore.shared.time_slice import CallSoon, after_pause
 
 HASH_KV = 42  # request between members: revision u64 -> checksum u32, compaction revision u64; or nothing
 HASH_TIMEOUT_S = 30.0
 UNKNOWN_MEMBER = 0
 _REQUEST, _RESPONSE = struct.Struct(">Q"), struct.Struct(">IQ")
-
-CallSoon = Callable[[Callable[[], None]], object]
 
 
 def hash_in_slices(
@@ -45,7 +44,7 @@ def hash_in_slices(
                 log.unexpected(problem)
             done(None)
         else:
-            call_soon(step)
+            after_pause(step, machine.meter.clock, call_soon)
 
     call_soon(step)
 

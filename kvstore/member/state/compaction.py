@@ -34,6 +34,7 @@ SLICE_RECORDS: Final = 200  # takes 0.25 ms on the loop and 0.5 ms in the storag
 SLICE_EVERY_S: Final = 0.005
 SLICES_AT_ONCE: Final = 4  # at most
 DONE_WITHIN_S: Final = 10.0
+IDLE_S: Final = 1.0
 DROPS_PER_MEMTABLE: Final = 20_000
 """More would make a transaction of the storage process too long."""
 
@@ -114,7 +115,9 @@ class CompactionRate:
         elapsed = now - self._last_slice_at
         if elapsed < 0.9 * SLICE_EVERY_S:  # timers have a resolution of 1 ms
             return 0
-        wanted = max(SLICE_RECORDS + puts - self._puts, left * min(1.0, elapsed / DONE_WITHIN_S))
+        wanted = max(SLICE_RECORDS + puts - self._puts, left * elapsed / DONE_WITHIN_S)
+        if elapsed > IDLE_S:  # the first slice of a compaction
+            wanted = SLICE_RECORDS
         self._last_slice_at, self._puts = now, puts
         return int(min(wanted, SLICE_RECORDS * SLICES_AT_ONCE))
 

@@ -42,13 +42,15 @@ CHECKPOINTS_MAX: Final = 200
 CHECKPOINTS_PAUSE_S: Final = 0.02
 CHECKPOINTS_BESIDE_RENEWALS: Final = CHECKPOINTS_MAX // 10
 """The same while renewals clear checkpoints: each new one might be the next to be cleared."""
+SHARD_SHARES: Final = (8, 9, 10, 11, 12, 13, 14, 20)
+_SHARES: Final = sum(SHARD_SHARES)  # a prime, so that ids with a common step are spread too
 
 
 @dataclass(slots=True)
 class Lease:
     id: int
     ttl_ms: int
-    place: int = 0  # in Lessor._ids
+    place: int = 0  # in LeaseTable.ids
     keys: dict[bytes, None] = field(default_factory=dict)
     """A dictionary, because the garbage collector does not visit it."""
     lowest: bytes = b""
@@ -80,11 +82,38 @@ def keys_in_order(lease: Lease) -> Pieces[Sorted]:
     return ordered
 
 
+class LeaseTable:
+    """Leases by id, in shards: a dictionary grows in one step, which takes over 10 ms at 175,000 entries."""
+
+    def __init__(self) -> None:
+        self._shards: list[dict[int, Lease]] = []
+        """By the remainder of an id. Each gets another share of the ids, so that they do not grow at the same time."""
+        for share in SHARD_SHARES:
+            self._shards += [{}] * share
+        self.ids: array[int] = array("q")
+        """In any order, to be copied at once. Those of dictionaries take 15 ms for 100,000."""
+
+    def get(self, lease_id: int) -> Lease | None:
+        return self._shards[lease_id % _SHARES].get(lease_id)
+
+    def __getitem__(self, lease_id: int) -> Lease:
+        return self._shards[lease_id % _SHARES][lease_id]
+
+    def add(self, lease: Lease) -> None:
+        self._shards[lease.id % _SHARES][lease.id] = lease
+        lease.place = len(self.ids)
+        self.ids.append(lease.id)
+
+    def pop(self, lease_id: int) -> Lease | None:
+        lease = self._shards[lease_id % _SHARES].pop(lease_id, None)
+        if lease is not None and (last := self.ids.pop()) != lease_id:
+            self.ids[lease.place], self[last].place = last, lease.place
+        return lease
+
+
 class Lessor:
     def __init__(self) -> None:
-        self._leases: dict[int, Lease] = {}
-        self._ids: array[int] = array("q")
-        """The same in any order, to be copied at once. Those of the dictionary take 15 ms for 100,000."""
+        self._leases = LeaseTable()
         self._heap: list[tuple[float, int]] = []
         self.unscheduled: list[int] = []  # on the leader: leases that schedule() will give a deadline
         self._former: list[list[tuple[float, int]]] = []
@@ -100,21 +129,18 @@ class Lessor:
         """Raises LeaseExists, and LeaseNotFound for id 0 as etcd does."""
         if not lease_id:
             raise errors.LeaseNotFound
-        if lease_id in self._leases:
+        if self.exists(lease_id):
             raise errors.LeaseExists
-        lease = self._leases[lease_id] = Lease(lease_id, ttl_ms, len(self._ids))
-        self._ids.append(lease_id)
+        lease = Lease(lease_id, ttl_ms)
+        self._leases.add(lease)
         self._restart_clock(lease)
         return lease
 
     def revoke(self, lease_id: int) -> Lease:
         """Removes and returns the lease. The caller must delete its keys. Raises LeaseNotFound."""
-        lease = self._leases.pop(lease_id, None)
+        lease = self._leases.pop(lease_id)
         if lease is None:
             raise errors.LeaseNotFound
-        last = self._ids.pop()
-        if last != lease_id:
-            self._ids[lease.place], self._leases[last].place = last, lease.place
         return lease
 
     def claim(self, lease_id: int, session: int) -> Lease:
@@ -151,10 +177,10 @@ class Lessor:
             lease.keys.pop(key, None)
 
     def __len__(self) -> int:
-        return len(self._leases)
+        return len(self._leases.ids)
 
     def exists(self, lease_id: int) -> bool:
-        return lease_id in self._leases
+        return self._leases.get(lease_id) is not None
 
     def get(self, lease_id: int) -> Lease | None:
         return self._leases.get(lease_id)
@@ -165,14 +191,14 @@ class Lessor:
         return [] if lease is None else sorted(lease.keys)
 
     def leases(self) -> list[int]:
-        return sorted(self._leases)
+        return sorted(self._leases.ids)
 
     def by_expiry(self, now: float) -> Pieces[Sorted]:
         """Every lease, the first to expire first. In order of ids where this member does not lead and keeps no time."""
         if self.leading:
             self.schedule(now)
         ordered, forever, leading = Sorted(), float("inf"), self.leading
-        ids = self._ids[:]
+        ids = self._leases.ids[:]
         for start in range(0, len(ids), SORTED_AT_ONCE):
             if start:
                 yield
@@ -196,7 +222,7 @@ class Lessor:
         some are left for the next call."""
         if self._starting is None:
             self.demote()
-            self._starting = self._ids[:]
+            self._starting = self._leases.ids[:]
         some = self._starting[-LEASES_AT_ONCE:]
         del self._starting[-LEASES_AT_ONCE:]
         for lease in filter(None, map(self._leases.get, some)):
@@ -227,9 +253,10 @@ class Lessor:
 
     def discard(self) -> Pieces[None]:
         """Frees the leases, when a snapshot has replaced them."""
-        while self._leases:
-            self._leases.popitem()
-            if not len(self._leases) % SORTED_AT_ONCE:
+        ids = self._leases.ids
+        while ids:
+            self._leases.pop(ids[-1])
+            if not len(ids) % SORTED_AT_ONCE:
                 yield
 
     def schedule(self, now: float) -> None:

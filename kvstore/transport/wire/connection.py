@@ -46,7 +46,7 @@ _CONTROL_COST: Final = 2
 _RESET_COST: Final = 20
 """Resets are rare, except in a rapid reset attack, which this spreads over more iterations."""
 _DECODED_BYTES_PER_COST: Final = 20  # a Huffman-coded byte takes 0.2 us, a small frame 4
-_MESSAGES_PER_COST: Final = 4
+_MESSAGES_PER_COST: Final = 2
 """Messages that are handed over together cost less than a frame each."""
 _CANCELLED_AT_ONCE: Final = 20
 """Calls of a lost connection. That many take half a millisecond, with watches among them."""

@@ -14,7 +14,7 @@ from time import perf_counter
 from typing import Final, cast
 
 from kvstore.rpc import Methods, StreamHandler
-from kvstore.shared.time_slice import TimeSlice
+from kvstore.shared.time_slice import TimeSlice, after_pause
 from kvstore.transport.wire import handover
 from kvstore.transport.wire.address_penalties import AddressPenalties
 from kvstore.transport.wire.call_metrics import CallMetrics
@@ -197,22 +197,27 @@ class WireProtocol(asyncio.Protocol):
             self._flush()
         elif connection.needs_resume:
             self._schedule_resume()
-        if connection.is_throttled and now - self._read_queue.switched_at < THROTTLE_ONLY_IF_OTHERS_WITHIN_S:
-            self._resume_reading_later(THROTTLE_DELAY_S * connection.throttle_factor)
-        elif connection.has_more or len(data) >= READ_YIELD_BYTES:
-            self._resume_reading_later()
+        if connection.is_throttled or connection.has_more or len(data) >= READ_YIELD_BYTES:
+            self._resume_reading_later(connection, len(data))
         deadline = connection.next_deadline
         if deadline is not None and (self._timer is None or deadline < self._timer_at):
             self._set_timer(deadline)
 
-    def _resume_reading_later(self, delay_s: float = 0.0) -> None:
+    def _resume_reading_later(self, connection: Connection, new_bytes: int) -> None:
         """Continues when other connections have had a turn. Nothing is read from the socket until then."""
-        if self._transport is not None and not self._transport.is_closing():
-            self._transport.pause_reading()
-            if delay_s:
-                self._loop.call_later(delay_s, self._resume_reading)
-            else:
-                self._read_queue.add(self._resume_reading)
+        if self._transport is None or self._transport.is_closing():
+            return
+        queue = self._read_queue
+        has_others = self._last_received - queue.switched_at < THROTTLE_ONLY_IF_OTHERS_WITHIN_S
+        if connection.is_throttled and has_others:
+            self._loop.call_later(THROTTLE_DELAY_S * connection.throttle_factor, self._resume_reading)
+        elif connection.has_more and has_others and not new_bytes:  # its third slice, or a later one
+            after_pause(partial(queue.add, self._resume_reading), queue.clock, self._loop.call_soon)
+        elif connection.has_more or new_bytes >= READ_YIELD_BYTES:
+            queue.add(self._resume_reading)
+        else:
+            return
+        self._transport.pause_reading()
 
     def _resume_reading(self) -> None:
         connection, transport = self._connection, self._transport
@@ -528,6 +533,7 @@ class ReadQueue:
         """is_behind: whether the server has accepted more than it has done."""
         self._loop = loop
         self._is_behind = is_behind
+        self.clock = clock
         self.time = TimeSlice(READ_SLICE_S, clock, loop.call_soon)
         self._new: deque[Callable[[], None]] = deque()
         self._old: deque[Callable[[], None]] = deque()

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore import errors
-from kvstore.member.api.fair_queue import PAUSE_ITERATIONS, SLICE_S, STARTED_MAX, FairQueue
+from kvstore.member.api.fair_queue import SLICE_S, STARTED_MAX, FairQueue
+from kvstore.shared.time_slice import PAUSE_ITERATIONS
 from tests.fakes import FakeCall
 
 

@@ -14,11 +14,12 @@ COST = PROPOSED_COST_MAX // 3
 class Bench:
     """refuses: the error of all writes from now on."""
 
-    def __init__(self):
+    def __init__(self, round_trip_s=0.05):
         self.proposed = []
         self.refuses = None
         context = SimpleNamespace(
             write=self._write,
+            round_trip_s=lambda: round_trip_s,
             client_of=lambda call: call.client,
             header=lambda revision: b"",
             machine=SimpleNamespace(meter=SimpleNamespace(command_s=0.0)),
@@ -54,6 +55,14 @@ def test_a_few_are_proposed_at_a_time_and_clients_take_turns():
     calls[5].cancelled = True
     assert [bench.apply() for _ in range(2)] == [[b"3", b"modest", b"4"], []]
     assert calls[5].ended is None
+
+
+@pytest.mark.parametrize(("round_trip_s", "count"), [(0.0005, 2), (0.004, 4), (0.1, 6), (float("inf"), 6)])
+def test_fewer_are_proposed_where_disk_and_network_are_fast(round_trip_s, count):
+    bench = Bench(round_trip_s)
+    for _ in range(9):
+        bench.send("greedy", b"large", COST // 2)
+    assert len(bench.apply()) == count
 
 
 def test_others_are_proposed_beside_a_huge_one():

@@ -58,13 +58,15 @@ def test_compaction_in_slices_continues_after_a_crash(replica):
 
 def test_rate_limit():
     rate = CompactionRate()
-    assert rate.due(100.0, 1000, 0) == SLICE_RECORDS * SLICES_AT_ONCE, "nothing was done for long"
+    assert rate.due(100.0, 1000, 0) == SLICE_RECORDS, "the first slice"
     assert rate.due(100.0 + SLICE_EVERY_S / 2, 1000, 0) == 0, "a turn that came for something else"
     assert rate.due(100.0 + 0.95 * SLICE_EVERY_S, 1000, 0) == SLICE_RECORDS
     assert rate.due(100.1, 1000, 0) == SLICE_RECORDS, "a late slice is no larger"
     assert rate.due(100.2, 1000, 70) == SLICE_RECORDS + 70, "it gains on the writes"
     assert rate.due(100.3, 1000, 70) == SLICE_RECORDS
     assert rate.due(100.3 + SLICE_EVERY_S, 1_000_000, 70) > 2 * SLICE_RECORDS, "a long one has a higher rate"
+    assert rate.due(100.5, 1_000_000, 70) == SLICE_RECORDS * SLICES_AT_ONCE
+    assert rate.due(400.0, 1_000_000, 90_000) == SLICE_RECORDS, "the first of the next compaction"
 
 
 def test_compaction_is_spread_over_time(tmp_path):

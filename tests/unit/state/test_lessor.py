@@ -1,11 +1,12 @@
 """Leases with explicit times: deadlines, renewals, grace periods and checkpoints."""
 
+import sys
 from random import Random
 
 import pytest
 
 from kvstore.errors import LeaseExists, LeaseNotFound, NotLeader
-from kvstore.member.state.lessor import EXPIRED, HAS_CHECKPOINT, NO_LEASE, Lessor
+from kvstore.member.state.lessor import EXPIRED, HAS_CHECKPOINT, NO_LEASE, Lease, LeaseTable, Lessor
 from kvstore.member.state.ranges import finish
 
 
@@ -215,3 +216,16 @@ def test_all_are_listed_after_grants_and_revocations():
         assert [
             lease.id for piece in finish(lessor.by_expiry(0.0)).pieces() for lease in piece
         ] == lessor.leases()
+
+
+@pytest.mark.parametrize("step", [1, 256, 1 << 40])
+def test_few_leases_are_moved_when_their_table_grows(step):
+    """A dictionary that grows moves all its entries."""
+    table, moved = LeaseTable(), []
+    shards = list({id(shard): shard for shard in table._shards}.values())
+    for first in range(1, 50_000, 100):
+        sizes = list(map(sys.getsizeof, shards))
+        for number in range(first, first + 100):
+            table.add(Lease(number * step, 1000))
+        moved.append(sum(len(each) for each, size in zip(shards, sizes) if sys.getsizeof(each) > size))
+    assert 0 < max(moved) < len(table.ids) / 4
