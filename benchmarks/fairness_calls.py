@@ -6,6 +6,7 @@ import itertools
 import signal
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from random import Random
 
 import aiohttp
 
@@ -36,6 +37,8 @@ MISSED = 100
 STREAMS_OF_A_CONNECTION = 10
 LIMIT_S = 300.0
 ALL = {"key": b"k/", "range_end": b"k0"}
+LARGE = {"key": b"large/", "range_end": b"large0"}
+LARGE_BYTES, LARGE_LEASE = 200_000, 1 << 42
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,10 @@ class Sizes:
     leases: int
     watchers: int
     users: int
+
+    @property
+    def large_values(self):
+        return self.keys // 1_000
 
     def __str__(self):
         return f"{self.keys:,} keys, {self.leases:,} leases, {self.watchers:,} watchers, {self.users:,} users"
@@ -117,6 +124,7 @@ SORTED = pb.RequestOp(
     request_range=pb.RangeRequest(**ALL, limit=10, sort_order="ASCEND", sort_target="VALUE", keys_only=True)
 )
 PUT_OP = pb.RequestOp(request_put=pb.PutRequest(key=b"other", value=b"v"))
+LARGE_GETS = [pb.RequestOp(request_range=pb.RangeRequest(key=b"large/%d" % n)) for n in range(100)]
 
 
 async def give_up(scene):
@@ -192,15 +200,32 @@ async def come_back(scene):
 
 async def watch_history(scene):
     """The first version of every key."""
-    connection = await RawConnection.connect(scene.endpoint)
-    counter = EventCounter(scene.sizes.keys)
-    create = pb.WatchCreateRequest(key=b"k/", range_end=b"k0", start_revision=2)
-    connection.open(
-        WATCH, counter.on_message, None, pb.WatchRequest(create_request=create).SerializeToString()
-    )
+    await read_events(scene, scene.sizes.keys, **ALL, start_revision=2)
+
+
+async def read_events(scene, count, **create):
+    connection, counter = await RawConnection.connect(scene.endpoint), EventCounter(count)
+    request = pb.WatchRequest(create_request=pb.WatchCreateRequest(**create))
+    connection.open(WATCH, counter.on_message, None, request.SerializeToString())
     async with asyncio.timeout(LIMIT_S):
         await counter.complete
     connection.close()
+
+
+async def put_large(scene):
+    """Four at a time, all with one lease."""
+    await grant_leases([scene.connection], LARGE_LEASE, 1, LEASE_TTL_S)
+    puts = (
+        pb.PutRequest(key=b"large/%d" % n, value=Random(n).randbytes(LARGE_BYTES), lease=LARGE_LEASE)
+        for n in range(scene.sizes.large_values)
+    )
+    await pipeline([scene.connection], KV + "Put", (put.SerializeToString() for put in puts), 4)
+    await asyncio.sleep(6)
+
+
+async def watch_large(scene):
+    first = await scene.ask(KV + "Range", pb.RangeRequest(key=b"large/0"), pb.RangeResponse)
+    await read_events(scene, scene.sizes.large_values, **LARGE, start_revision=first.kvs[0].mod_revision)
 
 
 async def renew(scene):
@@ -549,6 +574,20 @@ CALLS = (
         until_stored(unary(KV + "DeleteRange", pb.DeleteRangeRequest(**ALL))),
         once=True,
     ),
+    Call("large values: written", put_large, once=True),
+    Call("large values: all by value", ranges(**LARGE, sort_order="ASCEND", sort_target="VALUE")),
+    Call(
+        "large values: 100 gets beside a put",
+        unary(KV + "Txn", pb.TxnRequest(success=[PUT_OP, *LARGE_GETS])),
+    ),
+    Call("large values: a watch of their history", watch_large),
+    Call("large values: hash of the keys", unary(MAINTENANCE + "HashKV", pb.HashKVRequest())),
+    Call(
+        "large values: end of their lease",
+        unary(LEASE + "LeaseRevoke", pb.LeaseRevokeRequest(ID=LARGE_LEASE)),
+        once=True,
+    ),
+    Call("large values: compaction", compact, once=True),
 )
 
 

@@ -185,6 +185,7 @@ class Applier:
         auth, effects, keyspace = self._auth, self._effects, self._keyspace
         outcomes, written = self._outcomes, self._write_buffer.filling.records
         enough = len(written) + COMMANDS_AT_ONCE
+        keyspace.begin_step()
         for kind, payload in commands:
             effect = effects.get(kind)
             if effect is None:
@@ -200,7 +201,8 @@ class Applier:
                     outcomes.append((keyspace.end(), body))
                 elif not self._advance(kind, body):
                     break
-                if len(written) >= enough:  # a transaction may write many keys
+                # A transaction may write many keys, and a small command may replace a large value.
+                if len(written) >= enough or keyspace.bytes_left <= 0:
                     break
         return outcomes if len(outcomes) == len(self._commands) else None
 

@@ -31,6 +31,8 @@ from kvstore.member.state.records import (
 from kvstore.member.state.write_buffer import MemTable
 
 SLICE_RECORDS: Final = 200  # takes 0.25 ms on the loop and 0.5 ms in the storage process
+RECORD_BYTES: Final = 2 << 10
+"""A record counts once more for each so many bytes, since all of it is checked."""
 SLICE_EVERY_S: Final = 0.005
 SLICES_AT_ONCE: Final = 4  # at most
 DONE_WITHIN_S: Final = 10.0
@@ -72,16 +74,17 @@ class Compaction:
         """Adds the removals of one slice to a memtable. records: how many to visit, by default SLICE_RECORDS."""
         if not self.ready(committed_revision, into):
             return
-        most = SLICE_RECORDS if records is None else records
+        left = SLICE_RECORDS if records is None else records
         reachable = min(self.target, committed_revision)
         highest = bound(reachable)
-        for walked, (own, rest) in enumerate(store.history(self._position)):
+        for own, rest in store.history(self._position):
             if own > highest:
                 break
-            if walked == most:
+            if left <= 0:
                 self._position = own
                 self.progress = max(self.progress, int.from_bytes(own[:8], "big") - 1)
                 return
+            left -= 1 + len(rest) // RECORD_BYTES
             self.hashes.visited(own, rest)
             self._remove(own, rest, into)
         self._position = REVISION.pack(reachable + 1, 0)
@@ -149,7 +152,8 @@ class Compactor:
             return
         records = None
         if self._now is not None and self._call_later is not None:
-            records = self._rate.due(self._now(), compaction.target - compaction.progress, self._meter.puts)
+            puts = self._meter.puts + self._meter.put_bytes // RECORD_BYTES
+            records = self._rate.due(self._now(), compaction.target - compaction.progress, puts)
             if not records:
                 return
         began, before = self._meter.clock(), compaction.removed

@@ -13,11 +13,11 @@ from itertools import repeat
 from operator import attrgetter
 from typing import Any, Final
 
-from kvstore.member.state import mvcc, ranges
+from kvstore.member.state import ranges
 from kvstore.member.state.key_ranges import KeyRange, key_range
 from kvstore.member.state.mvcc import Keyspace
 from kvstore.member.state.ranges import Pieces
-from kvstore.member.state.records import key_of
+from kvstore.member.state.records import bound, key_of
 from kvstore.member.state.write_buffer import Latest
 from kvstore.pb.etcdserverpb_pb2 import Compare, RangeResponse
 from kvstore.pb.internal_pb2 import ComparedRange
@@ -32,9 +32,9 @@ def all_true(
 ) -> Pieces[bool]:
     """Whether all compares are true at a revision. marks: adds to those of ranges how far they are."""
     for number, compare in enumerate(compares):
+        if number and (compare.range_end or keyspace.has_read_much()):
+            yield
         if compare.range_end:
-            if number:
-                yield
             holds = yield from _is_true_in_range(keyspace, compare, now, marks)
         else:
             kv = keyspace.get(compare.key, ranges.past(keyspace, now))
@@ -113,12 +113,14 @@ def _is_still_true(
     """Whether the compare is true of those keys that were put after a revision, and exist. Compaction leaves the
     versions that can be read at `now`."""
     start, end = keys
-    for records in keyspace.changes(since, now):
+    for records, has_more in keyspace.changes(bound(since), now):
         for record in records:
             key = key_of(record)
             if start <= key and (end is None or key < end) and not _is_true_at(keyspace, compare, key, now):
                 return False
-        if len(records) == mvcc.CHANGES_AT_ONCE:
+            if keyspace.has_read_much():
+                yield
+        if has_more:
             yield
     return True
 

@@ -70,9 +70,13 @@ class Preparation:
         lease = self._lessor.get(self.selection.lease)
         if lease is not None:
             for some in (yield from keys_in_order(lease)).pieces():
-                keys = [key for key in some if key not in self._written]
-                self.tombstones.append(keys, self._keyspace.newest(keys))
-                yield
+                left = some
+                while left:
+                    keys = [key for key in left if key not in self._written]
+                    records = self._keyspace.newest(keys)
+                    self.tombstones.append(keys[: len(records)], records)
+                    left = keys[len(records) :]
+                    yield
 
     def written(self, key: bytes) -> None:
         start, end = self.selection.start, self.selection.end
@@ -99,6 +103,8 @@ class Preparation:
             latest = self._keyspace.current(key)
             if latest is not None and latest.version and self.selection.lease in (0, latest.lease):
                 self.tombstones.add(key, latest.record)
+            if self._keyspace.has_read_much():
+                return
 
     def shares_keys_with(self, placed: Tombstones) -> bool:
         """May be true where it does not."""
@@ -124,7 +130,9 @@ class Deletions:
         if not selection.lease:
             return self._keyspace.has_more_than(LARGE, selection.start, selection.end)
         lease = self._lessor.get(selection.lease)
-        return lease is not None and len(lease.keys) > (LARGE.keys_max or 0)
+        return lease is not None and (
+            len(lease.keys) > (LARGE.keys_max or 0) or self._keyspace.are_large(lease.keys)
+        )
 
     # Before the log entry
 

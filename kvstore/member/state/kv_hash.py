@@ -6,18 +6,15 @@ take a second, so they are read a slice at a time. Pure.
 
 from __future__ import annotations
 
-import zlib
 from dataclasses import dataclass
-from itertools import islice
 from typing import Final, NamedTuple
 
 from kvstore import errors
 from kvstore.member.state.mvcc import Keyspace
 from kvstore.member.state.ranges import Pieces
-from kvstore.member.state.records import FLAGS_AT, REVISION, Buffer, bound, main_of
+from kvstore.member.state.reader import fast_crc32
+from kvstore.member.state.records import FLAGS_AT, Buffer, bound, main_of
 
-HASHED_AT_ONCE: Final = 200
-"""Versions."""
 KEPT_MAX: Final = 10
 
 
@@ -57,7 +54,8 @@ class CompactedHashes:
         for each in self._begun:
             if own <= each.end:
                 if own > each.last:
-                    each.value = zlib.crc32(rest[FLAGS_AT - 12 :], zlib.crc32(own, each.value))
+                    crc32 = fast_crc32()
+                    each.value = crc32(rest[FLAGS_AT - 12 :], crc32(own, each.value))
                     each.last = own
                 return
 
@@ -78,19 +76,11 @@ def hash_in_pieces(keyspace: Keyspace, revision: int = 0, begun: Begun | None = 
     held = main_of(last) - (begun is not None)
     keyspace.hold(held)
     try:
-        while True:
-            # The first may be the last one of before.
-            records = list(islice(keyspace.history(*REVISION.unpack(last)), HASHED_AT_ONCE + 1))
-            is_end = len(records) <= HASHED_AT_ONCE or main_of(records[-1]) > revision
-            while records and main_of(records[-1]) > revision:
-                records.pop()
-            hashed = [
-                part for record in records if record[:12] > last for part in (record[:12], record[FLAGS_AT:])
-            ]
-            value = zlib.crc32(b"".join(hashed), value)
-            if is_end:
-                return KvHash(value, compact_revision, revision)
-            last = records[-1][:12]
-            yield
+        for records, has_more in keyspace.changes(last, revision):
+            hashed = [part for record in records for part in (record[:12], record[FLAGS_AT:])]
+            value = fast_crc32()(b"".join(hashed), value)
+            if has_more:
+                yield
+        return KvHash(value, compact_revision, revision)
     finally:
         keyspace.release(held)

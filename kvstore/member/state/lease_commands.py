@@ -88,7 +88,7 @@ class LeaseCommands:
                 if lease is not None and lease.session == session and grant in (0, lease.grant_index):
                     yield from self._end_lease(lease_id)
                     self._keyspace.end()  # the next lease gets a revision of its own
-                if not number % LEASES_AT_ONCE:
+                if not number % LEASES_AT_ONCE or self._keyspace.has_read_much():
                     yield
         return b""
 
@@ -112,11 +112,12 @@ class LeaseCommands:
         if lease is None:
             raise errors.LeaseNotFound
         place = lease_place(lease_id)
-        if len(lease.keys) > DELETED_AT_ONCE:
+        keys = sorted(lease.keys) if len(lease.keys) <= DELETED_AT_ONCE else []
+        records = self._keyspace.newest(keys) if keys else []
+        if len(records) < len(lease.keys):
             yield from self._keys.deletions.apply(Selection(lease=lease_id))
-        elif lease.keys:
-            keys = sorted(lease.keys)
-            self._keyspace.delete(keys, self._keyspace.newest(keys))
+        elif keys:
+            self._keyspace.delete(keys, records)
             attached = [(LEASE_KEYS, place_of_name(place, key, SHORT_MAX)) for key in keys]
             self._write_buffer.filling.operations.update(dict.fromkeys(attached))
         self._write_buffer.filling.operations[LEASES, place] = None

@@ -15,7 +15,7 @@ from typing import Final
 from kvstore.member.state import tables
 from kvstore.member.state.auth import is_enabled
 from kvstore.member.state.meters import StateMeter
-from kvstore.member.state.mvcc import Keyspace
+from kvstore.member.state.mvcc import Keyspace, some_of
 from kvstore.member.state.readable import Readable
 from kvstore.member.state.reader import Reader
 from kvstore.member.state.records import REVISION, main_of
@@ -43,14 +43,8 @@ def unstored(keyspace: Keyspace, after: int) -> Changes | None:
 
 
 def _few(records: Iterable[bytes]) -> list[bytes] | None:
-    found: list[bytes] = []
-    size = 0
-    for record in records:
-        found.append(record)
-        size += len(record)
-        if size > BYTES_MAX or len(found) > RECORDS_MAX:
-            return None
-    return found
+    found, is_cut = some_of(records, RECORDS_MAX + 1, BYTES_MAX + 1)
+    return None if is_cut else found
 
 
 class Mirror(Readable):

@@ -16,7 +16,8 @@ import contextlib
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import islice
+from functools import partial
+from itertools import accumulate, islice
 from typing import Any, Final, NamedTuple
 
 from kvstore.member.state.key_counts import KeyCounts
@@ -55,7 +56,9 @@ UNDONE_MAX: Final = 2_000
 us."""
 PAST_COUNTS_MAX: Final = 4
 CHANGES_AT_ONCE: Final = 200
-EXISTING_BYTES_MAX: Final = 1 << 20
+UNDONE_BYTES_MAX: Final = 2 << 20
+READ_BYTES_MAX: Final = 512 << 10
+"""Of the records that one step of a long work reads, however few they are: a millisecond."""
 UNBOUNDED_KEYS: Final = 1 << 62
 UNSTORED_MAX: Final = 500
 """If the write buffer has more keys of a range than this, it should be stored soon, for the next reader."""
@@ -105,6 +108,8 @@ class Keyspace:
         self.key_count = key_count  # number of existing keys
         self.meter = meter or StateMeter()
         self.compact_revision = compact_revision
+        self.bytes_left = READ_BYTES_MAX
+        """Of single records, that the current step may read."""
         self.committed_revision = revision  # up to which the store has everything
         self.listener: Listener | None = None
         self.on_write: Callable[[bytes], None] | None = None
@@ -245,11 +250,34 @@ class Keyspace:
         """Superseded versions may be removed up to here."""
         return min(self.committed_revision, *self._held) if self._held else self.committed_revision
 
+    def begin_step(self) -> None:
+        self.bytes_left = READ_BYTES_MAX
+
+    def has_read_much(self) -> bool:
+        """Whether a step that reads key after key should end, because their values are large. Begins the next one."""
+        if self.bytes_left > 0:
+            return False
+        self.begin_step()
+        return True
+
     def newest(self, keys: list[bytes]) -> list[bytes]:
-        """The newest records of keys that exist."""
+        """The newest records of keys that exist. Only of the first ones if they are large."""
         found = self._write_buffer.latest_of(keys)
-        found |= self._store.latest_of([key for key in keys if key not in found])
-        return [found[key] for key in keys]
+        if self._store.has_large_values():
+            each = (found.get(key) or self._store.latest_of([key])[key] for key in keys)
+            records = some_of(each, len(keys), READ_BYTES_MAX)[0]
+        else:
+            found |= self._store.latest_of([key for key in keys if key not in found])
+            records = [found[key] for key in keys]
+        self.bytes_left -= sum(map(len, records))
+        return records
+
+    def are_large(self, keys: Iterable[bytes]) -> bool:
+        """Whether newest() would return only some of these few thousand."""
+        if not self._store.has_large_values():
+            return False
+        listed = list(keys)
+        return len(listed) > 1 and len(self.newest(listed)) < len(listed)
 
     def current(self, key: bytes) -> Latest | None:
         """The newest version, which may be a tombstone (version 0)."""
@@ -257,7 +285,10 @@ class Keyspace:
         if found is not None:
             return found
         record = self._store.latest(key)
-        return None if record is None else decoded(record)
+        if record is None:
+            return None
+        self.bytes_left -= len(record)
+        return decoded(record)
 
     def get(self, key: bytes, revision: int | None = None) -> Buffer | None:
         """The KeyValue bytes of a key at a revision (None: newest). None if it does not exist."""
@@ -267,7 +298,10 @@ class Keyspace:
         record: Buffer | None = self._store.latest(key) if found is None else found.record
         if record is not None and revision is not None:
             record = version_at(record, bound(revision), self.version)
-        return None if record is None or record[FLAGS_AT] else record[KV_AT:]
+        if record is None or record[FLAGS_AT]:
+            return None
+        self.bytes_left -= len(record)
+        return record[KV_AT:]
 
     def scan(
         self, start: bytes, end: bytes | None, revision: int | None = None
@@ -340,23 +374,22 @@ class Keyspace:
         """The number of keys with start <= key < end at a revision (None: now)."""
 
         def keys_in(first: bytes, last: bytes | None) -> Iterator[bytes]:
-            return (key for key, _ in self.scan(first, last, revision))
+            return (key for key, exists in self._look(revision, first, last) if exists)
 
         return self._counts_at(revision).count(start, end, keys_in)
 
     def learn(self, start: bytes, end: bytes | None, revision: int | None, keys_max: int) -> bytes | None:
         """Prepares a fast count() by visiting up to keys_max keys. Returns where to continue, None at the end. Needed
         because a range may have millions of keys, and every page of a listing includes the total count."""
+        return self._counts_at(revision).learn(start, end, partial(self._look, revision), keys_max)
 
+    def _look(self, revision: int | None, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bool]]:
+        """(key, whether it exists at a revision). Copies no large value."""
         if self._hides and revision is None:
             revision = self.revision
-
-        def look(first: bytes, last: bytes | None) -> Iterator[tuple[bytes, bool]]:
-            highest = None if revision is None else bound(revision)
-            for key, record in self._newest(first, last, to_count=True):
-                yield key, not (record if highest is None else self.as_of(record, highest))[FLAGS_AT]
-
-        return self._counts_at(revision).learn(start, end, look, keys_max)
+        highest = None if revision is None else bound(revision)
+        for key, record in self._newest(start, end, to_count=True):
+            yield key, not (record if highest is None else self.as_of(record, highest))[FLAGS_AT]
 
     def settle_counts(self) -> bool:
         """Takes some keys of delete_many() off the counts. Returns whether there were any."""
@@ -373,8 +406,8 @@ class Keyspace:
             return self._counts
         counts = self._past_counts.get(revision)
         if counts is None:
-            later = list(islice(self.history(revision + 1), UNDONE_MAX + 1))
-            if len(later) > UNDONE_MAX:
+            later, is_cut = some_of(self.history(revision + 1), UNDONE_MAX + 1, UNDONE_BYTES_MAX)
+            if is_cut:
                 counts = KeyCounts()
             else:
                 counts = self._counts.copy()
@@ -394,7 +427,7 @@ class Keyspace:
         records: list[bytes] = []
         size = 0
         for visited, (key, record) in enumerate(self._newest(start, end)):
-            if visited == keys_max or size >= EXISTING_BYTES_MAX:
+            if visited == keys_max or size >= READ_BYTES_MAX:
                 return keys, records, key
             if not record[FLAGS_AT]:
                 keys.append(key)
@@ -405,8 +438,8 @@ class Keyspace:
     def has_more_than(self, bounds: Bounds, start: bytes, end: bytes | None) -> bool:
         """Whether a range has more to visit. Deleted keys count until they are compacted."""
         newest = self._newest(start, end, to_count=True)
-        size = sum([len(record) for _, record in islice(newest, bounds.keys_max)])
-        return size > bounds.bytes_max or next(newest, None) is not None
+        sizes = accumulate(len(record) for _, record in islice(newest, bounds.keys_max))
+        return any(size > bounds.bytes_max for size in sizes) or next(newest, None) is not None
 
     def version(self, position: bytes) -> bytes | None:
         """The record at a position; None if it has been removed."""
@@ -423,16 +456,21 @@ class Keyspace:
                 yield b"".join((own, rest))
         yield from self._write_buffer.history(position)
 
-    def changes(self, since: int, now: int) -> Iterator[list[bytes]]:
-        """The records after a revision, up to one that is held, a few hundred at a time. Others may write in
-        between."""
-        main, sub, highest = since + 1, 0, bound(now)
-        while records := [
-            record for record in islice(self.history(main, sub), CHANGES_AT_ONCE) if record[:12] <= highest
-        ]:
-            yield records
-            main, sub = REVISION.unpack_from(records[-1])
-            sub += 1
+    def changes(self, after: bytes, now: int) -> Iterator[tuple[list[bytes], bool]]:
+        """The records after a position, up to a revision that is held: at most a few hundred at a time, and whether
+        more may follow. Others may write in between."""
+        highest, has_more = bound(now), True
+        while has_more:
+            following = (int.from_bytes(after, "big") + 1).to_bytes(REVISION.size, "big")
+            records, has_more = some_of(
+                self.history(*REVISION.unpack(following)), CHANGES_AT_ONCE, READ_BYTES_MAX
+            )
+            while records and records[-1][:12] > highest:
+                records.pop()
+                has_more = False
+            yield records, has_more
+            if has_more:
+                after = records[-1][:12]
 
     def tombstones(self, deleted: Deleted) -> Iterator[bytes]:
         """Their records. The revision before must be held. Others may write in between."""
@@ -463,6 +501,17 @@ class Keyspace:
         above = next(upper, None)
         stored = self._store.keys(start, end, to_count=to_count)
         return stored if above is None else _merged(above, upper, stored)
+
+
+def some_of(records: Iterable[bytes], count_max: int, bytes_max: int) -> tuple[list[bytes], bool]:
+    """The first ones, up to the one that reaches a limit, and whether one does."""
+    found: list[bytes] = []
+    for record in records:
+        found.append(record)
+        bytes_max -= len(record)
+        if bytes_max <= 0 or len(found) >= count_max:
+            return found, True
+    return found, False
 
 
 def _merged(

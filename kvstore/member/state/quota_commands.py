@@ -15,7 +15,7 @@ from kvstore.member.state.key_ranges import prefix_range
 from kvstore.member.state.mvcc import CHANGES_AT_ONCE, Keyspace
 from kvstore.member.state.quotas import PREFIX_BYTES_MAX, QUOTAS_MAX, Quota, Quotas, pair_size
 from kvstore.member.state.ranges import Pieces
-from kvstore.member.state.records import QUOTAS, key_of
+from kvstore.member.state.records import QUOTAS, bound, key_of
 from kvstore.member.state.write_buffer import WriteBuffer
 from kvstore.pb.internal_pb2 import QuotaCount
 from kvstore.pb.quota_pb2 import (
@@ -112,12 +112,12 @@ def _add_changes(keyspace: Keyspace, prefix: bytes, counted: QuotaCount) -> Piec
     """Brings what was counted at an earlier revision up to date."""
     changed: dict[bytes, None] = {}
     revision = counted.revision
-    for records in keyspace.changes(revision, keyspace.revision):
+    for records, _ in keyspace.changes(bound(revision), keyspace.revision):
         changed |= dict.fromkeys(key for key in map(key_of, records) if key.startswith(prefix))
         yield
     for number, key in enumerate(changed, 1):
         before, after = keyspace.get(key, revision), keyspace.get(key)
         counted.keys += (after is not None) - (before is not None)
         counted.bytes += pair_size(after) - pair_size(before)
-        if not number % CHANGES_AT_ONCE:
+        if not number % CHANGES_AT_ONCE or keyspace.has_read_much():
             yield

@@ -197,6 +197,8 @@ class Quotas:
         for kind, put in steps:
             if kind == "request_put" and not put.ignore_value and self.innermost(put.key):
                 self._grow(grown, put.key, *growth(put.key, len(put.value), keyspace.current(put.key)))
+                if keyspace.has_read_much():
+                    yield
         if not any(self._by_prefix[prefix].exceeded(*grown[prefix]) for prefix in grown):
             return
         for keys, records in _doomed(keyspace, steps):

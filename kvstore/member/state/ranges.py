@@ -13,8 +13,9 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Any, Final, TypeVar, cast
 
 from kvstore import errors
+from kvstore.member.state import sorting
 from kvstore.member.state.key_ranges import Bounds, key_range
-from kvstore.member.state.mvcc import Keyspace
+from kvstore.member.state.mvcc import Keyspace, some_of
 from kvstore.member.state.protobuf import PAIR_HEADS, varint
 from kvstore.member.state.records import KV_AT, Buffer
 from kvstore.member.state.sorting import Sorted
@@ -213,10 +214,12 @@ class Gathering:
         """The encoded response. count: the number of keys in the range."""
         parts = self._parts
         if self._chosen is not None:
-            for number, kvs in enumerate(self._chosen.pieces()):
-                if number:
-                    yield
+            chosen, has_more = self._chosen.items(), True
+            while has_more:
+                kvs, has_more = some_of(chosen, sorting.MERGED_AT_ONCE, PARSED_PIECE.bytes_max)
                 parts.append(self._encoded(kvs))
+                if has_more:
+                    yield
         total = self._passed if self._chosen is not None or self._is_filtered else count
         parts.append(_tail(0 < self._request.limit < total, count))
         return parts

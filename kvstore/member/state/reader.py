@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from itertools import accumulate, islice
 from operator import itemgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 from zlib import crc32
 
 from kvstore.member.state.checksums import CHECK_SIZE, Damaged, is_vouched_for
@@ -46,6 +46,8 @@ _CHECKED_TOGETHER_BYTES: Final = 64 << 10
 _LARGE_BYTES: Final = 4 << 10
 _FIRST_BATCH: Final = 8
 _BATCH_MAX: Final = 128
+_FEW_PAGES: Final = 128
+Item = TypeVar("Item", bound=tuple[Buffer, Buffer])
 
 
 class Sizes(NamedTuple):
@@ -66,7 +68,7 @@ class Reader:
         self._copying = env.begin()
         self._keys = tables[KEYS]
         self._history, self._checks = tables[HISTORY], tables[CHECKS]
-        self._places: int | None = None
+        self._key_stat: dict[str, int] | None = None
         self._cache = RangeCache()  # of what _copying sees
         self._gap = b"", b""  # there is no key between these two
 
@@ -79,7 +81,7 @@ class Reader:
             self.env.set_mapsize(self.env.info()["map_size"])
         self._txn = self.env.begin(buffers=True)
         self._copying = self.env.begin()
-        self._places = None
+        self._key_stat = None
         self._gap = b"", b""
         self._cache.clear()
 
@@ -95,7 +97,7 @@ class Reader:
                 if not self._gap[0] < key < self._gap[1]:
                     self._check_gap(key)
                 return None
-            record = stored[:-CHECK_SIZE] if stored and not crc32(stored) else bytes(self._whole(stored))
+            record = stored[:-CHECK_SIZE] if stored and not _crc32_of(stored) else bytes(self._whole(stored))
             if not record.startswith(key, KV_AT + 2 + (len(key) > 0x7F)):
                 raise Damaged(f"{key!r} leads to another key")
             return record
@@ -134,7 +136,7 @@ class Reader:
 
     def _whole(self, stored: Buffer) -> Buffer:
         """The record without its check. Raises Damaged."""
-        if stored and not crc32(stored):
+        if stored and not _crc32_of(stored):
             return stored[:-CHECK_SIZE]
         if is_vouched_for(self._txn, self._tables):
             raise Damaged(f"the newest version of {_name(stored)} is not as it was written")
@@ -156,7 +158,7 @@ class Reader:
         if rest is None and check is None:
             return None
         record = b"".join((position, rest or b""))
-        if crc32(check or b"", crc32(record)):
+        if crc32(check or b"", _crc32_of(record)):
             raise Damaged(f"the version at {position.hex()} is not as it was written")
         return record
 
@@ -170,7 +172,7 @@ class Reader:
             return
         stored, batch = cursor.iternext(), 1
         # Most is done for a batch at once, because a range may have a million keys.
-        while items := list(islice(stored, batch)):
+        while items := self._batch(stored, batch, _CHECKED_TOGETHER_BYTES):
             size = sum(map(len, map(_RECORD_OF, items)))
             found = self._whole_items(items, size, to_count)
             if is_bucket(items[0][0]):  # the first may have keys before the start
@@ -240,7 +242,7 @@ class Reader:
         while visits and (not limit or len(pairs.keys) < limit):
             wanted = min(batch, visits, limit - len(pairs.keys) if limit else batch)
             # Each step is done for all of them at once, which takes less time than a loop over them.
-            items: list[tuple[bytes, bytes]] = list(islice(stored, wanted))
+            items: list[tuple[bytes, bytes]] = self._batch(stored, wanted, bytes_left)
             if not items:
                 return pairs
             visits -= len(items)
@@ -273,7 +275,7 @@ class Reader:
                 return pairs
             bytes_left -= len(whole)
             # As many as fit, if they are as large as these. Few at first, because most ranges are short.
-            batch = max(1, min(4 * batch, _BATCH_MAX, 1 + bytes_left * wanted // (len(whole) + 1)))
+            batch = max(1, min(4 * batch, _BATCH_MAX, 1 + bytes_left * len(items) // (len(whole) + 1)))
         if limit and len(pairs.keys) == limit:
             pairs.cut(limit)
         else:
@@ -286,11 +288,12 @@ class Reader:
         versions, checks = self._from(self._history, position), self._from(self._checks, position)
         batch = _FIRST_BATCH
         while True:
-            some, listed = list(islice(versions, batch)), list(islice(checks, batch))
+            some = _batch(versions, batch, _CHECKED_TOGETHER_BYTES)
+            listed = list(islice(checks, len(some) or 1))
             if not some and not listed:
                 return
             parts = [part for (own, rest), (_, check) in zip(some, listed) for part in (own, rest, check)]
-            if [own for own, _ in some] != [own for own, _ in listed] or crc32(b"".join(parts)):
+            if [own for own, _ in some] != [own for own, _ in listed] or _crc32_of(b"".join(parts)):
                 raise Damaged(f"the history from {(some or listed)[0][0].hex()} on is not as it was written")
             for own, rest in some:
                 yield bytes(own), rest
@@ -340,9 +343,22 @@ class Reader:
 
     def places(self) -> int:
         """The number of LMDB keys in the key table, which include deleted keys."""
-        if self._places is None:
-            self._places = int(self._copying.stat(self._keys)["entries"])
-        return self._places
+        return self._stat_of_keys()["entries"]
+
+    def has_large_values(self) -> bool:
+        """Whether the records with pages of their own are too many to be read at once."""
+        return self._stat_of_keys()["overflow_pages"] > _FEW_PAGES
+
+    def _stat_of_keys(self) -> dict[str, int]:
+        if self._key_stat is None:
+            self._key_stat = self._copying.stat(self._keys)
+        return self._key_stat
+
+    def _batch(self, stored: Iterator[Item], count_max: int, bytes_max: int) -> list[Item]:
+        """The next entries of the key table."""
+        if self.has_large_values():
+            return _batch(stored, count_max, bytes_max)
+        return list(islice(stored, count_max))
 
     def count_keys(self) -> int:
         """The number of existing keys. Visits each: 0.3 s for a million."""
@@ -364,7 +380,18 @@ class Reader:
         return Sizes(int(used * page), stored * page)
 
 
-def _crc32_of(whole: bytes) -> int:
+def _batch(stored: Iterator[Item], count_max: int, bytes_max: int) -> list[Item]:
+    """The next entries, up to the one with which their records reach bytes_max."""
+    items: list[Item] = []
+    for item in islice(stored, count_max):
+        items.append(item)
+        bytes_max -= len(item[1])
+        if bytes_max <= 0:
+            break
+    return items
+
+
+def _crc32_of(whole: Buffer) -> int:
     return crc32(whole) if len(whole) < _LARGE_BYTES else fast_crc32()(whole)
 
 

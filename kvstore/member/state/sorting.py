@@ -4,7 +4,9 @@ Pure."""
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, cast
@@ -13,7 +15,10 @@ MERGED_AT_ONCE: Final = 200
 """Items: a fifth of a millisecond, and about twice as much for a reply with them."""
 RUN_MIN: Final = 2_500
 """A shorter run takes the next items, too: the first step of a merge visits every run, 5 ms for a thousand."""
+INSERTED_MAX: Final = 32
+"""So few are inserted into their run. Their keys may be large, and a sort compares all of the run again."""
 _SORT_KEY: Final = itemgetter(0)
+_ITEM: Final = itemgetter(1)
 
 
 def _taken(items: list[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
@@ -35,15 +40,29 @@ class Sorted:
     def add(self, items: list[tuple[Any, Any]]) -> None:
         """Adds some, at most a few thousand. Takes the list over. With a small limit no more than that are kept."""
         runs, limit = self.runs, self._limit
-        if runs and len(runs[-1]) < RUN_MIN:
-            items = runs.pop() + items
-        items.sort(key=_SORT_KEY, reverse=self._descending)
+        run = runs.pop() if runs and len(runs[-1]) < RUN_MIN else []
+        if len(items) <= INSERTED_MAX:
+            for item in items:
+                run.insert(bisect_left(run, True, key=partial(self._is_after, item[0])), item)
+            items = run
+        else:
+            items = run + items
+            items.sort(key=_SORT_KEY, reverse=self._descending)
         if limit:
             del items[limit:]
         runs.append(items)
 
+    def _is_after(self, sort_key: Any, other: tuple[Any, Any]) -> bool:
+        return bool(other[0] < sort_key if self._descending else other[0] > sort_key)
+
     def pieces(self) -> Iterator[list[Any]]:
         """The items, MERGED_AT_ONCE at a time. To be read once, in as many iterations of the event loop."""
+        items = self.items()
+        while piece := list(islice(items, MERGED_AT_ONCE)):
+            yield piece
+
+    def items(self) -> Iterator[Any]:
+        """To be read once."""
         runs = [_taken(run) for run in self.runs]
         # The type of merge() has no argument for items that can only be compared by a key.
         merged = (
@@ -53,5 +72,4 @@ class Sorted:
         )
         if self._limit:
             merged = islice(merged, self._limit)
-        while piece := [item for _, item in islice(merged, MERGED_AT_ONCE)]:
-            yield piece
+        return map(_ITEM, merged)

@@ -10,8 +10,9 @@ All others run in pieces.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore import errors
@@ -47,6 +48,8 @@ RANGE_COST: Final = 16 << 10
 """Counted for each range on top of the bytes of its reply, to limit how many are read in one event-loop iteration."""
 AT_ONCE_MAX: Final = 200
 """Most operations that run in one iteration of the event loop: 2 ms."""
+ADMITTED_AT_ONCE: Final = 4
+"""The same where there are quotas, which look at each value that is replaced."""
 
 
 class LateRange(NamedTuple):
@@ -164,7 +167,7 @@ def run(writer: KeyCommands, payload: bytes) -> bytes | Pieces[bytes | LateReply
         return _run(writer, TxnRequest.FromString(payload))
 
 
-def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
+def _run_plain(writer: KeyCommands, payload: bytes) -> bytes | Pieces[bytes | LateReply]:
     """run() without protobuf. Raises NotPlain before anything is written."""
     keyspace = writer.keyspace
     at, size = 0, len(payload)
@@ -174,6 +177,8 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
     while at < size and payload[at] == COMPARE:
         key, target, result, wanted, at = plain_compare(payload, at)
         if succeeded:
+            if compared and keyspace.bytes_left <= 0:
+                raise NotPlain
             compared, latest = key, keyspace.current(key)
             succeeded = is_plain_true(latest, target, result, wanted)
     branch = SUCCESS
@@ -194,29 +199,52 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
         if not writer.lease_exists(lease):
             raise errors.LeaseNotFound
     parts = [_SUCCEEDED] if succeeded else []
-    for kind, key, value, lease in steps:
-        if kind == PUT:
+    for number, (kind, key, value, lease) in enumerate(steps):
+        if number and keyspace.bytes_left <= 0:
+            return _rest(
+                keyspace, parts, [partial(_run_plain_step, writer, *each) for each in steps[number:]]
+            )
+        if kind == PUT:  # without a further call
             writer.write_pair(key, value, lease, latest if key == compared else keyspace.current(key))
             parts.append(_response(_PUT, keyspace.read_revision, b""))
-        elif kind == GET:
-            keyspace.meter.ranges += 1
-            parts.append(_response(_RANGE, keyspace.read_revision, ranges.answer_get(keyspace, key)))
         else:
-            body = writer.write_delete(key, False)
-            parts.append(_response(_DELETE, keyspace.read_revision, body))
+            parts.append(_run_plain_step(writer, kind, key, value, lease))
     return b"".join(parts)
+
+
+def _run_plain_step(writer: KeyCommands, kind: int, key: bytes, value: bytes, lease: int) -> bytes:
+    keyspace = writer.keyspace
+    if kind == GET:
+        keyspace.meter.ranges += 1
+        return _response(_RANGE, keyspace.read_revision, ranges.answer_get(keyspace, key))
+    if kind == PUT:
+        writer.write_pair(key, value, lease, keyspace.current(key))
+        return _response(_PUT, keyspace.read_revision, b"")
+    body = writer.write_delete(key, False)
+    return _response(_DELETE, keyspace.read_revision, body)
+
+
+def _rest(keyspace: Keyspace, parts: Parts, steps: list[Callable[[], bytes]]) -> Pieces[bytes | LateReply]:
+    """Goes on with a transaction whose keys have turned out to have large values. parts: the response so far."""
+    reply = LateReply()
+    reply.parts += parts
+    for step in steps:
+        if keyspace.has_read_much():
+            yield
+        reply.parts.append(step())
+    return reply.body()
 
 
 def _run(writer: KeyCommands, request: TxnRequest) -> bytes | Pieces[bytes | LateReply]:
     keyspace = writer.keyspace
     succeeded = True
-    for compare in request.compare:
-        if compare.range_end:
+    for number, compare in enumerate(request.compare):
+        if compare.range_end or (number and keyspace.bytes_left <= 0):
             return _in_pieces(writer, request)
         if succeeded and not is_true(keyspace, compare):
             succeeded = False
     ops = request.success if succeeded else request.failure
-    if len(ops) > AT_ONCE_MAX:
+    if len(ops) > (AT_ONCE_MAX if keyspace.quotas is None else ADMITTED_AT_ONCE):
         return _in_pieces(writer, request)
     steps: list[tuple[str, Any]] = []
     for op in ops:
@@ -231,7 +259,9 @@ def _run(writer: KeyCommands, request: TxnRequest) -> bytes | Pieces[bytes | Lat
     if keyspace.quotas is not None:
         ranges.finish(keyspace.quotas.admit_txn(keyspace, steps))
     parts = [_SUCCEEDED] if succeeded else []
-    for kind, step in steps:
+    for number, (kind, step) in enumerate(steps):
+        if number and keyspace.bytes_left <= 0:
+            return _rest(keyspace, parts, [partial(_run_step, writer, *each) for each in steps[number:]])
         parts.append(_run_step(writer, kind, step))
     return b"".join(parts)
 
@@ -338,6 +368,7 @@ class _PathRunner:
                 else:
                     reply.parts.append(_run_step(self._writer, kind, step))
             is_long = kind != "request_put" and (kind == "request_txn" or step.range_end)
+            is_long = is_long or keyspace.has_read_much()
             if (is_long and number < len(path.steps)) or not number % AT_ONCE_MAX:
                 yield
         return reply

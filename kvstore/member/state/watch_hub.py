@@ -407,9 +407,10 @@ class WatchHub:
         return size
 
     def _read(self, reading: _Slice) -> bool:
-        """Reads up to READ_AT_ONCE records of a slice. Returns whether it is complete. It ends before the next revision
-        after enough revisions or SLICE_BYTES."""
+        """Reads up to READ_AT_ONCE records or SLICE_BYTES of a slice. Returns whether it is complete. It ends before
+        the next revision after enough revisions or SLICE_BYTES."""
         history, index, found = self._history, self._behind_index, reading.found
+        size_max = reading.size + SLICE_BYTES
         for read, record in enumerate(history.history(*REVISION.unpack(reading.position))):
             main = main_of(record)
             if main != reading.last:
@@ -417,7 +418,7 @@ class WatchHub:
                 if reading.revisions >= enough or reading.size >= SLICE_BYTES:
                     return True
                 reading.last, reading.revisions = main, reading.revisions + 1
-            if read == READ_AT_ONCE:
+            if read == READ_AT_ONCE or reading.size >= size_max:
                 reading.position = record[:12]
                 return False
             reading.size += len(record)
@@ -427,6 +428,7 @@ class WatchHub:
                 if kv is None:
                     kv = record[KV_AT:]
                 prev = history.before(record) if group.prev_kv else None
+                reading.size += len(prev or b"")
                 events = found.get(group)
                 if events is None:
                     events = found[group] = []

@@ -9,7 +9,7 @@ from kvstore.member.api.kv import KvService
 from kvstore.member.api.lease import LeaseService
 from kvstore.member.api.maintenance import MaintenanceService
 from kvstore.member.api.quota import QuotaService
-from kvstore.member.state import kv_hash, lessor, ranges, sorting
+from kvstore.member.state import lessor, mvcc, ranges, sorting
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tests.fakes import FakeCall
@@ -62,7 +62,7 @@ def test_long_calls_take_many_turns(replica, name, monkeypatch):
         (ranges, "LEARNED_KEYS"),
         (lessor, "SORTED_AT_ONCE"),
         (sorting, "MERGED_AT_ONCE"),
-        (kv_hash, "HASHED_AT_ONCE"),
+        (mvcc, "CHANGES_AT_ONCE"),
     ):
         monkeypatch.setattr(module, limit, AT_ONCE)
     replica.machine.keyspace._counts = None

@@ -5,7 +5,7 @@ import pytest
 from kvstore import errors
 from kvstore.member.server import corruption_check
 from kvstore.member.server.corruption_check import UNKNOWN_MEMBER, corrupt_members, hash_in_slices
-from kvstore.member.state import kv_hash
+from kvstore.member.state import mvcc
 from kvstore.member.state.kv_hash import KvHash, hash_in_pieces
 from kvstore.member.state.ranges import finish
 from tests.unit.state.harness import Replica
@@ -45,7 +45,7 @@ def test_a_checksum_is_complete_though_its_revision_is_compacted_meanwhile(repli
     for number in range(20):
         replica.put(b"k", b"v%d" % number)
     before, early = replica.machine.hash_kv(), replica.machine.hash_kv(5)
-    monkeypatch.setattr(kv_hash, "HASHED_AT_ONCE", 3)
+    monkeypatch.setattr(mvcc, "CHANGES_AT_ONCE", 3)
     whole, late = (hash_in_pieces(replica.machine.keyspace, revision) for revision in (0, 5))
     next(whole)
     next(late)

@@ -18,6 +18,7 @@ def test_equals_sorted(runs, limit, descending, at_once):
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(sorting, "MERGED_AT_ONCE", at_once)
         patched.setattr(sorting, "RUN_MIN", at_once + 1)
+        patched.setattr(sorting, "INSERTED_MAX", 3)
         found, items = Sorted(descending=descending, limit=limit), list[tuple[int, int]]()
         for run in runs:
             added = [(key, len(items) + number) for number, key in enumerate(run)]

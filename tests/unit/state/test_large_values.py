@@ -1,0 +1,130 @@
+"""A step of a long work reads a few large values, and not as many as it would read of small ones."""
+
+import itertools
+import tracemalloc
+
+import pytest
+
+from kvstore.member.commands import Kind
+from kvstore.member.state import ranges
+from kvstore.member.state.deletions import Selection
+from kvstore.member.state.kv_hash import hash_in_pieces
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.internal_pb2 import LeaseExpire
+from tests.unit.state.harness import Replica, delete, get, put
+
+COUNT, VALUE_BYTES = 40, 300_000
+KEYS = [b"k%02d" % number for number in range(COUNT)]
+ALL = {"key": b"k", "range_end": b"l"}
+STEPS_MIN = COUNT // 4
+
+
+def value_of(key):
+    return key[::-1] * (VALUE_BYTES // len(key))
+
+
+def filled(folder, lease_of=lambda number: 1):
+    replica = Replica(folder)
+    replica.put(b"k")  # a small one says nothing of those that follow
+    for number, key in enumerate(KEYS, 1):
+        replica.grant(number)
+        replica.put(key, value_of(key), lease=lease_of(number))
+    replica.machine.flush()
+    return replica
+
+
+@pytest.fixture
+def replica(tmp_path):
+    made = filled(tmp_path)
+    yield made
+    made.machine.abandon()
+
+
+def applied(replica, *commands):
+    """The outcomes, after at least STEPS_MIN steps."""
+    steps = itertools.count()
+    outcomes = replica.apply(*commands, between=steps.__next__)
+    assert next(steps) >= STEPS_MIN
+    return outcomes
+
+
+def test_a_piece_of_a_range_copies_little_more_than_it_returns(replica):
+    tracemalloc.start()
+    try:
+        fields, _ = replica.machine.keyspace.first_fields(b"k", b"l", 0, None, ranges.PARSED_PIECE)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert len(fields) == 2 * 2
+    assert peak < 8 * VALUE_BYTES
+
+
+@pytest.mark.parametrize("order", ["ASCEND", "DESCEND"])
+def test_a_sorted_reply_is_made_in_parts(replica, order):
+    request = pb.RangeRequest(**ALL, sort_order=order, sort_target="VALUE")
+    _, parts = ranges.finish(ranges.in_pieces(replica.machine.keyspace, request))
+    assert max(map(len, parts)) < 2 * VALUE_BYTES
+    values = [kv.value for kv in pb.RangeResponse.FromString(b"".join(parts)).kvs]
+    assert values == sorted([b"", *map(value_of, KEYS)], reverse=order == "DESCEND")
+
+
+def test_hash(replica):
+    assert len(list(hash_in_pieces(replica.machine.keyspace))) >= STEPS_MIN
+
+
+def test_compaction(replica):
+    replica.compact(replica.machine.revision)
+    assert len(list(itertools.takewhile(bool, iter(replica.machine.turn, None)))) >= STEPS_MIN
+
+
+def test_a_count_at_an_earlier_revision_does_not_undo_all_that_followed(replica):
+    keyspace, read = replica.machine.keyspace, []
+    history = keyspace.history
+    keyspace.history = lambda *position: (read.append(1) or record for record in history(*position))
+    assert replica.range(**ALL, count_only=True, revision=3).count == 2
+    assert 0 < len(read) < STEPS_MIN
+
+
+def test_small_commands_that_replace_them(replica):
+    applied(replica, *[(Kind.PUT, pb.PutRequest(key=key, value=b"small")) for key in KEYS])
+    assert set(replica.values().values()) == {b"", b"small"}
+
+
+@pytest.mark.parametrize("options", [{}, {"prev_kv": True}])
+def test_a_transaction_that_replaces_and_deletes_them(replica, options):
+    before = replica.machine.revision
+    ops = [put(key, b"small", **options) for key in KEYS[::2]] + [delete(key) for key in KEYS[1::2]]
+    [(revision, body)] = applied(replica, (Kind.TXN, pb.TxnRequest(success=ops)))
+    assert (revision, len(pb.TxnResponse.FromString(body).responses)) == (before + 1, COUNT)
+    assert replica.values() == {b"k": b"", **dict.fromkeys(KEYS[::2], b"small")}
+
+
+def test_a_transaction_that_gets_them(replica):
+    [(_, body)] = applied(replica, (Kind.TXN, pb.TxnRequest(success=[put(b"a"), *map(get, KEYS)])))
+    got = [each.response_range.kvs[0].value for each in pb.TxnResponse.FromString(body).responses[1:]]
+    assert got == list(map(value_of, KEYS))
+
+
+def test_a_transaction_that_compares_them(replica):
+    compares = [pb.Compare(key=key, target="VERSION", version=1) for key in KEYS]
+    [(_, body)] = applied(replica, (Kind.TXN, pb.TxnRequest(compare=compares, success=[put(b"a")])))
+    assert pb.TxnResponse.FromString(body).succeeded
+
+
+def test_the_end_of_their_lease(replica, tmp_path):
+    """A member that has not stored them yet deletes them at once, with the same result."""
+    assert replica.machine.deletions.is_large(Selection(lease=1))
+    applied(replica, (Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=1)))
+    assert replica.values() == {b"k": b""}
+    other = Replica(tmp_path / "other")
+    other.log = replica.log
+    other.replay()
+    assert other.machine.hash_kv() == replica.machine.hash_kv()
+    other.machine.abandon()
+
+
+def test_the_expiry_of_a_lease_for_each(tmp_path):
+    replica = filled(tmp_path, lambda number: number)
+    applied(replica, (Kind.LEASE_EXPIRE, LeaseExpire(term=1, IDs=range(1, COUNT + 1))))
+    assert replica.values() == {b"k": b""}
+    replica.machine.abandon()
