@@ -38,7 +38,7 @@ STREAMS_OF_A_CONNECTION = 10
 LIMIT_S = 300.0
 ALL = {"key": b"k/", "range_end": b"k0"}
 LARGE = {"key": b"large/", "range_end": b"large0"}
-LARGE_BYTES, LARGE_LEASE = 200_000, 1 << 42
+LARGE_BYTES, LARGE_LEASE = 100_000, 1 << 42
 
 
 @dataclass(frozen=True)
@@ -50,6 +50,7 @@ class Sizes:
 
     @property
     def large_values(self):
+        """As many bytes as a reply with all keys has."""
         return self.keys // 1_000
 
     def __str__(self):

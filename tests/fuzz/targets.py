@@ -218,9 +218,8 @@ def _json():
                 value = json_mapping.parse(text)
                 for kind in kinds:
                     try:
-                        json_mapping.reply_json(
-                            kind, [json_mapping.to_message(value, kind).SerializeToString()]
-                        )
+                        encoded = json_mapping.to_message(value, kind).SerializeToString()
+                        list(json_mapping.reply_json(kind, [encoded]))
                     except json_mapping.BadRequest:
                         continue
         stream.end()

@@ -9,17 +9,20 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from functools import lru_cache
+from time import perf_counter
 from typing import NamedTuple
 
 from google.protobuf.message import Message
 
-from kvstore.member.http.json_mapping import reply_json
+from kvstore.member.http.json_mapping import WHOLE_BYTES_MAX, reply_json
 from kvstore.rpc import Status, StreamHandler
 from kvstore.shared.author import author
 from kvstore.shared.meters import NOBODY
+from kvstore.shared.time_slice import after_pause
 from kvstore.transport.wire.headers import DEADLINE_TEXT
 
-INLINE_BYTES_MAX = 16 << 10  # larger replies are converted to JSON in a thread
+SLICE_S = 0.001
 UNREAD_BYTES_MAX = 4 << 20  # unread replies, above which no further requests are read
 WriteLine = Callable[..., Awaitable[None]]
 """write(text, http): http is the status of the response, if this is its first line. Returns when there is room for
@@ -29,7 +32,7 @@ more. Raises OSError if the client has disconnected."""
 class Answer(NamedTuple):
     status: int
     text: str
-    parts: Sequence[bytes] = ()
+    parts: list[bytes] | None = None
     """Of the encoded message, if the status is OK."""
 
 
@@ -65,10 +68,10 @@ class UnaryHttpCall(HttpCall):
         go_on()
 
     def reply(self, message: bytes) -> None:
-        self._end(Answer(Status.OK, "", (message,)))
+        self._end(Answer(Status.OK, "", [message]))
 
     def reply_in_parts(self, parts: Sequence[bytes]) -> None:
-        self._end(Answer(Status.OK, "", parts))
+        self._end(Answer(Status.OK, "", list(parts)))
 
     def fail(self, status: int, message: str) -> None:
         self._end(Answer(status, message))
@@ -147,7 +150,7 @@ class StreamHttpCall(HttpCall):
             has_messages = bool(self._queue)
             while self._queue and not self.cancelled:
                 message = self._queue[0]
-                text = b"".join(await encoded(reply, message)).decode()
+                text = b"".join(await encoded(reply, [message])).decode()
                 await write(f'{{"result":{text}}}')
                 if self._queue:
                     self._queue.popleft()
@@ -162,8 +165,29 @@ class StreamHttpCall(HttpCall):
             await self._has_work.wait()
 
 
-async def encoded(kind: type[Message], *parts: bytes) -> list[bytes]:
-    """A reply as JSON, in parts. Large ones are converted in a thread, so that they do not block other calls."""
-    if sum(map(len, parts)) <= INLINE_BYTES_MAX:
-        return reply_json(kind, parts)
-    return await asyncio.get_running_loop().run_in_executor(None, reply_json, kind, parts)
+async def encoded(kind: type[Message], parts: list[bytes]) -> list[bytes]:
+    """A reply as JSON, in parts; takes the list over. A large one is converted in slices, one in an iteration of the
+    event loop. In a thread it would hold the GIL, for which the loop would wait after each of its system calls."""
+    if sum(map(len, parts)) <= WHOLE_BYTES_MAX:
+        return list(reply_json(kind, parts))
+    loop, texts = asyncio.get_running_loop(), reply_json(kind, parts)
+    found: list[bytes] = []
+    paused = asyncio.Event()
+    while True:
+        async with _converting(loop):
+            some, ends_at = [], perf_counter() + SLICE_S
+            for text in texts:
+                some.append(text)
+                if perf_counter() >= ends_at:
+                    break
+            if not some:
+                return found
+            found.append(b"".join(some))
+            paused.clear()
+            after_pause(paused.set, perf_counter, loop.call_soon)
+            await paused.wait()
+
+
+@lru_cache(1)
+def _converting(loop: asyncio.AbstractEventLoop) -> asyncio.Lock:
+    return asyncio.Lock()

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import TypeVar
 
 from aiohttp import web
@@ -134,10 +134,10 @@ class Gateway:
         answer = await call.answer()
         call.usage.calls += 1
         call.usage.received_bytes += len(body)
-        call.usage.sent_bytes += sum(map(len, answer.parts))
-        if answer.status:
+        if answer.parts is None:
             raise Refused(answer.status, answer.text)
-        return await encoded(binding.reply, *answer.parts)
+        call.usage.sent_bytes += sum(map(len, answer.parts))
+        return await encoded(binding.reply, answer.parts)
 
     async def _message(self, binding: Binding, text: bytes) -> bytes:
         """Converts a request from JSON to the encoded message for the service."""
@@ -271,7 +271,7 @@ class _ChunkedWriter:
         return self._response
 
 
-async def _response(request: web.Request, parts: Sequence[bytes]) -> web.StreamResponse:
+async def _response(request: web.Request, parts: list[bytes]) -> web.StreamResponse:
     """A reply of JSON. A large one is not copied as a whole, and waits for the client."""
     size = sum(map(len, parts))
     if size <= WRITTEN_AT_ONCE_MAX:
@@ -279,8 +279,9 @@ async def _response(request: web.Request, parts: Sequence[bytes]) -> web.StreamR
     response = web.StreamResponse()
     response.content_type, response.content_length = JSON, size
     await response.prepare(request)
-    for part in parts:
-        await response.write(part)
+    parts.reverse()
+    while parts:  # to free all at the end would take long
+        await response.write(parts.pop())
         await asyncio.sleep(0)  # write() does not wait for a client that reads fast enough
     await response.write_eof()
     return response

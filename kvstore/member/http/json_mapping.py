@@ -16,19 +16,23 @@ import base64
 import binascii
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any, TypeVar, cast
 
-from google.protobuf import json_format
+from google.protobuf import json_format, message_factory
 from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from kvstore.member.state.protobuf import end_of_field
+from kvstore.member.state.protobuf import end_of_field, head_of_field
 
 M = TypeVar("M", bound=Message)
-PIECE_BYTES = 64 << 10
-"""Of a reply, converted to JSON at once: a few milliseconds."""
+WHOLE_BYTES_MAX = 8 << 10
+PIECE_BYTES = 4 << 10
+"""A larger message is converted to JSON in pieces of this size: a millisecond, if they have many small fields."""
+BASE64_BYTES = 48 << 10  # a multiple of 3, so that only the last piece is padded
+_DIVISIBLE = (FieldDescriptor.TYPE_MESSAGE, FieldDescriptor.TYPE_BYTES)
+_HEAD_BYTES_MAX = 20  # of a field's tag and length
 DEPTH_MAX = 90  # of nested messages; protobuf's limit is 100
 
 _DIGITS = re.compile(r"-?[0-9]{1,20}")
@@ -70,39 +74,79 @@ def to_message(value: object, kind: type[M]) -> M:
     return message
 
 
-def reply_json(kind: type[Message], parts: Iterable[bytes]) -> list[bytes]:
-    """Converts an encoded reply, in parts that follow one another, to JSON, also in parts. In a thread it lets others
-    run: a single call of protobuf or json for 100 MB would keep them waiting for seconds."""
-    found: list[bytes] = []
-    open_list = ""  # the repeated field to which the last part belongs
-    for piece in _whole_fields(parts):
-        message = json_format.MessageToDict(kind.FromString(piece), preserving_proto_field_name=True)
-        for name, value in message.items():
+def reply_json(kind: type[Message], parts: list[bytes]) -> Iterator[bytes]:
+    """Converts an encoded reply, in parts that follow one another, to JSON: about a millisecond for each part of that.
+    Empties the list meanwhile, because to free all at the end would take long."""
+    return _object(kind, _Encoded(parts), sum(map(len, parts)))
+
+
+class _Encoded:
+    """Reads across the parts of a message."""
+
+    def __init__(self, parts: list[bytes]) -> None:
+        parts.reverse()
+        self._parts, self._data, self.at = parts, b"", 0
+
+    def peek(self, size: int) -> bytes:
+        missing, more = self.at + size - len(self._data), []
+        while missing > 0 and self._parts:
+            more.append(self._parts.pop())
+            missing -= len(more[-1])
+        if more:
+            self._data, self.at = b"".join([self._data[self.at :], *more]), 0
+        return self._data[self.at : self.at + size]
+
+
+def _object(kind: type[Message], encoded: _Encoded, size: int) -> Iterator[bytes]:
+    """The message in the next `size` bytes."""
+    opening, open_list = "{", ""  # the repeated field to which the last part belongs
+    for name, is_list, value in _fields(kind, encoded, size):
+        start = "," if name == open_list else f'{"]" if open_list else ""}{opening}"{name}":{"[" * is_list}'
+        opening, open_list = ",", name if is_list else ""
+        if isinstance(value, str):
+            yield (start + value).encode()
+        else:
+            yield start.encode()
+            yield from value
+    yield b"]}" if open_list else b"}" if opening == "," else b"{}"
+
+
+def _fields(
+    kind: type[Message], encoded: _Encoded, size: int
+) -> Iterator[tuple[str, bool, str | Iterator[bytes]]]:
+    """(name, whether it is repeated, JSON of its value or of its next values)."""
+    while size > 0:
+        if size > WHOLE_BYTES_MAX:
+            window = encoded.peek(min(size, max(PIECE_BYTES, _HEAD_BYTES_MAX)))
+            at = end_of_field(window, 0) or size  # protobuf refuses what is malformed
+            number, content_at = head_of_field(window)
+            field = kind.DESCRIPTOR.fields_by_number.get(number)
+            if at > WHOLE_BYTES_MAX and field is not None and field.type in _DIVISIBLE:
+                encoded.at, size = encoded.at + content_at, size - at
+                if field.message_type is None:
+                    yield field.name, field.is_repeated, _base64(encoded, at - content_at)
+                else:
+                    inner = message_factory.GetMessageClass(cast(Descriptor, field.message_type))
+                    yield field.name, field.is_repeated, _object(inner, encoded, at - content_at)
+                continue
+            while at < (end := end_of_field(window, at)) <= PIECE_BYTES:
+                at = end
+        else:
+            at = size
+        message = kind.FromString(encoded.peek(at))
+        encoded.at, size = encoded.at + at, size - at
+        for name, value in json_format.MessageToDict(message, preserving_proto_field_name=True).items():
             text, is_list = _encoder.encode(value), isinstance(value, list)
-            start = f'{"]" if open_list else ""}{"," if found else ""}"{name}":{"[" if is_list else ""}'
-            if is_list:
-                start, text = "," if name == open_list else start, text[1:-1]
-            open_list = name if is_list else ""
-            found.append((start + text).encode())
-    return [b"{", *found, b"]}" if open_list else b"}"]
+            yield name, is_list, text[1:-1] if is_list else text
 
 
-def _whole_fields(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Divides an encoded message between its fields, into pieces of PIECE_BYTES, or larger ones for larger fields."""
-    rest = b""
-    for part in parts:
-        data = rest + part
-        start = at = 0
-        while (end := end_of_field(data, at)) <= len(data) and end > at:
-            at = end
-            if at - start >= PIECE_BYTES:
-                yield data[start:at]
-                start = at
-        if at > start:
-            yield data[start:at]
-        rest = data[at:]
-    if rest:
-        yield rest  # protobuf refuses what is malformed
+def _base64(encoded: _Encoded, size: int) -> Iterator[bytes]:
+    yield b'"'
+    for left in range(size, 0, -BASE64_BYTES):
+        piece = encoded.peek(min(left, BASE64_BYTES))
+        encoded.at += len(piece)
+        yield base64.b64encode(piece)
+    yield b'"'
 
 
 _encoder = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False)

@@ -56,7 +56,7 @@ UNDONE_MAX: Final = 2_000
 us."""
 PAST_COUNTS_MAX: Final = 4
 CHANGES_AT_ONCE: Final = 200
-UNDONE_BYTES_MAX: Final = 2 << 20
+UNDONE_BYTES_MAX: Final = 1 << 20
 READ_BYTES_MAX: Final = 512 << 10
 """Of the records that one step of a long work reads, however few they are: a millisecond."""
 UNBOUNDED_KEYS: Final = 1 << 62

@@ -221,6 +221,12 @@ def end_of_field(data: bytes, at: int) -> int:
     return end + number if kind == 2 else end
 
 
+def head_of_field(data: bytes) -> tuple[int, int]:
+    """The number of the first field, and where its content begins if it has a length."""
+    tag, length_at = _number(data, 0)
+    return tag >> 3, _number(data, length_at)[1]
+
+
 def _number(data: bytes, at: int) -> tuple[int, int]:
     """The varint that begins here, and where it ends; `at` if it is not complete."""
     number = 0

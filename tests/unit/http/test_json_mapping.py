@@ -139,6 +139,16 @@ def test_large_replies_are_converted_in_pieces(data, count, piece_bytes):
         parts = [encoded[start:end] for start, end in itertools.pairwise([0, *cuts, len(encoded)])]
         with pytest.MonkeyPatch.context() as patched:
             patched.setattr(json_mapping, "PIECE_BYTES", piece_bytes)
-            found = reply_json(type(message), parts)
+            patched.setattr(json_mapping, "WHOLE_BYTES_MAX", data.draw(st.integers(0, 60)))
+            patched.setattr(json_mapping, "BASE64_BYTES", 3)
+            found = list(reply_json(type(message), parts))
         wanted = json_format.MessageToDict(message, preserving_proto_field_name=True)
         assert json.loads(b"".join(found)) == wanted
+
+
+def test_a_range_within_a_transaction_is_converted_in_pieces():
+    kvs = [KeyValue(key=b"k%d" % number, value=b"v" * 50, version=1) for number in range(2_000)]
+    reply = pb.TxnResponse(responses=[pb.ResponseOp(response_range=pb.RangeResponse(kvs=kvs, count=2_000))])
+    found = list(reply_json(pb.TxnResponse, [reply.SerializeToString()]))
+    assert max(map(len, found)) < 2 * json_mapping.WHOLE_BYTES_MAX
+    assert json.loads(b"".join(found)) == json_format.MessageToDict(reply, preserving_proto_field_name=True)
