@@ -36,7 +36,7 @@ from benchmarks.raw_client import CallFailed, RawConnection
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tools.programs import Programs
 
-REPEATS, REPEATED_S = 7, 6.0
+REPEATS, REPEATED_S = 11, 6.0
 """A short call is repeated, and the median counts: a single one may meet a sync of the database, in either server."""
 TURN_MS_MAX, CLUSTERS_MAX = 10.0, 3
 LOG_LINES = 12  # of each member, beside an election that nobody asked for

@@ -23,7 +23,6 @@ PIECES = [
     (lease_commands, "LEASES_AT_ONCE"),
     (lessor, "LEASES_AT_ONCE"),
     (mvcc, "CHANGES_AT_ONCE"),
-    (mvcc, "READ_BYTES_MAX"),
     (quotas, "VISITED_AT_ONCE"),
     (sorting, "MERGED_AT_ONCE"),
     (tombstones, "BLOCK_KEYS"),

@@ -145,6 +145,7 @@ class Schedule:
             (ranges, "PARSED_PIECE", ranges.PARSED_PIECE._replace(keys_max=options.at_once)),
             (deletions, "LARGE", deletions.LARGE._replace(keys_max=options.at_once)),
             (mvcc, "UNSTORED_MAX", options.at_once),
+            (mvcc, "READ_BYTES_MAX", 50 * options.at_once),
             *((module, name, options.at_once) for module, name in PIECES),
         ]
         if options.hands_over_often:

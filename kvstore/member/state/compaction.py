@@ -12,6 +12,7 @@ writes less. Pure.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final
 
@@ -24,7 +25,6 @@ from kvstore.member.state.records import (
     NO_REVISION,
     PREVIOUS_AT,
     REVISION,
-    Buffer,
     bound,
     key_of,
 )
@@ -32,7 +32,7 @@ from kvstore.member.state.write_buffer import MemTable
 
 SLICE_RECORDS: Final = 200  # takes 0.25 ms on the loop and 0.5 ms in the storage process
 RECORD_BYTES: Final = 2 << 10
-"""A record counts once more for each so many bytes, since all of it is checked."""
+"""A slice has at most so many bytes for each record that it may have, since all of them are checked."""
 SLICE_EVERY_S: Final = 0.005
 SLICES_AT_ONCE: Final = 4  # at most
 DONE_WITHIN_S: Final = 10.0
@@ -74,32 +74,35 @@ class Compaction:
         """Adds the removals of one slice to a memtable. records: how many to visit, by default SLICE_RECORDS."""
         if not self.ready(committed_revision, into):
             return
-        left = SLICE_RECORDS if records is None else records
+        most = SLICE_RECORDS if records is None else records
         reachable = min(self.target, committed_revision)
-        highest = bound(reachable)
-        for own, rest in store.history(self._position):
-            if own > highest:
-                break
-            if left <= 0:
-                self._position = own
-                self.progress = max(self.progress, int.from_bytes(own[:8], "big") - 1)
-                return
-            left -= 1 + len(rest) // RECORD_BYTES
-            self.hashes.visited(own, rest)
-            self._remove(own, rest, into)
-        self._position = REVISION.pack(reachable + 1, 0)
-        self.progress = reachable
-        self.done = reachable >= self.target
+        some = store.history_slice(self._position, most + 1, most * RECORD_BYTES)
+        count = bisect_left(some, (REVISION.pack(reachable + 1, 0), b""))
+        is_cut = count == len(some) and (
+            count > most or sum([len(rest) for _, rest in some]) >= most * RECORD_BYTES
+        )
+        del some[min(count, most) :]
+        self.hashes.visited(some)
+        self._remove(some, into)
+        if is_cut:
+            main, sub = REVISION.unpack(some[-1][0])
+            self._position = REVISION.pack(main, sub + 1)
+            self.progress = max(self.progress, main - 1)
+        else:
+            self._position = REVISION.pack(reachable + 1, 0)
+            self.progress = reachable
+            self.done = reachable >= self.target
 
-    def _remove(self, own: bytes, rest: Buffer, into: MemTable) -> None:
-        """own: the record's position; rest: the record without it, as stored in the history table."""
-        previous = bytes(rest[PREVIOUS_AT - 12 : ANCHOR_AT - 12])
-        if previous != NO_REVISION:
-            self.removed += 1
-            into.drops.append(previous)
-        if rest[FLAGS_AT - 12] and int.from_bytes(own[:8], "big") < self.target:
-            into.drops.append(own)
-            into.forgets.append((key_of(b"".join((own, rest))), own))
+    def _remove(self, some: list[tuple[bytes, bytes]], into: MemTable) -> None:
+        """some: (position, the record without it), as stored in the history table."""
+        for own, rest in some:
+            previous = rest[PREVIOUS_AT - 12 : ANCHOR_AT - 12]
+            if previous != NO_REVISION:
+                self.removed += 1
+                into.drops.append(previous)
+            if rest[FLAGS_AT - 12] and int.from_bytes(own[:8], "big") < self.target:
+                into.drops.append(own)
+                into.forgets.append((key_of(own + rest), own))
 
 
 class CompactionRate:

@@ -6,14 +6,16 @@ take a second, so they are read a slice at a time. Pure.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from kvstore import errors
 from kvstore.member.state.mvcc import Keyspace
 from kvstore.member.state.ranges import Pieces
 from kvstore.member.state.reader import fast_crc32
-from kvstore.member.state.records import FLAGS_AT, Buffer, bound, main_of
+from kvstore.member.state.records import FLAGS_AT, bound, main_of
 
 KEPT_MAX: Final = 10
 
@@ -48,16 +50,15 @@ class CompactedHashes:
         """since: the compaction point before."""
         self._begun = [*self._begun[1 - KEPT_MAX :], Begun(since, to, bound(to), bound(since))]
 
-    def visited(self, own: bytes, rest: Buffer) -> None:
-        """Called for each version up to the last compaction point, in order; for some of them again. own: its
-        position; rest: its record without that."""
+    def visited(self, versions: list[tuple[bytes, bytes]]) -> None:
+        """Called with the versions up to the last compaction point, in order; with some of them again. Each is its
+        position, and its record without that."""
         for each in self._begun:
-            if own <= each.end:
-                if own > each.last:
-                    crc32 = fast_crc32()
-                    each.value = crc32(rest[FLAGS_AT - 12 :], crc32(own, each.value))
-                    each.last = own
-                return
+            first, end = (bisect_right(versions, at, key=itemgetter(0)) for at in (each.last, each.end))
+            new = versions[first:end]
+            if new:
+                hashed = b"".join([part for own, rest in new for part in (own, rest[FLAGS_AT - 12 :])])
+                each.value, each.last = fast_crc32()(hashed, each.value), new[-1][0]
 
     def get(self, revision: int) -> Begun | None:
         return next((each for each in self._begun if each.revision == revision), None)

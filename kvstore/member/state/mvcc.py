@@ -260,6 +260,10 @@ class Keyspace:
         self.begin_step()
         return True
 
+    def has_large_values(self) -> bool:
+        """Of those that are stored."""
+        return self._store.has_large_values()
+
     def newest(self, keys: list[bytes]) -> list[bytes]:
         """The newest records of keys that exist. Only of the first ones if they are large."""
         found = self._write_buffer.latest_of(keys)

@@ -26,6 +26,8 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 _MORE, _COUNT = b"\x18\x01", b"\x20"
 LEARNED_KEYS: Final = 1_000
 """Counted in one event-loop iteration."""
+LEARNED_LARGE_KEYS: Final = 300
+"""The same if values may be large: LMDB's binding touches each of their pages. Above two segments of key_counts.py."""
 PIECE: Final = Bounds(2_000, 512 << 10)
 """Read in one step, in a millisecond."""
 PARSED_PIECE: Final = Bounds(300, 128 << 10)
@@ -145,9 +147,10 @@ def _is_plain(request: RangeRequest) -> bool:
 def _learn(keyspace: Keyspace, start: bytes, end: bytes | None, revision: int | None) -> Pieces[None]:
     """Prepares a fast count of a large range. revision None: always the newest. Any other one is held."""
     at: bytes | None = start
-    while at is not None and keyspace.stored_keys_max() > LEARNED_KEYS:
+    keys_max = min(LEARNED_KEYS, LEARNED_LARGE_KEYS) if keyspace.has_large_values() else LEARNED_KEYS
+    while at is not None and keyspace.stored_keys_max() > keys_max:
         asked = None if revision is None else past(keyspace, revision)
-        at = keyspace.learn(at, end, asked, LEARNED_KEYS)
+        at = keyspace.learn(at, end, asked, keys_max)
         if at is not None:
             yield
 

@@ -47,6 +47,7 @@ _LARGE_BYTES: Final = 4 << 10
 _FIRST_BATCH: Final = 8
 _BATCH_MAX: Final = 128
 _FEW_PAGES: Final = 128
+Entries = Iterator[tuple[bytes, bytes]]
 Item = TypeVar("Item", bound=tuple[Buffer, Buffer])
 
 
@@ -283,26 +284,33 @@ class Reader:
             pairs.rest = None if following is None else following[0]
         return pairs
 
-    def history(self, position: bytes) -> Iterator[tuple[bytes, Buffer]]:
+    def history(self, position: bytes) -> Iterator[tuple[bytes, bytes]]:
         """(position, rest of the record) from this position on, ascending. Raises Damaged."""
         versions, checks = self._from(self._history, position), self._from(self._checks, position)
         batch = _FIRST_BATCH
-        while True:
-            some = _batch(versions, batch, _CHECKED_TOGETHER_BYTES)
-            listed = list(islice(checks, len(some) or 1))
-            if not some and not listed:
-                return
-            parts = [part for (own, rest), (_, check) in zip(some, listed) for part in (own, rest, check)]
-            if [own for own, _ in some] != [own for own, _ in listed] or _crc32_of(b"".join(parts)):
-                raise Damaged(f"the history from {(some or listed)[0][0].hex()} on is not as it was written")
-            for own, rest in some:
-                yield bytes(own), rest
+        while some := self._versions(versions, checks, batch, _CHECKED_TOGETHER_BYTES):
+            yield from some
             batch = min(2 * batch, _BATCH_MAX)
 
-    def _from(self, table: Any, place: bytes) -> Iterator[tuple[Buffer, Buffer]]:
+    def history_slice(self, position: bytes, count_max: int, bytes_max: int) -> list[tuple[bytes, bytes]]:
+        """The first of history(), up to the one that reaches a limit."""
+        versions, checks = self._from(self._history, position), self._from(self._checks, position)
+        return self._versions(versions, checks, count_max, bytes_max)
+
+    def _versions(
+        self, versions: Entries, checks: Entries, count_max: int, bytes_max: int
+    ) -> list[tuple[bytes, bytes]]:
+        some = _batch(versions, count_max, bytes_max)
+        listed = list(islice(checks, len(some) or 1))
+        parts = [part for (own, rest), (_, check) in zip(some, listed) for part in (own, rest, check)]
+        if list(map(_KEY_OF, some)) != list(map(_KEY_OF, listed)) or _crc32_of(b"".join(parts)):
+            raise Damaged(f"the history from {(some or listed)[0][0].hex()} on is not as it was written")
+        return some
+
+    def _from(self, table: Any, place: bytes) -> Entries:
         """The entries of a table from a key on."""
-        cursor = self._txn.cursor(table)
-        found: Iterator[tuple[Buffer, Buffer]] = cursor.iternext() if cursor.set_range(place) else iter(())
+        cursor = self._copying.cursor(table)
+        found: Entries = cursor.iternext() if cursor.set_range(place) else iter(())
         return found
 
     def history_records(

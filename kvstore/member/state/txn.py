@@ -48,8 +48,8 @@ RANGE_COST: Final = 16 << 10
 """Counted for each range on top of the bytes of its reply, to limit how many are read in one event-loop iteration."""
 AT_ONCE_MAX: Final = 200
 """Most operations that run in one iteration of the event loop: 2 ms."""
-ADMITTED_AT_ONCE: Final = 4
-"""The same where there are quotas, which look at each value that is replaced."""
+FEW: Final = 4
+"""Operations that may each meet a large value: gets, and puts under a quota."""
 
 
 class LateRange(NamedTuple):
@@ -195,6 +195,8 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes | Pieces[bytes | La
         at = end_of_branch(payload, at, FAILURE)
     if at != size or len(steps) > AT_ONCE_MAX:
         raise NotPlain
+    if len(steps) > FEW and keyspace.has_large_values() and [step[0] for step in steps].count(GET) > FEW:
+        raise NotPlain
     for lease in leases:
         if not writer.lease_exists(lease):
             raise errors.LeaseNotFound
@@ -244,7 +246,7 @@ def _run(writer: KeyCommands, request: TxnRequest) -> bytes | Pieces[bytes | Lat
         if succeeded and not is_true(keyspace, compare):
             succeeded = False
     ops = request.success if succeeded else request.failure
-    if len(ops) > (AT_ONCE_MAX if keyspace.quotas is None else ADMITTED_AT_ONCE):
+    if len(ops) > (AT_ONCE_MAX if keyspace.quotas is None else FEW):
         return _in_pieces(writer, request)
     steps: list[tuple[str, Any]] = []
     for op in ops:
@@ -255,6 +257,8 @@ def _run(writer: KeyCommands, request: TxnRequest) -> bytes | Pieces[bytes | Lat
         if kind == "request_txn" or (kind != "request_put" and step.range_end):
             return _in_pieces(writer, request)
         steps.append((kind, step))
+    if len(steps) > FEW and _gets_later(keyspace, steps):
+        return _in_pieces(writer, request)
     _check(writer, steps)
     if keyspace.quotas is not None:
         ranges.finish(keyspace.quotas.admit_txn(keyspace, steps))
@@ -264,6 +268,11 @@ def _run(writer: KeyCommands, request: TxnRequest) -> bytes | Pieces[bytes | Lat
             return _rest(keyspace, parts, [partial(_run_step, writer, *each) for each in steps[number:]])
         parts.append(_run_step(writer, kind, step))
     return b"".join(parts)
+
+
+def _gets_later(keyspace: Keyspace, steps: Iterable[tuple[str, Any]]) -> bool:
+    """Whether single keys are left to the member that answers, as ranges are."""
+    return keyspace.has_large_values() and [kind for kind, _ in steps].count("request_range") > FEW
 
 
 def _in_pieces(writer: KeyCommands, request: TxnRequest) -> Pieces[bytes | LateReply]:
@@ -348,6 +357,7 @@ class _PathRunner:
             if kind != "request_range"
         ]
         self._written = 0  # how many of them
+        self._gets_later = _gets_later(writer.keyspace, path.operations())
 
     def run(self, path: Path) -> Pieces[LateReply]:
         keyspace, reply = self._writer.keyspace, LateReply()
@@ -355,7 +365,7 @@ class _PathRunner:
         for number, (kind, step) in enumerate(path.steps, 1):
             if kind == "request_txn":
                 reply.parts.append((yield from self.run(step)))
-            elif kind == "request_range" and step.range_end:
+            elif kind == "request_range" and (step.range_end or self._gets_later):
                 reply.parts += yield from self._range(step)
             else:
                 self._written += kind != "request_range"

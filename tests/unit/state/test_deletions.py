@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from kvstore.member.commands import Kind, authors_command
-from kvstore.member.state import deletions
+from kvstore.member.state import deletions, mvcc
 from kvstore.member.state.deletions import Selection, selected_by
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.quota_pb2 import QuotaSetRequest
@@ -91,6 +91,7 @@ def test_preparing_never_changes_the_result(tmp_path, monkeypatch, seed):
     at_once = run(tmp_path / "at-once", seed, lambda machine: machine.turn())
     random = Random(seed)
     lower(monkeypatch, random.choice((1, 2, 3)))
+    monkeypatch.setattr(mvcc, "READ_BYTES_MAX", (1, 100, 1 << 20)[seed % 3])
 
     def between(machine):
         if random.random() < 0.3:

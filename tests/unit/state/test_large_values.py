@@ -9,9 +9,10 @@ from kvstore.member.commands import Kind
 from kvstore.member.state import ranges
 from kvstore.member.state.deletions import Selection
 from kvstore.member.state.kv_hash import hash_in_pieces
+from kvstore.member.state.txn import LateReply
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import LeaseExpire
-from tests.unit.state.harness import Replica, delete, get, put
+from tests.unit.state.harness import Replica, delete, get, put, whole
 
 COUNT, VALUE_BYTES = 40, 300_000
 KEYS = [b"k%02d" % number for number in range(COUNT)]
@@ -99,10 +100,14 @@ def test_a_transaction_that_replaces_and_deletes_them(replica, options):
     assert replica.values() == {b"k": b"", **dict.fromkeys(KEYS[::2], b"small")}
 
 
-def test_a_transaction_that_gets_them(replica):
-    [(_, body)] = applied(replica, (Kind.TXN, pb.TxnRequest(success=[put(b"a"), *map(get, KEYS)])))
-    got = [each.response_range.kvs[0].value for each in pb.TxnResponse.FromString(body).responses[1:]]
-    assert got == list(map(value_of, KEYS))
+def test_gets_of_a_transaction_are_left_to_the_member_that_answers(replica):
+    ops = [get(KEYS[0]), put(KEYS[0], b"new"), *map(get, KEYS), delete(KEYS[1]), get(KEYS[1])]
+    [outcome] = replica.apply_only((Kind.TXN, pb.TxnRequest(success=ops)))
+    assert isinstance(outcome[1], LateReply)
+    replica.put(KEYS[2], b"later")
+    responses = pb.TxnResponse.FromString(whole(replica.machine, outcome)[1]).responses
+    got = [[kv.value for kv in each.response_range.kvs] for each in responses]
+    assert got == [[value_of(KEYS[0])], [], [b"new"], *[[value_of(key)] for key in KEYS[1:]], [], []]
 
 
 def test_a_transaction_that_compares_them(replica):
