@@ -30,13 +30,13 @@ from kvstore.member.state.records import (
 )
 from kvstore.member.state.write_buffer import MemTable
 
-SLICE_RECORDS: Final = 200  # takes 0.25 ms on the loop and 0.5 ms in the storage process
+SLICE_RECORDS: Final = 200  # take 0.5 ms on the loop, and as long in the storage process
 RECORD_BYTES: Final = 2 << 10
 """A slice has at most so many bytes for each record that it may have, since all of them are checked."""
 SLICE_EVERY_S: Final = 0.005
 SLICES_AT_ONCE: Final = 4  # at most
 DONE_WITHIN_S: Final = 10.0
-IDLE_S: Final = 1.0
+IDLE_S: Final = 1.0  # without a slice, after which the next one is the first of a compaction
 DROPS_PER_MEMTABLE: Final = 20_000
 """More would make a transaction of the storage process too long."""
 
@@ -117,12 +117,12 @@ class CompactionRate:
 
     def due(self, now: float, left: int, puts: int) -> int:
         """How many records the next slice may visit now, 0 for none yet. now: monotonic seconds; left: remaining
-        revisions; puts: how many the member has applied so far."""
+        revisions; puts: how many the member has applied so far, and one more for each RECORD_BYTES of them."""
         elapsed = now - self._last_slice_at
         if elapsed < 0.9 * SLICE_EVERY_S:  # timers have a resolution of 1 ms
             return 0
         wanted = max(SLICE_RECORDS + puts - self._puts, left * elapsed / DONE_WITHIN_S)
-        if elapsed > IDLE_S:  # the first slice of a compaction
+        if elapsed > IDLE_S:
             wanted = SLICE_RECORDS
         self._last_slice_at, self._puts = now, puts
         return int(min(wanted, SLICE_RECORDS * SLICES_AT_ONCE))

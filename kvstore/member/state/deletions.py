@@ -131,7 +131,8 @@ class Deletions:
             return self._keyspace.has_more_than(LARGE, selection.start, selection.end)
         lease = self._lessor.get(selection.lease)
         return lease is not None and (
-            len(lease.keys) > (LARGE.keys_max or 0) or self._keyspace.are_large(lease.keys)
+            len(lease.keys) > (LARGE.keys_max or 0)
+            or self._keyspace.estimated_bytes(lease.keys) > LARGE.bytes_max
         )
 
     # Before the log entry

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import accumulate, islice
 from typing import Any, Final, NamedTuple
@@ -54,11 +54,12 @@ Listener = Callable[[int, bytes, bytes, bytes | None, bool], None]
 UNDONE_MAX: Final = 2_000
 """A past revision is counted from the current counts if there are at most this many changes in between. Each takes 2
 us."""
+UNDONE_BYTES_MAX: Final = 1 << 20
 PAST_COUNTS_MAX: Final = 4
 CHANGES_AT_ONCE: Final = 200
-UNDONE_BYTES_MAX: Final = 1 << 20
 READ_BYTES_MAX: Final = 512 << 10
 """Of the records that one step of a long work reads, however few they are: a millisecond."""
+SAMPLED_KEYS: Final = 4
 UNBOUNDED_KEYS: Final = 1 << 62
 UNSTORED_MAX: Final = 500
 """If the write buffer has more keys of a range than this, it should be stored soon, for the next reader."""
@@ -276,12 +277,11 @@ class Keyspace:
         self.bytes_left -= sum(map(len, records))
         return records
 
-    def are_large(self, keys: Iterable[bytes]) -> bool:
-        """Whether newest() would return only some of these few thousand."""
-        if not self._store.has_large_values():
-            return False
-        listed = list(keys)
-        return len(listed) > 1 and len(self.newest(listed)) < len(listed)
+    def estimated_bytes(self, keys: Collection[bytes]) -> int:
+        """Of their stored records, from a sample. 0 if they are few, or no values are large."""
+        if len(keys) <= SAMPLED_KEYS or not self._store.has_large_values():
+            return 0
+        return sum(map(self._store.size_of, islice(keys, SAMPLED_KEYS))) * len(keys) // SAMPLED_KEYS
 
     def current(self, key: bytes) -> Latest | None:
         """The newest version, which may be a tombstone (version 0)."""

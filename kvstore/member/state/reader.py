@@ -106,6 +106,10 @@ class Reader:
         found = None if bucket is None else self._records(bucket).get(key)
         return None if found is None else bytes(found)
 
+    def size_of(self, key: bytes) -> int:
+        """The bytes that are stored at its place, without a copy or a check."""
+        return len(self._txn.get(place_of(key), b"", self._keys))
+
     def latest_of(self, keys: list[bytes]) -> dict[bytes, bytes]:
         """latest() of keys that exist."""
         found: list[tuple[bytes, bytes]] = self._copying.cursor(self._keys).getmulti(

@@ -211,7 +211,7 @@ class WireProtocol(asyncio.Protocol):
         has_others = self._last_received - queue.switched_at < THROTTLE_ONLY_IF_OTHERS_WITHIN_S
         if connection.is_throttled and has_others:
             self._loop.call_later(THROTTLE_DELAY_S * connection.throttle_factor, self._resume_reading)
-        elif connection.has_more and has_others and not new_bytes:  # its third slice, or a later one
+        elif connection.has_more and has_others and not new_bytes:  # its second slice has not been enough
             after_pause(partial(queue.add, self._resume_reading), queue.clock, self._loop.call_soon)
         elif connection.has_more or new_bytes >= READ_YIELD_BYTES:
             queue.add(self._resume_reading)
