@@ -121,11 +121,11 @@ class CompactionRate:
         elapsed = now - self._last_slice_at
         if elapsed < 0.9 * SLICE_EVERY_S:  # timers have a resolution of 1 ms
             return 0
-        wanted = max(SLICE_RECORDS + puts - self._puts, left * elapsed / DONE_WITHIN_S)
-        if elapsed > IDLE_S:
-            wanted = SLICE_RECORDS
+        wanted = SLICE_RECORDS
+        if elapsed <= IDLE_S:
+            wanted = max(wanted + puts - self._puts, int(left * elapsed / DONE_WITHIN_S))
         self._last_slice_at, self._puts = now, puts
-        return int(min(wanted, SLICE_RECORDS * SLICES_AT_ONCE))
+        return min(wanted, SLICE_RECORDS * SLICES_AT_ONCE)
 
 
 class Compactor:

@@ -78,7 +78,7 @@ class Mirror(Readable):
         # The member's compaction knows nothing of what is held here.
         if keyspace.revision and applied.compact_revision <= keyspace.removable_revision:
             stored = reader.history(REVISION.pack(keyspace.revision + 1, 0))
-            missed = _few(b"".join(parts) for parts in stored)
+            missed = _few(map(b"".join, stored))
         revision = max(keyspace.revision, applied.revision)
         if missed is None:
             self.keyspace = keyspace = Keyspace(

@@ -18,6 +18,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import accumulate, islice
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from kvstore.member.state.key_counts import KeyCounts
@@ -269,7 +270,8 @@ class Keyspace:
         """The newest records of keys that exist. Only of the first ones if they are large."""
         found = self._write_buffer.latest_of(keys)
         if self._store.has_large_values():
-            each = (found.get(key) or self._store.latest_of([key])[key] for key in keys)
+            # Not a generator expression, which mypyc would turn into a list.
+            each = map(lambda key: found.get(key) or self._store.latest_of([key])[key], keys)  # noqa: C417
             records = some_of(each, len(keys), READ_BYTES_MAX)[0]
         else:
             found |= self._store.latest_of([key for key in keys if key not in found])
@@ -442,7 +444,7 @@ class Keyspace:
     def has_more_than(self, bounds: Bounds, start: bytes, end: bytes | None) -> bool:
         """Whether a range has more to visit. Deleted keys count until they are compacted."""
         newest = self._newest(start, end, to_count=True)
-        sizes = accumulate(len(record) for _, record in islice(newest, bounds.keys_max))
+        sizes = accumulate(map(len, map(itemgetter(1), islice(newest, bounds.keys_max))))
         return any(size > bounds.bytes_max for size in sizes) or next(newest, None) is not None
 
     def version(self, position: bytes) -> bytes | None:
