@@ -49,15 +49,20 @@ def applied(replica, *commands):
     return outcomes
 
 
-def test_a_piece_of_a_range_copies_little_more_than_it_returns(replica):
+def with_peak(work):
+    """What it returns, and the most memory that it has taken, in values."""
     tracemalloc.start()
     try:
-        fields, _ = replica.machine.keyspace.first_fields(b"k", b"l", 0, None, ranges.PARSED_PIECE)
-        peak = tracemalloc.get_traced_memory()[1]
+        return work(), tracemalloc.get_traced_memory()[1] / VALUE_BYTES
     finally:
         tracemalloc.stop()
+
+
+def test_a_piece_of_a_range_copies_little_more_than_it_returns(replica):
+    keyspace = replica.machine.keyspace
+    (fields, _), peak = with_peak(lambda: keyspace.first_fields(b"k", b"l", 0, None, ranges.PARSED_PIECE))
     assert len(fields) == 2 * 2
-    assert peak < 8 * VALUE_BYTES
+    assert peak < 8
 
 
 @pytest.mark.parametrize("order", ["ASCEND", "DESCEND"])
@@ -79,11 +84,9 @@ def test_compaction(replica):
 
 
 def test_a_count_at_an_earlier_revision_does_not_undo_all_that_followed(replica):
-    keyspace, read = replica.machine.keyspace, []
-    history = keyspace.history
-    keyspace.history = lambda *position: (read.append(1) or record for record in history(*position))
-    assert replica.range(**ALL, count_only=True, revision=3).count == 2
-    assert 0 < len(read) < STEPS_MIN
+    response, peak = with_peak(lambda: replica.range(**ALL, count_only=True, revision=3))
+    assert response.count == 2
+    assert peak < COUNT / 2
 
 
 def test_small_commands_that_replace_them(replica):
