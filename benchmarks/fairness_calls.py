@@ -50,7 +50,7 @@ class Sizes:
 
     @property
     def large_values(self):
-        """As many bytes as a reply with all keys has."""
+        """How many. Together they have about as many bytes as a reply with all keys."""
         return self.keys // 1_000
 
     def __str__(self):

@@ -79,7 +79,7 @@ SWITCH_INTERVAL_S = 0.0005
 """The write-ahead log's thread needs the GIL only for microseconds. With Python's default it could wait 5 ms for it."""
 REUSED_BLOCK_BYTES = 3 << 20
 """Once a block of this size was freed, glibc keeps twice as much for the next ones (mallopt(3), M_MMAP_THRESHOLD).
-Otherwise each copy of a large value gets new pages, which takes several times as long as the copy."""
+Otherwise each copy of a large value gets new pages, and a page fault for each."""
 GARBAGE_THRESHOLDS = (2_000, 2, 0)
 """For a full collection after some 12,000 new objects, which takes 1 ms because older ones are spared."""
 THAW_EVERY_S = 86_400.0
@@ -95,7 +95,7 @@ def run(config: Config, take_over: TakeOver) -> int:
     member. Raises MemberFailed."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     raise_limit()
-    bytes(REUSED_BLOCK_BYTES)
+    bytes(REUSED_BLOCK_BYTES)  # freed at once, for its effect on the allocator
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(_run(config, take_over))
 
