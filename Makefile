@@ -223,7 +223,7 @@ verify-console: $(STAMP) site ## the web console and the site in a real Chromium
 verify-compiled: $(STAMP) $(COMPILED)/.built ## the tests on the compiled build, but those that put something in a function's place
 	cd $(COMPILED) && export PYTHONPATH=$(CURDIR)/$(COMPILED) \
 		&& $(CURDIR)/$(BIN)/python -m tests.verification simulation --seeds 1000 \
-		&& $(CURDIR)/$(PYTEST) $(or $(TESTS),tests/unit tests/conformance tests/fuzz tests/cluster/test_read_processes.py) $(ALL_CORES)
+		&& $(CURDIR)/$(PYTEST) $(or $(TESTS),tests/unit tests/conformance tests/fuzz) $(ALL_CORES)
 
 verify-speed: $(MEASURED) ## the few figures that stand for all, beside their record; under two minutes
 	$(BIN)/python -m benchmarks --smoke

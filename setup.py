@@ -47,7 +47,6 @@ PATTERNS = {
             f"kvstore/member/api/{name}.py"
             for name in ("context", "kv", "lease", "read_answers", "readiness", "watch")
         ),
-        "kvstore/member/readers/service.py",
     ],
 }
 """What one library each is made of: the storage process of a member needs one module, and with one library for all

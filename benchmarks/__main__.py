@@ -70,7 +70,7 @@ CASES = {
     "fairness": ("what one call, of each kind, costs everybody else", fairness.measure),
     "slow": ("puts while one machine of three is ten times slower", slow_machine.measure),
     "commands": ("kvctl beside etcdctl, in CPU time", commands.measure),
-    "read-only": ("gets on more cores: read processes, and a read-only member", read_only.measure),
+    "read-only": ("gets on more cores, with a read-only member", read_only.measure),
     "members": ("one, three and five members", sizes.members),
     "secured": ("authentication on", sizes.secured),
     "archive": ("puts with and without an archive", archive.measure),

@@ -1,4 +1,4 @@
-"""Measures gets of one process, of a member with its read processes, and of one with a read-only member beside it.
+"""Measures gets of one member, alone and with a read-only member on the same host.
 Two clusters of one member each show the most that the machine allows, whose cores the clients need too."""
 
 import asyncio
@@ -8,7 +8,7 @@ from functools import partial
 from itertools import chain, cycle, islice
 from pathlib import Path
 
-from benchmarks.bench import client_of, leader_of
+from benchmarks.bench import client_of
 from benchmarks.figures import KVSTORE, Figure
 from benchmarks.raw_client import RepeatedCall
 from benchmarks.rows import GET, RANGE
@@ -17,37 +17,22 @@ from tools.cluster import MemberProcess
 from tools.programs import free_ports
 
 CONNECTIONS, STREAMS = 8, 32
-ONE_PROCESS = ("--max-read-processes=0",)
 TURN_S = 0.2
-WARM_UP_S = 2.0  # until a read process has started, and has its connections
+WARM_UP_S = 0.5
 MARK = "the end of the value"
 KINDS = {"linearizable": GET, "serializable": RangeRequest(key=GET.key, serializable=True)}
 
 
 async def measure(bench):
-    async with (
-        bench.apart(KVSTORE, 1, ONE_PROCESS) as alone,
-        bench.apart(KVSTORE, 1, ONE_PROCESS) as both,
-        bench.apart(KVSTORE, 1) as usual,
-    ):
-        await _fill(alone, both, usual)
+    async with bench.apart(KVSTORE, 1) as alone, bench.apart(KVSTORE, 1) as both:
+        await _fill(alone, both)
         await _add_reader(bench.place, both)
         setups = {
-            "one process": alone.members,
-            "with read processes": usual.members,
+            "alone": alone.members,
             "with a read-only member": both.members,
             "two that share nothing": [alone.members[0], both.members[0]],
         }
-        figures = await _compare(bench, "one member", setups)
-    async with bench.apart(KVSTORE, 3, ONE_PROCESS) as single, bench.apart(KVSTORE, 3) as usual:
-        await _fill(single, usual)
-        setups = {"one process each": single.members, "with read processes": usual.members}
-        figures += await _compare(bench, "three members, clients at all", setups)
-        setups = {
-            "one process each": [await leader_of(single)],
-            "with read processes": [await leader_of(usual)],
-        }
-        return figures + await _compare(bench, "three members, clients at the leader", setups)
+        return await _compare(bench, "one member", setups)
 
 
 async def _fill(*clusters):

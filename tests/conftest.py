@@ -53,7 +53,6 @@ collect_ignore = [
     "unit/server/test_corruption_check.py",
     "unit/server/test_space_alarm.py",
     "unit/state/test_deletions.py",
-    "unit/state/test_mirror.py",
     "unit/state/test_pieces.py",
     "unit/state/test_records.py",
     "unit/state/test_sorting.py",

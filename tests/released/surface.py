@@ -14,7 +14,7 @@ import click
 
 from kvstore.cli.main import root
 from kvstore.member.http.paths import table
-from kvstore.member.settings.flags import FLAGS
+from kvstore.member.settings.flags import FLAGS, WITHOUT_EFFECT
 
 MODULES = (
     *("kvstore.client", "kvstore.client.errors", "kvstore.client.sync", "kvstore.discovery"),
@@ -88,7 +88,7 @@ def surface():
     return {
         "python": {name: of_module(name) for name in MODULES},
         "modules": modules(),
-        "kvstore": sorted(FLAGS),
+        "kvstore": sorted({*FLAGS, *WITHOUT_EFFECT}),
         "kvctl": of_command(root, click.Context(root)),
         "calls": calls(),
         "paths": sorted(table()),

@@ -41,7 +41,6 @@ ALLOWED = {
     "kvstore/member/snapshot": STATE | {"kvstore.member.snapshot", "kvstore.etcd_db"},
     "kvstore/member/archive": REPLICATION | {"kvstore.member.archive", "kvstore.member.settings"},
     "kvstore/member/api": API,
-    "kvstore/member/readers": API | {"kvstore.member.readers"},
     "kvstore/member/http": API | {"kvstore.member.http", "kvstore.etcd_db.schema"},  # etcd's JSON of a member
     "kvstore/member/metrics": API | {"kvstore.member.http", "kvstore.member.metrics"},
     "kvstore/member/console": API | {"kvstore.member.http", "kvstore.member.console"},
@@ -87,7 +86,7 @@ PURE_MODULES = {  # by folder; raft/ is pure as a whole
     "kvstore/services/routing": "balance ejection frames haproxy_plan retry shift_warnings view",
     "kvstore/services/routing/xds": "bootstrap catalogue endpoints kinds resources stream subscriptions",
     "kvstore/transport/tls": "certificates ciphers settings",
-    "kvstore/transport/wire": "connection handover sender",
+    "kvstore/transport/wire": "connection sender",
 }
 PURE = [
     "raft",

@@ -19,9 +19,9 @@ from functools import partial
 from typing import Final
 
 from kvstore import errors, log
+from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.mvcc import Keyspace
 from kvstore.member.state.ranges import Pieces
-from kvstore.member.state.readable import Readable
 from kvstore.rpc import StreamCall, UnaryCall
 from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.shared.time_slice import TimeSlice, after_pause
@@ -61,7 +61,7 @@ class _Client:
 class FairQueue:
     def __init__(
         self,
-        machine: Readable,
+        machine: StateMachine,
         call_later: Callable[[float, Callable[[], None]], object],
         client_of: Callable[[UnaryCall | StreamCall], Hashable],
         budget: MemoryBudget = MemoryBudget(1 << 40),  # noqa: B008  a frozen value
@@ -75,7 +75,6 @@ class FairQueue:
         self._client_of = client_of
         self._clients: OrderedDict[Hashable, _Client] = OrderedDict()
         """Those with works, the next one first."""
-        self.seconds = 0.0  # that all calls have taken
         self._started = 0
         self._time = TimeSlice(SLICE_S, machine.meter.clock, self._call_soon)
         self._is_scheduled = False
@@ -159,7 +158,6 @@ class FairQueue:
             has_ended = self._step(work)
             spent_s = self._time.spend()
             work.call.usage.seconds += spent_s
-            self.seconds += spent_s
             if has_ended or self._time.left <= 0:
                 return has_ended
 

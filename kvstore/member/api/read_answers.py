@@ -11,8 +11,8 @@ from kvstore import errors
 from kvstore.errors import fail
 from kvstore.member.api.fair_queue import FairQueue
 from kvstore.member.state.auth import AuthStore
+from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.ranges import Pieces
-from kvstore.member.state.readable import Readable
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import UnaryCall
 
@@ -20,7 +20,7 @@ from kvstore.rpc import UnaryCall
 class ReadAnswers:
     def __init__(
         self,
-        state: Readable,
+        state: StateMachine,
         auth: AuthStore,
         long_calls: FairQueue,
         header: Callable[[int], bytes],

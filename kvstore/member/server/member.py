@@ -36,7 +36,6 @@ from kvstore.member.commands import FromNewerMember, Kind, own_command
 from kvstore.member.console.console import Console, console_routes
 from kvstore.member.http.peer_port import open_peer_pages
 from kvstore.member.http.server import HttpServer
-from kvstore.member.readers.pool import ReadPool
 from kvstore.member.replication import recovery, repair
 from kvstore.member.replication.recovery import Start, StateBehindLog
 from kvstore.member.server import bootstrap, fatal
@@ -146,7 +145,6 @@ class MemberServer:
         self._ended: asyncio.Future[int] = self._loop.create_future()
         self._tick_timer: asyncio.TimerHandle | None = None
         self._watchdog = Watchdog()
-        self._read_pool: ReadPool | None = None
 
     # Starting
 
@@ -457,7 +455,6 @@ class MemberServer:
             read_queue=ReadQueue(loop, is_behind=lambda: replica.driver.unapplied > 0),
         )
         cutover.begin(self._servers, self._http)
-        self._read_pool = ReadPool(context, [server.shared for server in self._servers])
 
     def _start_ticking(self) -> None:
         voters = self._replica.driver.node.conf.voters
@@ -494,8 +491,6 @@ class MemberServer:
             self._peer_address.update(driver)
         if self._archiving is not None:
             self._archiving.tick()
-        if self._read_pool is not None:
-            self._read_pool.tick()
         if driver.is_leader:
             target = self._auto_compaction.tick(self._loop.time(), self.machine.revision)
             if target is not None and target > self.machine.compact_revision:
@@ -536,8 +531,6 @@ class MemberServer:
         """Transfers leadership, lets calls finish, then closes everything and flushes the data."""
         notify(STOPPING)
         replica = self._replica
-        if self._read_pool is not None:
-            self._read_pool.close()
         await replica.transfer_leadership()
         for server in self._servers:
             await server.close(STOP_GRACE_S)

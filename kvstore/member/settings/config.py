@@ -80,7 +80,6 @@ class Config:
     keepalive_interval_s: float  # a client is pinged after this time without data; 0: never
     keepalive_timeout_s: float  # it is disconnected if it does not answer in time; 0: never
     max_concurrent_streams: int
-    max_read_processes: int
     change_log_retention_s: float = 30 * 24 * 3600.0
     change_log_size: int = 256 << 20  # 0: it is not kept who changed which key
     change_log_exclude: tuple[str, ...] = ()  # prefixes of keys

@@ -40,7 +40,7 @@ class Flag:
 
 @dataclass(frozen=True)
 class EtcdFlag:
-    """A flag of etcd's that has no effect here, or is refused."""
+    """A flag of etcd, or of an earlier release, that is rejected or has no effect."""
 
     reason: str  # and what to use instead
     accepted_values: tuple[str, ...] = ()  # that ask for what kvstore does anyway
@@ -88,9 +88,6 @@ SECTIONS: dict[str, dict[str, Flag]] = {
         "max-txn-ops": Flag("128", _count, "most operations in one transaction"),
         "max-concurrent-streams": Flag(
             "10000", _count, "most calls at a time on one connection; 0: no limit"
-        ),
-        "max-read-processes": Flag(
-            "8", _count, "most processes that answer reads on idle cores while the member's is busy; 0: none"
         ),
         PROGRESS_FLAG: Flag(
             "10m", parse_duration, "how often an idle watch that asks for progress is sent the revision"
@@ -279,6 +276,9 @@ _ETCD_2 = "it is a flag of etcd 2, which etcd 3 ignores too"
 _ON, _OFF = ("true",), ("false",)
 
 WITHOUT_EFFECT: dict[str, EtcdFlag] = {
+    "max-read-processes": EtcdFlag(
+        "a member serves reads from one process; add read-only members to use more cores", ("0",)
+    ),
     "max-snapshots": EtcdFlag("snapshots are not kept", ("5",)),
     "max-wals": EtcdFlag(_LOG, ("5",)),
     "snapshot-catchup-entries": EtcdFlag(_LOG, ("5000",)),

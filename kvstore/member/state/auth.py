@@ -60,11 +60,6 @@ class Access:
         return self.is_root or self.writes.cover(*key_range(key, range_end))
 
 
-def is_enabled(store: Tables) -> bool:
-    found = store.get(AUTH, STATE_KEY)
-    return found is not None and bool(STATE.unpack(found)[0])
-
-
 class AuthStore:
     def __init__(self) -> None:
         self.enabled = False

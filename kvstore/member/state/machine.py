@@ -22,7 +22,7 @@ from typing import Final
 import lmdb
 
 from kvstore.member.commands import ETCD_ORIGIN, READ_ONLY_LEVEL, UnknownState, decode_commands, decode_header
-from kvstore.member.state import file_checksum, ranges, snapshot, tables
+from kvstore.member.state import file_checksum, ranges, snapshot, tables, txn
 from kvstore.member.state.apply import Applier, Outcome
 from kvstore.member.state.auth import AuthStore
 from kvstore.member.state.backend import DATABASE, BackendOptions, CallSoon, Failed, OpenBackend, open_backend
@@ -34,13 +34,12 @@ from kvstore.member.state.lessor import Lessor
 from kvstore.member.state.meters import StateMeter
 from kvstore.member.state.mvcc import Deleted, Keyspace
 from kvstore.member.state.quotas import Quotas
-from kvstore.member.state.readable import Readable
 from kvstore.member.state.records import ALARMS, MEMBERS, META, QUOTAS
 from kvstore.member.state.storage import Replacement, Storage
 from kvstore.member.state.storage_process import META_BYTES
 from kvstore.member.state.watch_hub import LargeDeletion, WatchHub
 from kvstore.member.state.write_buffer import FLUSH_BYTES, JITTER_MIN, MemTable, Space
-from kvstore.pb.etcdserverpb_pb2 import AlarmType
+from kvstore.pb.etcdserverpb_pb2 import AlarmType, RangeRequest, TxnRequest
 from kvstore.pb.internal_pb2 import MemberRecord
 from kvstore.shared.memory_budget import MemoryBudget
 
@@ -89,7 +88,7 @@ def _raise(problem: Exception) -> None:
     raise problem
 
 
-class StateMachine(Readable):
+class StateMachine:
     def __init__(
         self,
         directory: str,
@@ -123,14 +122,11 @@ class StateMachine(Readable):
             raise ValueError(f"backend is 'lmdb' or 'sync', not {backend!r}")
         self.map_bytes = map_bytes
         self.memory_bytes = memory_bytes
-        self.inherit_fds = tuple(inherit_fds)
         self._directory = directory
         self._on_failure = on_failure
         self.wake = wake
         self.on_durable: Callable[[int], None] | None = None
         """Called with the index up to which everything is in LMDB."""
-        self.on_apply: Callable[[int], None] | None = None
-        """Called with the index of each entry before it is applied, and with that of a snapshot."""
         self.auth = AuthStore()
         self.quotas = Quotas()
         self.on_auth: Callable[[], None] = _nothing
@@ -149,7 +145,7 @@ class StateMachine(Readable):
         self.storage = Storage(
             directory,
             BackendOptions(
-                in_process=backend == "sync", map_bytes=map_bytes, sync=sync, inherit_fds=self.inherit_fds
+                in_process=backend == "sync", map_bytes=map_bytes, sync=sync, inherit_fds=tuple(inherit_fds)
             ),
             opener=opener,
             call_soon=call_soon_threadsafe,
@@ -194,8 +190,6 @@ class StateMachine(Readable):
             return None
         if self._broken:
             raise RuntimeError("the state machine has failed, and applies no further entries")
-        if self.on_apply is not None:
-            self.on_apply(index)
         if not data:
             self._applied(index, term)
             return []
@@ -241,8 +235,6 @@ class StateMachine(Readable):
             return
         if self._broken:
             raise RuntimeError("the state machine has failed, and applies no further entries")
-        if self.on_apply is not None:
-            self.on_apply(index)
         operations = self._write_buffer.filling.operations
         self._write_buffer.is_urgent = True
         for record in added:
@@ -326,6 +318,36 @@ class StateMachine(Readable):
         self._write_buffer.is_urgent = True
 
     # Reading
+
+    def range(self, request: RangeRequest) -> tuple[int, bytes]:
+        """(current revision, RangeResponse without its header). Raises Compacted, FutureRevision."""
+        meter, single = self.meter, not request.range_end
+        if not meter.times_read(single):
+            return self.keyspace.revision, ranges.answer(self.keyspace, request)
+        began, ok = meter.clock(), False
+        try:
+            answer = self.keyspace.revision, ranges.answer(self.keyspace, request)
+            ok = True
+        finally:
+            meter.read(meter.clock() - began, ok, request.key, request.range_end)
+        return answer
+
+    def get(self, key: bytes) -> tuple[int, bytes]:
+        """As range(), for a request with this key and nothing else."""
+        meter = self.meter
+        if not meter.times_read(single=True):
+            return self.keyspace.revision, ranges.answer_get(self.keyspace, key)
+        began = meter.clock()
+        answer = self.keyspace.revision, ranges.answer_get(self.keyspace, key)
+        meter.read(meter.clock() - began, True, key, b"")
+        return answer
+
+    def in_pieces(self, request: RangeRequest | TxnRequest) -> ranges.Pieces[tuple[int, ranges.Parts]]:
+        """Answers a range, or a transaction with ranges only, a few milliseconds at a time. The result is (the
+        revision when it began, response without header)."""
+        if isinstance(request, RangeRequest):
+            return ranges.in_pieces(self.keyspace, request)
+        return txn.read_only(self.keyspace, request)
 
     def hash_kv(self, revision: int = 0) -> KvHash:
         """revision 0: the current one. Blocks: members use hash_in_pieces()."""
@@ -448,8 +470,6 @@ class StateMachine(Readable):
         close_former = self.storage.switch_to(snapshot)
         self._broken = False
         self._load(leases)
-        if self.on_apply is not None:
-            self.on_apply(self.applied_index)
         self.hub.replaced(self.keyspace, revision_before)
         self._listen(self.hub.listening)
         self.meter.install_seconds.observe(self.meter.clock() - began)

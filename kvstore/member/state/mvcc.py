@@ -42,7 +42,6 @@ from kvstore.member.state.records import (
     Buffer,
     LongKeys,
     bound,
-    key_of,
     version_at,
 )
 from kvstore.member.state.tombstones import Tombstones, links_after, tombstones_of
@@ -194,17 +193,6 @@ class Keyspace:
             if self._counts is not None:
                 self._counts.removed_later(block.keys)
         return Deleted(tombstones.revision, tombstones.first, tombstones.count, tombstones.key_range)
-
-    def follow(self, records: Iterable[bytes], revision: int) -> None:
-        """Takes over the changes that another process has made, up to this revision (mirror.py)."""
-        for record in records:
-            key, latest = key_of(record), decoded(record)
-            self._write_buffer.filling.add(key, latest)
-            if self._counts is not None and latest.version == 1:
-                self._counts.added(key)
-            elif self._counts is not None and not latest.version:
-                self._counts.removed([key])
-        self.revision = revision
 
     def _removed(self, keys: list[bytes], size_between: Callable[[int, int], int]) -> None:
         self._sub += len(keys)

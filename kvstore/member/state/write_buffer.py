@@ -19,7 +19,6 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from kvstore import errors
-from kvstore.member.state.records import REVISION
 from kvstore.member.state.tombstones import Tombstones
 
 RECORD_OVERHEAD_BYTES: Final = 256  # memory for one record in dictionaries and lists, besides its bytes
@@ -242,15 +241,6 @@ class WriteBuffer:
         """Removes the first memtables, which are in LMDB."""
         assert self.memtables[0].number == number, f"memtable {number} committed, which is not the first"
         return [self.memtables.popleft() for _ in self.numbered(number)]
-
-    def keep_after(self, revision: int) -> None:
-        """For a mirror, which has one memtable: drops the records up to a revision."""
-        former = self.filling
-        self.filling = self.memtables[0] = MemTable(former.number)
-        for at in range(
-            bisect.bisect_left(former.records, REVISION.pack(revision + 1, 0)), len(former.records)
-        ):
-            self.filling.add(former.changed[at], Latest(former.records[at], 0, 0, 0, b""))
 
     def latest(self, key: bytes) -> Latest | None:
         for memtable in reversed(self.memtables):

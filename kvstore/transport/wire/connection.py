@@ -19,7 +19,7 @@ from kvstore import log
 from kvstore.rpc import Methods, Status, StreamHandler, StreamMethod, UnaryHandler, UnaryMethod
 from kvstore.shared.meters import NOBODY
 from kvstore.transport.wire import frames as h2
-from kvstore.transport.wire.call_metrics import CallCounts, CallMetrics
+from kvstore.transport.wire.call_metrics import CallMetrics
 from kvstore.transport.wire.control_frames import ControlFrames
 from kvstore.transport.wire.frames import FRAME, FRAME_BYTES, ConnectionFault, frame
 from kvstore.transport.wire.headers import CLOCK_LAG_S, DEADLINE_TEXT, FIELDS_FREE, Head, HeadReader
@@ -56,9 +56,6 @@ _THROTTLE_ABOVE_BYTES: Final = 4 << 20  # of unfinished messages
 _SMALL_REQUEST_BYTES: Final = 32 << 10
 """A request up to this size is never rejected because of others, so stalled uploads cannot block ordinary calls."""
 TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"  # clients know that such a request had no effect
-MOVED_CALLS_MAX: Final = 256
-"""Open on a connection that is lent. To make twice as many again, when it comes back, takes some milliseconds."""
-_OF_BLOCKS: Final = (h2.HEADERS, h2.CONTINUATION)
 
 TakeMessages = Callable[[list[bytes]], None]
 
@@ -104,13 +101,6 @@ class Connection:
         self._block_stream = self._block_flags = 0
         self.now = now
         """Event-loop time of the last input or timer."""
-        self.last_counts: CallCounts | None = None  # tell the method of the last call
-        self.same_method_since = now
-        self.held: bytearray | None = None
-        """While a borrowed connection is about to go back (handover.py): the frames of new calls."""
-        self.on_unwanted: Callable[[], None] | None = None
-        """Set on a borrowed connection. Called when it has to go back: for a call that none of the methods serves,
-        which is held and not refused, or when very many are open."""
         self._control_frames = ControlFrames(limits, now)
         self._send_settings()
 
@@ -136,10 +126,6 @@ class Connection:
     @property
     def is_idle(self) -> bool:
         return not self.streams
-
-    @property
-    def is_in_block(self) -> bool:
-        return self._block is not None
 
     @property
     def throttle_factor(self) -> float:
@@ -183,15 +169,8 @@ class Connection:
                 break
             at = stop
             number &= 0x7FFF_FFFF
-            if self._block is not None:
-                if kind != h2.CONTINUATION:
-                    raise ConnectionFault(h2.PROTOCOL_ERROR, "a header block was interrupted")
-            elif self.held is not None and (number > self.last_stream or kind in _OF_BLOCKS):
-                left -= 1
-                self.held += data[start - FRAME_BYTES : stop]
-                if len(self.held) > self._limits.partial_bytes:
-                    raise ConnectionFault(h2.ENHANCE_YOUR_CALM, "too many calls behind an unread reply")
-                continue
+            if self._block is not None and kind != h2.CONTINUATION:
+                raise ConnectionFault(h2.PROTOCOL_ERROR, "a header block was interrupted")
             if kind == h2.DATA:
                 left -= 1 + (size >> _BYTES_PER_COST_LOG)
                 if number in self._batched and not flags:
@@ -232,8 +211,6 @@ class Connection:
                 self.heads.decoded_bytes = 0
         self.has_more = left <= 0 and end - at >= FRAME_BYTES
         self.unparsed = data[at:]
-        if self.on_unwanted is not None and len(self.streams) > 2 * MOVED_CALLS_MAX:
-            self.on_unwanted()
         if self._partial_bytes > _THROTTLE_ABOVE_BYTES or (
             self.last_stream > last and len(self.streams) > _THROTTLE_ABOVE_STREAMS
         ):
@@ -274,13 +251,10 @@ class Connection:
         stream.unacknowledged_bytes = size
         stream.remote_closed = True
         counts = head.counts
-        if counts is not self.last_counts:
-            self.last_counts, self.same_method_since = counts, self.now
         counts.started += 1
         if not counts.started & self._call_metrics.time_mask:
             self._call_metrics.start_timing(stream)
-        stream.request = request = data[at + MESSAGE_HEADS.size : stop]
-        handler(stream, request)
+        handler(stream, data[at + MESSAGE_HEADS.size : stop])
         return stop
 
     def _batch(self, number: int, data: bytes, at: int, count_max: int) -> tuple[int, int]:
@@ -333,17 +307,7 @@ class Connection:
             self._open(number, self._block_flags, block)
 
     def _open(self, number: int, flags: int, block: bytes) -> None:
-        head = self.heads.seen.get(block)
-        if head is None and self.on_unwanted is not None and number > self.last_stream:
-            head = self.heads.read_if_served(block)
-            if head is None:
-                self.held = bytearray(
-                    frame(h2.HEADERS, flags & h2.END_STREAM | h2.END_HEADERS, number, block)
-                )
-                self.on_unwanted()
-                return
-        if head is None:
-            head = self.heads.read(block)
+        head = self.heads.read(block)
         if len(head.fields) > FIELDS_FREE:
             self._control_frames.count(self.now, (len(head.fields) - FIELDS_FREE) / _FIELDS_PER_CONTROL)
         if not number & 1:
@@ -352,8 +316,6 @@ class Connection:
             self._trailers_received(number, flags)
             return
         self.last_stream = number
-        if head.counts is not self.last_counts:
-            self.last_counts, self.same_method_since = head.counts, self.now
         if self.is_closing or len(self.streams) >= self._limits.max_concurrent_streams:
             self._control_frames.count(self.now)
             self.sender.output.append(frame(h2.RST_STREAM, 0, number, h2.U32.pack(h2.REFUSED_STREAM)))
@@ -437,8 +399,7 @@ class Connection:
                     stream.remote_closed = True  # the whole request came in one frame, as usual
                     method = stream.head.method
                     assert isinstance(method, UnaryMethod), "stream methods have a handler"
-                    stream.request = payload[PREFIX_BYTES:]
-                    method.handler(stream, stream.request)
+                    method.handler(stream, payload[PREFIX_BYTES:])
                     return
             stream.reader = MessageReader(self._limits.max_message_bytes, stream.head.encoding)
         for message in self._messages_in(stream, payload):
@@ -541,9 +502,9 @@ class Connection:
         else:
             method = stream.head.method
             assert isinstance(method, UnaryMethod), "stream methods have a handler"
-            stream.request, stream.message = stream.message, None
-            self._release_partial(len(stream.request))
-            method.handler(stream, stream.request)
+            request, stream.message = stream.message, None
+            self._release_partial(len(request))
+            method.handler(stream, request)
 
     # Large replies
 

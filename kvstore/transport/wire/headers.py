@@ -40,8 +40,6 @@ _UNCOUNTED: Final = CallCounts("", "")
 # Blocks that clients repeat are smaller; a thousand large ones would fill memory.
 _REMEMBERED_BYTES_MAX: Final = 4096
 Fields = list[tuple[bytes, bytes]]
-Table = tuple[int, Fields]
-"""HPACK's dynamic table: its size in bytes, and its entries, the newest first."""
 
 
 class Head:
@@ -101,31 +99,6 @@ class HeadReader:
     def read(self, block: bytes) -> Head:
         head = self.seen.get(block)
         return head if head is not None else self._decode(block)
-
-    @property
-    def table(self) -> Table:
-        table = self._decoder.header_table
-        return table.maxsize, [(bytes(name), bytes(value)) for name, value in table.dynamic_entries]
-
-    def restore(self, table: Table) -> None:
-        self.seen.clear()
-        own = self._decoder.header_table
-        own.maxsize = 0  # empties it
-        own.maxsize = table[0]
-        for name, value in reversed(table[1]):
-            own.add(name, value)
-
-    def read_if_served(self, block: bytes) -> Head | None:
-        """None if the block is no call of one of the methods. The table then stays as it is."""
-        table = self.table
-        head = self._decode(block)
-        if head.method is None:
-            self.restore(table)
-            return None
-        return head
-
-    def head_of(self, fields: Fields) -> Head:
-        return _interpret(fields, self._methods, self._call_metrics)
 
     def _decode(self, block: bytes) -> Head:
         self.decoded_bytes += len(block)

@@ -15,12 +15,10 @@ from typing import Final, cast
 
 from kvstore.rpc import Methods, StreamHandler
 from kvstore.shared.time_slice import TimeSlice, after_pause
-from kvstore.transport.wire import handover
 from kvstore.transport.wire.address_penalties import AddressPenalties
 from kvstore.transport.wire.call_metrics import CallMetrics
-from kvstore.transport.wire.connection import MOVED_CALLS_MAX, Connection
+from kvstore.transport.wire.connection import Connection
 from kvstore.transport.wire.frames import PING, PREFACE, ConnectionFault, frame
-from kvstore.transport.wire.handover import Handover
 from kvstore.transport.wire.headers import CLOCK_LAG_S
 from kvstore.transport.wire.http1_bridge import Http1Bridge, Http1Factory
 from kvstore.transport.wire.limits import Limits
@@ -51,9 +49,6 @@ CLOSE_S: Final = 0.00003
 """What it takes to close a socket. The event loop does that later, where it cannot be measured."""
 THROTTLE_ONLY_IF_OTHERS_WITHIN_S: Final = 0.05
 """If no other connection was active for this long, throttled clients are not delayed."""
-MOVE_POLL_S: Final = 0.001
-Detached = Callable[[Handover, int], bool]
-"""Gets a connection and the descriptor of its socket, which is left alone until take_back(). False: it stays here."""
 
 
 @dataclass
@@ -93,10 +88,6 @@ class WireProtocol(asyncio.Protocol):
         self._timer_at = 0.0
         self._last_received = 0.0
         self._keepalive: asyncio.TimerHandle | None = None
-        self._is_moving = False  # to another process, or it is there
-        self.borrowed: tuple[Handover, Callable[[], None]] | None = None
-        """Set before connection_made(): a connection of another process, and what to call when it has a call that only
-        that one serves."""
 
     # From the socket
 
@@ -114,9 +105,6 @@ class WireProtocol(asyncio.Protocol):
         if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         stream.set_write_buffer_limits(high=4 << 20)
-        if self.borrowed is not None:
-            self._attach(self.borrowed[0])
-            return
         self._keepalive = self._loop.call_later(self._shared.limits.preface_timeout_s, self._check_preface)
         wait_s = self._shared.penalties.wait_s(self._host, self._loop.time())
         if wait_s > 0:
@@ -408,91 +396,6 @@ class WireProtocol(asyncio.Protocol):
 
         self._keepalive = self._loop.call_later(self._shared.limits.keepalive_timeout_s, check_response)
 
-    # Moving to another process, and back (handover.py)
-
-    def is_active(self, since: float) -> bool:
-        """Whether the client has sent anything since that time, or has an open call."""
-        return self._last_received >= since or (self._connection is not None and not self._connection.is_idle)
-
-    def only_calls(self, path: str, since: float) -> bool:
-        """Whether it could be lent: the client has been active since that time, and has called no other method."""
-        connection, transport = self._connection, self._transport
-        if connection is None or transport is None or self._is_moving:
-            return False
-        return (
-            self._has_only(connection, path)  # first, because it rules out the most
-            and self.is_active(since)
-            and connection.same_method_since <= since
-            and transport.get_extra_info("ssl_object") is None  # OpenSSL's state cannot be moved
-        )
-
-    def _has_only(self, connection: Connection, path: str) -> bool:
-        counts = connection.last_counts
-        if (
-            self._closing
-            or counts is None
-            or counts.path != path
-            or len(connection.streams) > MOVED_CALLS_MAX
-        ):
-            return False
-        return all(stream.head.counts is counts for stream in connection.streams.values())
-
-    def lend(self, path: str, done: Detached) -> None:
-        """Calls done() once the calls that are open have ended, so that no long one begins again. Gives up if the
-        client calls another method until then."""
-        if self._connection is not None:
-            self._is_moving = True
-            self._detach(path, self._connection.last_stream, done)
-
-    def give_back(self, done: Detached) -> None:
-        """Holds new calls, and calls done() as soon as possible."""
-        if self._connection is not None and not self._is_moving:
-            self._is_moving = True
-            if self._connection.held is None:
-                self._connection.held = bytearray()
-            self._loop.call_soon(self._detach, "", 0, done)
-
-    def _detach(self, path: str, after: int, done: Detached) -> None:
-        connection, transport = self._connection, self._transport
-        if connection is None or transport is None or transport.is_closing():
-            return
-        if path and not self._has_only(connection, path):
-            self._is_moving = False
-        elif transport.get_write_buffer_size() or not handover.can_move(connection, after):
-            self._loop.call_later(MOVE_POLL_S, self._detach, path, after, done)
-        else:
-            transport.pause_reading()
-            if self._keepalive is not None:
-                self._keepalive.cancel()
-            connection.unparsed, self._late, self._connection = connection.unparsed + self._late, b"", None
-            state = handover.export(connection)
-            if not done(state, transport.get_extra_info("socket").fileno()):
-                self._attach(state)
-
-    def take_back(self, state: Handover) -> None:
-        """In turns with others, because all may come back at once."""
-        self._read_queue.add(partial(self._attach, state), is_new=True)
-
-    def _attach(self, state: Handover) -> None:
-        self._is_moving = False
-        if self._transport is None or self._transport.is_closing():
-            return
-        self._read_queue.time.start()
-        connection = self._open_connection()
-        if self.borrowed is not None:
-            connection.on_unwanted = self.borrowed[1]
-        self._transport.resume_reading()
-        try:
-            handover.restore(connection, state)
-        except Exception:
-            self.abort()  # of a service, as in _receive()
-            raise
-        self._read_queue.time.spend()
-        self._check_preface()
-        self._receive(connection, b"")
-        if self._closing:
-            self.begin_close()
-
     # Ending
 
     _closing = False
@@ -503,7 +406,7 @@ class WireProtocol(asyncio.Protocol):
         if self._connection is not None:
             self._connection.begin_close()
             self._schedule_flush()
-        elif not self._is_moving:
+        else:
             self._end()
 
     def abort(self) -> None:

@@ -408,7 +408,6 @@ class Stream:
         "pending_bytes",
         "reader",
         "remote_closed",
-        "request",
         "timed_from",
         "trailers",
         "unacknowledged_bytes",
@@ -432,7 +431,6 @@ class Stream:
         self.holds_window = False  # True: no WINDOW_UPDATE is sent, so that the client has to wait
         self.reader: MessageReader | None = None
         self.message: bytes | None = None  # a unary request that is complete, before END_STREAM
-        self.request: bytes  # of a unary call, set when it is complete: another process may go on with it
         self.handler: StreamHandler | None = None
         self.pending: deque[bytes | memoryview] | None = None  # framed messages that wait for a window
         self.pending_bytes = 0
