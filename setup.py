@@ -37,7 +37,8 @@ PATTERNS = {
                 "member/commands",
                 "rpc",
                 "shared/meters",
-                "shared/time_slice",
+                "shared/scheduler",
+                "shared/sorting",
                 "shared/token_bucket",
             )
         ),
@@ -45,7 +46,7 @@ PATTERNS = {
         *(f"kvstore/member/{room}/*.py" for room in ("replication", "wal", "peers", "state")),
         *(
             f"kvstore/member/api/{name}.py"
-            for name in ("context", "kv", "lease", "read_answers", "readiness", "watch")
+            for name in ("context", "guard", "header", "kv", "lease", "readiness", "watch", "writes")
         ),
     ],
 }

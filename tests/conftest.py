@@ -52,10 +52,7 @@ collect_ignore = [
     "unit/replication/test_proposals.py",
     "unit/server/test_corruption_check.py",
     "unit/server/test_space_alarm.py",
-    "unit/state/test_deletions.py",
-    "unit/state/test_pieces.py",
     "unit/state/test_records.py",
-    "unit/state/test_sorting.py",
     "unit/wal/test_writer.py",
 ]
 if not COMPILED:

@@ -29,6 +29,7 @@ from kvstore.member.server.fatal import MemberFailed, StartAnew
 from kvstore.member.server.systemd import extend_start_timeout
 from kvstore.pb.etcdlog_pb2 import Entry, HardState, Metadata, SnapshotMark
 from kvstore.pb.etcdserverpb_pb2 import Member
+from kvstore.shared.scheduler import STEP_ITEMS
 from raft import AppendEntries, EntryKind, Heartbeat, RawNode, membership
 from raft import Entry as RaftEntry
 
@@ -36,7 +37,6 @@ ETCD = 1
 """Stands for etcd, as the leader that sends the entries. No member has this id."""
 LOOK_EVERY_S = 0.02
 TELL_EVERY_S = 5.0
-ENTRIES_AT_ONCE = 500
 UNAPPLIED_MAX = 5_000
 
 
@@ -188,7 +188,7 @@ class EtcdFollower:
                     self._is_on_dead_branch = node.log.term(entry.index) not in (None, entry.term)
                 if entry.index <= node.commit or not self._is_on_dead_branch:
                     wal.add(batch, entry, node.commit)
-            if batch and (len(batch) >= ENTRIES_AT_ONCE or record.type == wal.SNAPSHOT):
+            if batch and (len(batch) >= STEP_ITEMS or record.type == wal.SNAPSHOT):
                 yield batch
                 batch = []
             if record.type == wal.SNAPSHOT:
@@ -242,7 +242,7 @@ class EtcdFollower:
         if now < self._told_at + TELL_EVERY_S:
             return
         self._told_at = now
-        driver.trim()
+        driver.trimmer.trim()
         extend_start_timeout(10 * TELL_EVERY_S)
         if not is_level:
             log.info("copying etcd's log", entry=driver.node.last_index)
@@ -265,7 +265,7 @@ async def _applied(driver: Driver) -> None:
 def _membership_of(driver: Driver) -> Membership:
     """Returns the membership as of the commit index, which has to be applied."""
     machine, members = driver.machine, dict[int, Member]()
-    for member_id, record in machine.members.items():
+    for member_id, record in machine.cluster.members.items():
         members[member_id] = Member(ID=member_id, peerURLs=record.member.peerURLs)
     learners = driver.node.log.conf_at(driver.node.commit).learners
-    return Membership(members, frozenset(learners), frozenset(machine.removed))
+    return Membership(members, frozenset(learners), frozenset(machine.cluster.removed))

@@ -34,7 +34,7 @@ from kvstore.backup.live_auth import Copied, auth_revision, copy_auth
 from kvstore.backup.live_leases import KeptLeases
 from kvstore.backup.live_successor import verify_successor
 from kvstore.backup.migration_stores import (
-    REVISIONS_AT_ONCE,
+    IN_FLIGHT_REVISIONS_MAX,
     Change,
     MigrationFailed,
     MigrationStore,
@@ -101,7 +101,7 @@ class Migration:
         self.followed_revisions = 0
         self.auth = Copied()
         self.forwards_clients = False  # whether the source now forwards its clients to the target
-        self._window = REVISIONS_AT_ONCE  # how many revisions may be in flight
+        self._window = IN_FLIGHT_REVISIONS_MAX  # how many revisions may be in flight
 
     async def run(self, stop: asyncio.Event, *, follow: bool, cutover: bool = False) -> Comparison:
         """Runs all steps. follow: keep following until stop is set; otherwise until the target has caught up. Once it
@@ -296,7 +296,7 @@ class Migration:
             if in_order < len(sent):
                 self._window = max(1, in_order)
             elif in_order == self._window:
-                self._window = min(REVISIONS_AT_ONCE, self._window + 1)
+                self._window = min(IN_FLIGHT_REVISIONS_MAX, self._window + 1)
             revisions = revisions[in_order:]
 
     async def _write_revision(self, revision: Revision, after: bytes) -> bool:

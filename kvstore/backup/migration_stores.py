@@ -39,7 +39,7 @@ PAGE_BYTES = 4 << 20
 MAX_TXN_OPS = 128  # etcd's default limit
 MAX_TXN_BYTES = 5 << 18  # a little below etcd's 1.5 MiB; a single larger pair is sent alone
 CONCURRENT_REQUESTS = 8
-REVISIONS_AT_ONCE = 64
+IN_FLIGHT_REVISIONS_MAX = 64
 PROBE_TTL_S = 60
 PROBE_LOOKUPS, PROBE_PAUSE_S = 50, 0.1
 REQUEST_OVERHEAD_BYTES = (
@@ -341,7 +341,7 @@ def checked_key(changes: Sequence[Change]) -> bytes:
     return next((change.key for change in changes if change.value is not None), changes[0].key)
 
 
-def at_once(revisions: Sequence[Revision], most: int = REVISIONS_AT_ONCE) -> Sequence[Revision]:
+def at_once(revisions: Sequence[Revision], most: int = IN_FLIGHT_REVISIONS_MAX) -> Sequence[Revision]:
     """Returns the first revisions that can be in flight together. None follows a revision that only deletes, because
     an absent key does not show whether it has been deleted yet."""
     size = 0

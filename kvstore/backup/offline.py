@@ -19,9 +19,9 @@ from kvstore.member.snapshot import export_process
 from kvstore.member.state.backend import DATABASE
 from kvstore.member.state.disk_room import lmdb_errors
 from kvstore.member.state.machine import MAP_BYTES, StateMachine
+from kvstore.shared.scheduler import STEP_BULK_ITEMS
 
 MIN_LEASE_TTL_S = 2  # etcd's with its default election timeout
-_ENTRIES_PER_TURN = 1_000
 
 
 class SaveFailed(Exception):
@@ -84,7 +84,7 @@ def _replay(folder: str, etcd: EtcdMember, progress: Progress) -> None:
             data = translate(entry, MIN_LEASE_TTL_S).data  # a snapshot has no members
             while machine.applied_index < entry.index:
                 machine.apply(entry.index, entry.term, data)
-            if not done % _ENTRIES_PER_TURN:
+            if not done % STEP_BULK_ITEMS:
                 machine.turn()  # stores the changes so far, to limit the memory
                 progress("log entries", done, len(etcd.entries))
         machine.flush()

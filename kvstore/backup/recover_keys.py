@@ -15,8 +15,7 @@ from kvstore.backup.guarded_writes import Change, Leases, throttled
 from kvstore.client.requests import key_range as request_range
 from kvstore.member.state.key_ranges import key_range
 from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.records import KV_AT
-from kvstore.pb import mvccpb_pb2
+from kvstore.member.state.read_view import ReadView
 
 PAGE_KEYS = 256
 """Keys per read from the cluster. The number bounds the response even if every value has the maximum size."""
@@ -61,9 +60,9 @@ async def check_access(client: aio.Client, selection: Selection, *, write: bool)
 
 def archived_pairs(machine: StateMachine, key: bytes, *, prefix: bool) -> Iterator[aio.KeyValue]:
     """Yields the selected keys of a replayed state in key order."""
-    for _, record in machine.keyspace.scan(*key_range(*request_range(key, prefix=prefix))):
-        pair = mvccpb_pb2.KeyValue.FromString(bytes(record[KV_AT:]))
-        yield aio.KeyValue(pair.key, pair.value, lease=pair.lease)
+    with ReadView(machine.keyspace, machine.revision) as view:
+        for page in view.pages(*key_range(*request_range(key, prefix=prefix))):
+            yield from (aio.KeyValue(pair.key, pair.value, lease=pair.lease) for pair in page.pairs())
 
 
 async def compare(

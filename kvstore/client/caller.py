@@ -36,6 +36,7 @@ from kvstore.client.stream import Stream
 from kvstore.client.tls import Tls, TlsContext
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Status
+from kvstore.shared.backoff import Backoff
 
 Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
@@ -198,7 +199,7 @@ class Caller:
     async def _call(self, question: Question[Response], timeout_s: float | None) -> Response:
         clock = asyncio.get_running_loop().time
         deadline = clock() + (self.settings.timeout_s if timeout_s is None else timeout_s)
-        pause_s = PAUSE_FIRST_S
+        backoff: Backoff | None = None  # created late, because most calls succeed
         while True:
             failures: dict[Endpoint, ClientError] = {}
             waiting = self.choice.order(clock())
@@ -221,10 +222,11 @@ class Caller:
                 else:
                     self.choice.answered(endpoint)
                     return response
+            backoff = backoff or Backoff(PAUSE_FIRST_S, PAUSE_LONGEST_S)
+            pause_s = backoff.next_s()
             if self.given_up(failures) or clock() + pause_s >= deadline:
                 raise summary(failures)
             await asyncio.sleep(pause_s)
-            pause_s = min(pause_s * 2, PAUSE_LONGEST_S)
 
     def given_up(self, failures: dict[Endpoint, ClientError]) -> bool:
         """Whether to give up after all endpoints were tried: none could be reached, and wait_for_endpoints is false."""

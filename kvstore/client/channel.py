@@ -11,7 +11,6 @@ settings. Where there is none, the request is certain not to have been sent.
 from __future__ import annotations
 
 import asyncio
-import random
 from typing import TYPE_CHECKING
 
 from kvstore.client.calls import Call, CallListener
@@ -23,6 +22,7 @@ from kvstore.client.heads import Heads, Metadata
 from kvstore.client.replies import Delivery, Ending
 from kvstore.client.tls import TlsContext
 from kvstore.rpc import Status
+from kvstore.shared.backoff import Backoff
 
 if TYPE_CHECKING:
     from kvstore.client.caller import Settings
@@ -66,7 +66,7 @@ class Channel:
         self._dialing: asyncio.Task[None] | None = None
         self._failure: DialFailed | None = None
         self._left: Address | None = None  # of a member that could not serve: tried last
-        self._backoff_s = BACKOFF_FIRST_S
+        self._backoff = Backoff(BACKOFF_FIRST_S, BACKOFF_LONGEST_S)
         self._backoff_until = 0.0
         self._closed = False
         self._heads = Heads(endpoint, secure=tls is not None)
@@ -112,7 +112,7 @@ class Channel:
             self._connection = connection
             self._connections.add(connection)
             self._failure = None
-            self._backoff_s = BACKOFF_FIRST_S
+            self._backoff.reset()
         finally:
             self._dialing = None
 
@@ -124,9 +124,7 @@ class Channel:
 
     def _failed(self, problem: DialFailed) -> None:
         self._failure = problem
-        # Many clients lose a server at the same moment, and need not all come back at the same moment.
-        self._backoff_until = asyncio.get_running_loop().time() + self._backoff_s * random.uniform(0.8, 1.2)
-        self._backoff_s = min(self._backoff_s * 2, BACKOFF_LONGEST_S)
+        self._backoff_until = asyncio.get_running_loop().time() + self._backoff.next_s()
 
     def change_address(self) -> None:
         """Called after a failure that another member may not have. If the endpoint's host name has several addresses,

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from kvstore.shared.backoff import delay_s
 from kvstore.shared.srv_records import DomainEndpoint
 
 DEFAULT_PORT = 2379
@@ -67,9 +68,8 @@ class EndpointChoice:
     def failed(self, endpoint: Endpoint, now: float) -> None:
         """It could not be reached, or could not serve."""
         record = self._records[endpoint]
-        backoff_s = min(BACKOFF_FIRST_S * 2**record.failure_count, BACKOFF_LONGEST_S)
-        record.failure_count = min(record.failure_count + 1, 16)
-        record.backoff_until = now + backoff_s
+        record.backoff_until = now + delay_s(BACKOFF_FIRST_S, BACKOFF_LONGEST_S, record.failure_count)
+        record.failure_count += 1
 
     def _backoff_end(self, endpoint: Endpoint, now: float) -> float:
         end = self._records[endpoint].backoff_until

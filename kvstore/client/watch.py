@@ -21,6 +21,7 @@ from kvstore.client.results import Header, WatchBatch
 from kvstore.client.stream import Stream
 from kvstore.client.watch_state import WatchState
 from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.shared.backoff import Backoff, delay_s
 
 log = logging.getLogger(__name__)
 PERMISSION_DENIED = "etcdserver: permission denied"
@@ -173,12 +174,12 @@ class Watch:
         """Lets members that take streams and drop them again be; the first round of endpoints goes unpaused."""
         excess_count = self._fruitless_count - len(self._caller.choice.endpoints)
         if excess_count >= 0:
-            await asyncio.sleep(min(PAUSE_FIRST_S * 2 ** min(excess_count, 8), PAUSE_LONGEST_S))
+            await asyncio.sleep(delay_s(PAUSE_FIRST_S, PAUSE_LONGEST_S, excess_count))
 
     async def _open(self) -> WatchStream:
         """A stream with the create request on it, at the first endpoint that takes it. Tries for ever, unless
         the client is not to wait for endpoints."""
-        caller, pause_s = self._caller, PAUSE_FIRST_S
+        caller, backoff = self._caller, Backoff(PAUSE_FIRST_S, PAUSE_LONGEST_S)
         while True:
             failures: dict[Endpoint, ClientError] = {}
             waiting = caller.order()
@@ -209,8 +210,7 @@ class Watch:
             if caller.given_up(failures):
                 raise summary(failures)
             self._complain(summary(failures))
-            await asyncio.sleep(pause_s)
-            pause_s = min(pause_s * 2, PAUSE_LONGEST_S)
+            await asyncio.sleep(backoff.next_s())
 
     def _complain(self, reason: ClientError) -> None:
         """A watch waits for ever. The log says so when it has waited for timeout_s, as the address may be wrong."""

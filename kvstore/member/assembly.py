@@ -7,7 +7,8 @@ the same function, so that what is simulated is what runs.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import Protocol
 
@@ -32,18 +33,15 @@ from kvstore.member.api.stream_wrapper import RequireLeaderInterceptor
 from kvstore.member.api.tokens import Tokens
 from kvstore.member.api.watch import WatchService
 from kvstore.member.commands import NEEDS_LEVEL, Kind
+from kvstore.member.peers.messages import NoticeHandler, PeerMessage, RequestHandler
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver, DriverOptions
-from kvstore.member.replication.large_deletions import PREPARE_DELETIONS, LargeDeletions
-from kvstore.member.replication.lease_manager import RENEW, LeaseManager
-from kvstore.member.replication.log_trimming import FOLLOWER_NEEDS
-from kvstore.member.replication.member_changes import CHANGE_MEMBERS, MemberChanges
-from kvstore.member.replication.member_delays import PING, MemberDelays
-from kvstore.member.replication.proposals import FORWARD
+from kvstore.member.replication.large_deletions import LargeDeletions
+from kvstore.member.replication.lease_manager import LeaseManager
+from kvstore.member.replication.member_changes import MemberChanges
+from kvstore.member.replication.member_delays import MemberDelays
 from kvstore.member.replication.recovery import Start
-from kvstore.member.replication.repair import BAD_COPY
 from kvstore.member.replication.slow_leader import SlowLeader
-from kvstore.member.replication.state_comparison import MESSAGES as COMPARISON_MESSAGES
 from kvstore.member.replication.state_comparison import StateComparison
 from kvstore.member.settings.config import Config
 from kvstore.member.state.machine import StateMachine
@@ -88,6 +86,24 @@ class Member:
     watches: WatchService
     require_leader: RequireLeaderInterceptor
     services: Methods
+    notice_handlers: dict[int, NoticeHandler] = field(init=False)
+    request_handlers: dict[int, RequestHandler] = field(init=False)
+    """The dispatch tables for messages from other members. The server adds the handlers of its own features."""
+
+    def __post_init__(self) -> None:
+        self.notice_handlers = {
+            PeerMessage.FORWARD: lambda _, batch: self.driver.forwarded(batch),
+            PeerMessage.FOLLOWER_NEEDS: self.driver.trimmer.noticed,
+            PeerMessage.BAD_COPY: self._bad_copy,
+            **self.comparison.handlers(),
+        }
+        self.request_handlers = {
+            PeerMessage.RENEW: partial(self.lease_manager.serve, PeerMessage.RENEW),
+            PeerMessage.REMAINING: partial(self.lease_manager.serve, PeerMessage.REMAINING),
+            PeerMessage.CHANGE_MEMBERS: self.member_changes.serve,
+            PeerMessage.PING: lambda _, reply: reply(self.delays.response()),
+            PeerMessage.PREPARE_DELETIONS: self.large_deletions.serve,
+        }
 
     def methods(self, more: Methods) -> Methods:
         """What clients can call: the services, and more."""
@@ -121,37 +137,27 @@ class Member:
     def _all_know_authors(self) -> bool:
         """Whether all members know Kind.AUTHORS. Founders that have not started yet may not."""
         machine, node, own = self.context.machine, self.driver.node, {self.driver.member_id}
-        started = {member_id for member_id, record in machine.members.items() if record.data_id}
-        older = set(machine.below_level(NEEDS_LEVEL[Kind.AUTHORS]))
+        started = {member_id for member_id, record in machine.cluster.members.items() if record.data_id}
+        older = set(machine.cluster.below_level(NEEDS_LEVEL[Kind.AUTHORS]))
         return started | own >= set(node.conf.voters) and older <= own
 
     def notified(self, from_id: int, kind: int, payload: bytes) -> None:
-        """Another member has sent a message that needs no answer."""
-        if kind == FORWARD:
-            self.driver.forwarded(payload)
-        elif kind == FOLLOWER_NEEDS:
-            self.driver.noticed(from_id, payload)
-        elif kind in COMPARISON_MESSAGES:
-            self.comparison.noticed(from_id, kind, payload)
-        elif kind == BAD_COPY:
-            logging.warn(
-                "a member reports that this member's copy was corrupt; checking the database",
-                peer=f"{from_id:x}",
-            )
-            self.context.machine.on_unreadable()
+        """Handles a one-way message from another member. An unknown type is ignored."""
+        if kind in self.notice_handlers:
+            self.notice_handlers[kind](from_id, payload)
 
     def requested(self, kind: int, payload: bytes, reply: Callable[[bytes | None], None]) -> None:
-        """Another member asks, and gets one reply. None: this version does not know the request."""
-        if kind == CHANGE_MEMBERS:
-            self.member_changes.serve(payload, reply)
-        elif kind == PING:
-            reply(self.delays.response())
-        elif kind == PREPARE_DELETIONS:
-            self.large_deletions.serve(payload, reply)
-        elif kind >= RENEW:
-            self.lease_manager.serve(kind, payload, reply)
+        """Handles a request from another member. The reply to an unknown type is None."""
+        if kind in self.request_handlers:
+            self.request_handlers[kind](payload, reply)
         else:
             reply(None)
+
+    def _bad_copy(self, from_id: int, payload: bytes) -> None:
+        logging.warn(
+            "a member reports that this member's copy was corrupt; checking the database", peer=f"{from_id:x}"
+        )
+        self.context.machine.on_unreadable()
 
 
 def assemble(
@@ -238,7 +244,6 @@ def assemble(
         tokens=tokens,
         certificates=config.client_tls.client_cert_auth,
         prepare_deletions=large_deletions.prepare,
-        round_trip_s=lambda: delays.own.disk + delays.own.network,
     )
     passwords = Passwords(cost=config.bcrypt_cost, run=background, now=clock.now, call_later=clock.call_later)
     watches = WatchService(context, random)

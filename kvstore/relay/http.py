@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING
 
 from kvstore.client import ClientError, NoUserName, PermissionDenied
 from kvstore.member.http.access import AccessControl
 from kvstore.member.http.pages import TEXT, Page, Query, json_page
 from kvstore.member.http.server import LazyHttp
+from kvstore.shared.scheduler import Scheduler
 from kvstore.version import ETCD_VERSION
 
 if TYPE_CHECKING:
@@ -31,7 +33,11 @@ class RelayHttp(LazyHttp):
             "/proxy/metrics": self._metrics,
             "/version": self._version,
         }
-        gateway = Gateway(self._relay.methods, message_bytes_max=self._relay.message_bytes_max)
+        gateway = Gateway(
+            self._relay.methods,
+            message_bytes_max=self._relay.message_bytes_max,
+            scheduler=Scheduler(asyncio.get_running_loop().call_soon),
+        )
         return App(pages, AccessControl(origins=(), hosts=("*",)), gateway)
 
     async def _health(self, query: Query) -> Page:

@@ -20,6 +20,7 @@ from kvstore.client.stream import Stream
 from kvstore.pb.etcdserverpb_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse
 from kvstore.relay.upstream import IDLE_S, IdleTimer, Upstream, as_client_error, open_stream, repeat, token_of
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
+from kvstore.shared.backoff import Backoff
 
 BACKOFF_S: Final = (0.05, 1.0)  # first and longest pause between two attempts to reach a member
 
@@ -47,7 +48,7 @@ class SharedStream:
             stream.put(LeaseKeepAliveRequest(ID=lease_id))
 
     async def _run(self) -> None:
-        pause_s = BACKOFF_S[0]
+        backoff = Backoff(*BACKOFF_S)
         while True:
             try:
                 self._stream = await open_stream(self._client, LEASE_KEEP_ALIVE)
@@ -55,14 +56,13 @@ class SharedStream:
                     self._send(self._stream, lease_id)
                 while True:
                     self._answer(await self._stream.read(None))
-                    pause_s = BACKOFF_S[0]
+                    backoff.reset()
             except Exception as error:
                 problem = as_client_error(error)
                 if not problem.elsewhere:  # another member would refuse it, too
                     self._fail(problem)
             self._stream = None
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, BACKOFF_S[1])
+            await asyncio.sleep(backoff.next_s())
 
     def _answer(self, response: LeaseKeepAliveResponse) -> None:
         encoded = response.SerializeToString()

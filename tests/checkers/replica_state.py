@@ -28,6 +28,7 @@ from kvstore.member.state.records import (
 )
 from kvstore.member.state.storage_process import open_tables
 from kvstore.member.state.tables import BATCHES_PREFIX, CONF_KEY, REMOVED_PREFIX
+from tests.unit.state.harness import scan
 
 CHANGES_COMPARED = 20
 StateRecords = list[tuple[str, bytes]]
@@ -40,10 +41,10 @@ def memory_state(machine):
     records = [
         ("applied", b"%d@%d" % (machine.applied_index, machine.applied_term)),
         ("revision", b"%d %d" % (machine.revision, machine.compact_revision)),
-        ("conf", machine.conf),
+        ("conf", machine.cluster.conf),
     ]
     keyspace, point = machine.keyspace, machine.compact_revision
-    for key, record in keyspace.scan(b"", None, max(point, 1)):
+    for key, record in scan(keyspace, b"", None, max(point, 1)):
         records.append(("base " + repr(key), bytes(record[:12]) + bytes(record[FLAGS_AT:])))
     for record in keyspace.history(point + 1):
         records.append(("version", record[:12] + record[FLAGS_AT:]))
@@ -52,10 +53,10 @@ def memory_state(machine):
         lease = lessor.get(lease_id)
         name = f"lease {lease_id:x} {lease.ttl_ms} {lease.remaining_ms} {lease.grant_index}"
         records.append((name, b"\0".join(lessor.keys(lease_id))))
-    for member_id in sorted(machine.members):
-        record = machine.members[member_id].SerializeToString(deterministic=True)
+    for member_id in sorted(machine.cluster.members):
+        record = machine.cluster.members[member_id].SerializeToString(deterministic=True)
         records.append((f"member {member_id:x}", record))
-    records.append(("removed", repr(sorted(machine.removed)).encode()))
+    records.append(("removed", repr(sorted(machine.cluster.removed)).encode()))
     records.append(("alarms", repr([(each.alarm, each.memberID) for each in machine.alarms]).encode()))
     for quota in machine.quotas.all():
         record = quota.record().SerializeToString(deterministic=True)

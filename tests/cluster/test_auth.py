@@ -11,6 +11,7 @@ from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.records import AUTH
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.lab.members import QUICK_ELECTIONS, running_cluster
+from tests.unit.state.harness import hash_kv
 
 ROUNDS = 8
 FLAGS = ["--bcrypt-cost", "4", "--log-level", "warn"]
@@ -59,7 +60,7 @@ def stored(cluster):
         member.stop()
         machine = StateMachine(str(member.data_dir / "member" / "db"), backend="sync", sync=False)
         table = list(machine.storage.reader.table(AUTH))
-        found.append((table, machine.hash_kv(), machine.revision, machine.auth.revision))
+        found.append((table, hash_kv(machine), machine.revision, machine.auth.revision))
         machine.abandon()
     return found
 

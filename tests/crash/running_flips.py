@@ -22,7 +22,7 @@ from kvstore.member.state.mvcc import Keyspace
 from kvstore.member.state.reader import Reader
 from kvstore.member.state.storage_process import open_environment, open_tables
 from kvstore.member.state.write_buffer import WriteBuffer
-from tests.unit.state.harness import MAP_BYTES, Replica
+from tests.unit.state.harness import MAP_BYTES, Replica, read_page, scan
 
 PAGE_BYTES = 4096
 KINDS = {0x01: "branch page", 0x02: "leaf page", 0x04: "overflow page", 0x08: "meta page"}
@@ -46,9 +46,9 @@ def questions(revision):
     return [
         *(lambda keyspace, key=key: bytes(keyspace.get(key) or b"") for key in KEYS + MISSING),
         *(lambda keyspace, key=key: bytes(keyspace.get(key, past) or b"") for key in KEYS[::5]),
-        lambda keyspace: b"".join(keyspace.first_fields(b"k", b"l", 0)[0]),
-        lambda keyspace: b"".join(keyspace.first_fields(b"k", b"l", 0, past)[0]),
-        lambda keyspace: b"".join(bytes(record) for _, record in keyspace.scan(b"k", b"l")),
+        lambda keyspace: b"".join(read_page(keyspace, b"k", b"l").fields),
+        lambda keyspace: b"".join(read_page(keyspace, b"k", b"l", past).fields),
+        lambda keyspace: b"".join(bytes(record) for _, record in scan(keyspace, b"k", b"l")),
         lambda keyspace: b"".join(keyspace.history(2)),
     ]
 

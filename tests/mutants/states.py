@@ -98,12 +98,12 @@ progress_ahead_of_events = replaced(WatchHub, "synced", lambda self, watcher: wa
 """45: a progress notification is sent before the events up to its revision."""
 
 
-@instead_of(WatchHub, "_slice")
-def last_revision_handed_over_twice(original, self, left):
+@instead_of(WatchHub, "_catch_up")
+def last_revision_handed_over_twice(original, self):
     """45: the last revision of a slice of history is read again with the next slice."""
     lead = next(iter(self._behind))
     before = lead.next_revision
-    original(self, left)
+    yield from original(self)
     if lead.alive and lead.behind and lead.next_revision > before + 1:
         lead.next_revision -= 1
 

@@ -13,6 +13,7 @@ ROOT = Path(__file__).parent.parent.parent
 SHARED = {f"kvstore.{name}" for name in "errors log pb rpc shared version".split()}
 MEMBER = SHARED | {
     *("kvstore.member.commands", "kvstore.member.large_files"),
+    *("kvstore.member.child_process", "kvstore.member.child_exit"),
     *("kvstore.transport", "raft"),
 }
 STATE = MEMBER | {"kvstore.member.state"}
@@ -69,7 +70,7 @@ ALLOWED = {
 IMPURE = {"asyncio", "time", "os", "socket", "ssl", "threading", "subprocess", "select", "uuid", "secrets"}
 PURE_MODULES = {  # by folder; raft/ is pure as a whole
     "benchmarks/routed": "hops rows",
-    "kvstore/shared": "durations shares time_slice token_bucket",
+    "kvstore/shared": "durations shares token_bucket",
     "kvstore/client": "calls endpoints http2 replies watch_state",
     "kvstore/member": "commands",
     "kvstore/member/api": "rates",

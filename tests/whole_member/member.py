@@ -8,6 +8,7 @@ import contextlib
 import os
 import shutil
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from random import Random
 
@@ -22,6 +23,7 @@ from kvstore.member.wal.log import Wal, WalError, WalFailed, WalMetadata
 from kvstore.member.wal.writer import WalWriter
 from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import MemberRecord
+from kvstore.shared.scheduler import Budget, Scheduler
 from raft import InstallSnapshot, Role, SnapshotMeta
 from raft.membership import EMPTY_CONF, initial
 from tests.unit.wal.simulated_disk import PowerCut, SimulatedDisk
@@ -133,6 +135,10 @@ class SimulatedMember:
         return process
 
     def _new_machine(self, process):
+        options = self.options
+        budget = Budget(options.step_items, options.bulk_items, 50 * options.step_items, options.slice_steps)
+        # This clock advances with each reading, so a time slice is a number of steps.
+        scheduler = Scheduler(partial(self._call_soon, process), budget, count(0.0).__next__)
         machine = StateMachine(
             self.directory,
             sync=False,
@@ -141,10 +147,14 @@ class SimulatedMember:
             wake=self._wake,
             call_later=process.call_later,
             opener=self.storage.open,
-            memory_bytes=self.options.memory_bytes,
+            memory_bytes=options.memory_bytes,
+            scheduler=scheduler,
         )
-        machine.meter.clock = count().__next__  # a slice of time is a number of steps
+        machine.meter.clock = count(0.0).__next__
         return machine
+
+    def _call_soon(self, process, call):
+        process.schedule(self.random.uniform(0, TURN_MAX_S), call)
 
     def _run(self, process, wal, start):
         """Creates all parts, as kvstore/member/server/member.py does."""
@@ -194,7 +204,7 @@ class SimulatedMember:
                 now=process.now,
                 precise=process.now,
                 wall_s=lambda: self.simulator.now,
-                call_soon=lambda call: process.schedule(self.random.uniform(0, TURN_MAX_S), call),
+                call_soon=partial(self._call_soon, process),
                 call_later=process.call_later,
                 scheduled_s=lambda: (0.0, 0.0),
             ),
@@ -237,7 +247,7 @@ class SimulatedMember:
         self._schedule_tick()
         self.parts.tick(max(0.0, self.process.now() - due))
         self._publish()
-        for member_id in self.machine.removed:
+        for member_id in self.machine.cluster.removed:
             self._removed_at.setdefault(member_id, self.simulator.now)
         if self.id in self._removed_at:
             self.on_removed()

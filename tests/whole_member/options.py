@@ -40,9 +40,8 @@ class Options:
     segment_bytes: int = one_of(4 << 10, 16 << 10)
     trim_commands: int = one_of(0, 5, 30, 10_000)
     tail_commands: int = one_of(0, 0, 5, 30)
-    apply_steps: int = one_of(1, 1_000)
-    slice_revisions: int = one_of(1, 3, 20, 1000)
-    compaction_slice: int = one_of(2, 10, 200)
+    slice_steps: int = one_of(1, 1_000)
+    bulk_items: int = one_of(1, 3, 20, 1000)
     drops_per_memtable: int = one_of(50, 20_000)
     seal_records: int = one_of(3, 20, 20_000)
     fragment_bytes: int = one_of(100, 400)
@@ -58,7 +57,7 @@ class Options:
     # Derived
     quotas: bool = False  # one client sets and removes quotas
     checkpoint_step_s: float = 2.0  # between lease checkpoints
-    at_once: int = 1_000  # keys, commands and records that a member handles before it lets others read
+    step_items: int = 1_000  # keys, commands and records that a member handles before it lets others read
     direct_writes: bool = False  # small writes of the log happen at once, not in the writer
     has_operator: bool = False  # membership changes
     strict_reconfig: bool = True  # --strict-reconfig-check
@@ -82,14 +81,14 @@ class Options:
             slow_disk_s=3.0 if hands_over_often else 1.0,
             quotas=digits % 4 == 0,
             checkpoint_step_s=0.1 if digits % 3 == 0 else 2.0,
-            at_once=(1, 3, 1_000)[digits // 240 % 3],
+            step_items=(1, 3, 1_000)[digits // 240 % 3],
             direct_writes=digits // 12 % 2 == 0,
             has_operator=digits // 24 % 5 == 0,
             strict_reconfig=digits // 120 % 2 == 0,
             standstill_s=(0.3, 0.5, 30.0)[digits // 240 // 3 % 3],
             memory_bytes=(256_000, 800_000, 1 << 40)[digits // 240 // 162 % 3],
             # Not if members apply so slowly that clients write as fast as they can.
-            comes_back=digits // 240 // 27 % 3 == 0 and first.apply_steps > 1,
+            comes_back=digits // 240 // 27 % 3 == 0 and first.slice_steps > 1,
             leader_changes=digits // 240 // 81 % 2 == 0,
             snapshot_bytes_per_s=(1e6, 1e6, 5e4)[digits // 240 // 9 % 3],
         )

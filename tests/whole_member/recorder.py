@@ -149,10 +149,10 @@ class RecordedMachine:
     def __getattr__(self, name):
         return getattr(self._machine, name)
 
-    def apply(self, index, term, data, own=None):
+    def apply(self, index, term, data):
         machine = self._machine
         fresh = index > machine.applied_index
-        outcomes = machine.apply(index, term, data, own)
+        outcomes = machine.apply(index, term, data)
         if fresh and machine.applied_index == index:
             self._recorder.applied(self._member_id, machine, index, term, data, outcomes)
         elif fresh:

@@ -24,6 +24,7 @@ from unittest.mock import patch
 import lmdb
 
 from kvstore import log
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.replication import recovery, repair, state_comparison
 from kvstore.member.server import fatal
 from kvstore.member.settings.config import load
@@ -127,7 +128,9 @@ class RepairingMember(SimulatedMember):
         is_ready = self.driver.leader_id and self.machine.last_batch(self.id)[0] == self.driver.incarnation
         if is_ready:
             self._bad_sources = {
-                each for each in self._bad_sources if not self._transport.notify(each, repair.BAD_COPY, b"")
+                each
+                for each in self._bad_sources
+                if not self._transport.notify(each, PeerMessage.BAD_COPY, b"")
             }
 
     def _end_process(self):
@@ -165,7 +168,7 @@ class RepairingMember(SimulatedMember):
 
     def _receive_snapshot(self, message, path):
         if problem_in(path):
-            self._transport.notify(message.sender, repair.BAD_COPY, b"")
+            self._transport.notify(message.sender, PeerMessage.BAD_COPY, b"")
         else:
             super()._receive_snapshot(message, path)
 
@@ -216,7 +219,7 @@ class RepairingMember(SimulatedMember):
         if self._reaches(member):
             peer = self.network.peers[member.ID]
             self.schedule.had_no_source = True
-            peer.process.schedule(0.0, lambda: peer.parts.notified(self.id, repair.BAD_COPY, b""))
+            peer.process.schedule(0.0, lambda: peer.parts.notified(self.id, PeerMessage.BAD_COPY, b""))
 
 
 class RepairSchedule:

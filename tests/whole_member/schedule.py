@@ -16,11 +16,10 @@ from unittest.mock import patch
 
 from kvstore.guarantees import all_checkers
 from kvstore.guarantees.history import History, Violation
-from kvstore.member.replication import driver, log_trimming, member_delays, slow_leader
-from kvstore.member.state import compaction, deletions, lessor, machine, mvcc, range_cache, ranges, watch_hub
+from kvstore.member.replication import log_trimming, member_delays, slow_leader
+from kvstore.member.state import compaction, lessor, machine, range_cache
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 from tests.checkers.replica_state import database_state, differences
-from tests.pieces import PIECES
 from tests.simulation.simulator import Simulator, Trace, outcome_of
 from tests.whole_member.clients import Clients
 from tests.whole_member.member import SimulatedMember
@@ -135,18 +134,10 @@ class Schedule:
         options = self.options
         limits = [
             (lessor, "STEP_MIN_S", options.checkpoint_step_s),
-            (driver, "MACHINE_SLICE_S", options.apply_steps),
             (log_trimming, "STANDSTILL_S", options.standstill_s),
-            (watch_hub, "SLICE_REVISIONS", options.slice_revisions),
-            (compaction, "SLICE_RECORDS", options.compaction_slice),
             (compaction, "DROPS_PER_MEMTABLE", options.drops_per_memtable),
             (machine, "SEAL_RECORDS", options.seal_records),
             (range_cache, "RANGE_KEYS_MIN", 2),
-            (ranges, "PARSED_PIECE", ranges.PARSED_PIECE._replace(keys_max=options.at_once)),
-            (deletions, "LARGE", deletions.LARGE._replace(keys_max=options.at_once)),
-            (mvcc, "UNSTORED_MAX", options.at_once),
-            (mvcc, "READ_BYTES_MAX", 50 * options.at_once),
-            *((module, name, options.at_once) for module, name in PIECES),
         ]
         if options.hands_over_often:
             limits += [
@@ -300,14 +291,18 @@ class Schedule:
 
     def _current_members(self):
         """Returns the members that the cluster has not removed."""
-        removed = {each for member in self.members.values() for each in member.machine.removed}
+        removed = {each for member in self.members.values() for each in member.machine.cluster.removed}
         return [member for member in self.members.values() if member.id not in removed]
 
     # Membership changes, for the operator
 
     def member_list(self):
         running = [m for m in self.members.values() if m.process is not None and not m.was_removed]
-        return max(running, key=lambda each: each.machine.applied_index).machine.members if running else {}
+        return (
+            max(running, key=lambda each: each.machine.applied_index).machine.cluster.members
+            if running
+            else {}
+        )
 
     def join(self, member_id):
         record = self.member_list().get(member_id)

@@ -65,7 +65,7 @@ class Soak(schedule.Schedule):
             machine, driver = member.machine, member.driver
             left = {
                 "leases": len(machine.lessor),
-                "held revisions": len(machine.keyspace._held),
+                "held revisions": len(machine.keyspace.pins),
                 "reads": len(driver.reads.joining) + len(driver.reads.confirmed),
                 "bytes of pending writes": driver.outbox.bytes_pending,
             }

@@ -19,7 +19,7 @@ NO_FAULTS = replace(
     reorder=False,
     trim_commands=5,
     tail_commands=0,
-    apply_steps=1_000,
+    slice_steps=1_000,
     seal_records=20_000,
     batch_bytes=1 << 20,
 )

@@ -15,7 +15,8 @@ from google.protobuf.message import Message
 
 from kvstore import errors, log
 from kvstore.errors import fail
-from kvstore.member.api.context import Context, M, Reply, Then
+from kvstore.member.api.context import Context, Reply, Then
+from kvstore.member.api.guard import M
 from kvstore.member.api.passwords import Passwords, Run
 from kvstore.member.api.tokens import JwtTokens
 from kvstore.member.commands import Kind
@@ -71,9 +72,9 @@ class AuthService:
 
         def applied(revision: int, body: bytes) -> None:
             log.info("auth: applied a change", change=kind.name.lower())
-            call.reply(context.header(revision) + body)
+            call.reply(context.headers.encode(revision) + body)
 
-        context.write(call, kind, request.SerializeToString(), Then(context, call, applied))
+        context.writes.submit(call, kind, request.SerializeToString(), Then(context, call, applied))
 
     def user_add(self, call: UnaryCall, request: pb.AuthUserAddRequest) -> None:
         if request.options.no_password:

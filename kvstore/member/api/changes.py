@@ -14,7 +14,6 @@ from kvstore.errors import fail
 from kvstore.member.api.context import Context
 from kvstore.member.state.change_log import Change as Changed
 from kvstore.member.state.key_ranges import KeyRange, key_range
-from kvstore.member.state.ranges import Pieces
 from kvstore.member.state.records import (
     ANCHOR_AT,
     FLAGS_AT,
@@ -30,9 +29,10 @@ from kvstore.member.state.records import (
 from kvstore.pb import changes_pb2 as pb
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.rpc import Methods, UnaryCall, UnaryMethod
+from kvstore.shared.scheduler import Job
 
 LIMIT_MAX: Final = 1_000
-PIECES_MAX: Final = 1_000
+SEARCHED_PIECES_MAX: Final = 1_000
 """Searched for one response, which may then have no changes, and says where to go on."""
 VERSIONS_BYTES: Final = 1 << 20
 """A response with this much has no further versions."""
@@ -52,12 +52,12 @@ class ChangesService:
         }
 
     def _method(
-        self, kind: type[Request], search: Callable[[UnaryCall, Request], Pieces[Message]]
+        self, kind: type[Request], search: Callable[[UnaryCall, Request], Job[Message]]
     ) -> UnaryMethod:
         context = self._context
 
         def read(call: UnaryCall, request: Request) -> None:
-            def answer() -> Pieces[None]:
+            def answer() -> Job[None]:
                 if not request.key:
                     raise errors.EmptyKey
                 context.guard.check(call, request)
@@ -68,7 +68,7 @@ class ChangesService:
 
         return context.unary(kind, read)
 
-    def _list(self, call: UnaryCall, request: pb.ChangesListRequest) -> Pieces[Message]:
+    def _list(self, call: UnaryCall, request: pb.ChangesListRequest) -> Job[Message]:
         guard, response = self._context.guard, pb.ChangesListResponse()
         ranges = [key_range(request.key, request.range_end)]
         if guard.enabled:
@@ -92,10 +92,10 @@ class ChangesService:
         ranges: list[KeyRange],
         position: bytes,
         response: pb.ChangesListResponse,
-    ) -> Pieces[None]:
+    ) -> Job[None]:
         """Adds the matching changes below a position to the response."""
         storage, limit = self._context.machine.storage, _limit(request.limit)
-        for _ in range(PIECES_MAX):
+        for _ in range(SEARCHED_PIECES_MAX):
             piece = storage.change_log.below(position)
             first_ms, last_ms = (0, 0) if piece is None else piece.span_ms
             is_early_enough = not request.until_ms or first_ms <= request.until_ms
@@ -121,11 +121,11 @@ class ChangesService:
             yield
         response.next = position
 
-    def _locate(self, at_ms: int, position: bytes, response: pb.ChangesListResponse) -> Pieces[None]:
+    def _locate(self, at_ms: int, position: bytes, response: pb.ChangesListResponse) -> Job[None]:
         """Finds the revision at a time. The changes of all keys count, since only revision numbers are returned."""
         machine, located = self._context.machine, response.located
         located.last = machine.revision
-        for _ in range(PIECES_MAX):
+        for _ in range(SEARCHED_PIECES_MAX):
             piece = machine.storage.change_log.below(position)
             if piece is None:
                 located.first = FIRST_REVISION
@@ -139,7 +139,7 @@ class ChangesService:
             yield
         response.next = position
 
-    def _versions(self, call: UnaryCall, request: pb.ChangesVersionsRequest) -> Pieces[Message]:
+    def _versions(self, call: UnaryCall, request: pb.ChangesVersionsRequest) -> Job[Message]:
         machine, change_log = self._context.machine, self._context.machine.storage.change_log
         keyspace, limit = machine.keyspace, _limit(request.limit)
         response, compacted = pb.ChangesVersionsResponse(), keyspace.compact_revision
@@ -164,7 +164,8 @@ class ChangesService:
                 return response
             if revision <= compacted:
                 break
-            yield
+            if keyspace.budget.should_yield(keyspace.budget.items // 8, len(record)):  # it has parsed a piece
+                yield
             record = keyspace.version(previous)
         response.compacted = compacted > 0
         return response

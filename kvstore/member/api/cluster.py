@@ -36,10 +36,10 @@ DEFAULT_PORTS = {"http": ":80", "https": ":443"}
 
 def listed_members(machine: StateMachine) -> list[pb.Member]:
     """All members as of the applied state, by ascending id."""
-    conf = decode_conf(machine.conf)
+    conf = decode_conf(machine.cluster.conf)
     learners = {*conf.learners, *conf.learners_next}
     known = []
-    for member_id, record in sorted(machine.members.items()):
+    for member_id, record in sorted(machine.cluster.members.items()):
         member = pb.Member()
         member.CopyFrom(record.member)
         member.isLearner = member_id in learners and not record.voter
@@ -49,7 +49,7 @@ def listed_members(machine: StateMachine) -> list[pb.Member]:
 
 def client_origins(machine: StateMachine) -> list[str]:
     """The members' client URLs, written as browsers write the origin of a page from there."""
-    urls = [urlsplit(url) for record in machine.members.values() for url in record.member.clientURLs]
+    urls = [urlsplit(url) for record in machine.cluster.members.values() for url in record.member.clientURLs]
     return [
         f"{url.scheme}://{url.netloc.lower().removesuffix(DEFAULT_PORTS[url.scheme])}"
         for url in urls
@@ -134,7 +134,9 @@ class ClusterService:
         def updated(revision: int, body: bytes) -> None:
             self._reply(call, pb.MemberUpdateResponse(members=self.members()))
 
-        context.write(call, Kind.MEMBER_UPDATE, member.SerializeToString(), Then(context, call, updated))
+        context.writes.submit(
+            call, Kind.MEMBER_UPDATE, member.SerializeToString(), Then(context, call, updated)
+        )
 
     def members(self) -> list[pb.Member]:
         return listed_members(self._context.machine)

@@ -21,13 +21,13 @@ from kvstore.member.api.lock_queue import (
 )
 from kvstore.member.api.server_stream import ServerStream
 from kvstore.member.commands import Kind
-from kvstore.member.state.ranges import Pieces
+from kvstore.member.state.space import PUT_COST_BYTES
 from kvstore.member.state.watch_hub import Watcher
-from kvstore.member.state.write_buffer import PUT_COST_BYTES
 from kvstore.pb import v3electionpb_pb2 as pb
 from kvstore.pb.etcdserverpb_pb2 import TxnRequest, TxnResponse, WatchResponse
 from kvstore.pb.mvccpb_pb2 import Event, KeyValue
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod, UnaryCall
+from kvstore.shared.scheduler import Job
 
 NOT_LEADER, NO_LEADER = "election: not leader", "election: no leader"
 NO_LEADER_KEY = '"leader" field must be provided'
@@ -91,11 +91,6 @@ class ElectionService:
     def _proclaim(
         self, call: UnaryCall, key: pb.LeaderKey, value: bytes, then: Callable[[int], None]
     ) -> None:
-        try:
-            self._context.machine.space.admit(PUT_COST_BYTES + len(key.key) + len(value))
-        except errors.NoSpace as problem:
-            self._context.refuse(call, problem)
-            return
         request = TxnRequest(
             compare=[created_at(key.key, key.rev)], success=[put_op(key.key, value, key.lease)]
         )
@@ -106,7 +101,10 @@ class ElectionService:
             else:
                 call.fail(Status.UNKNOWN, NOT_LEADER)
 
-        self._context.write(call, Kind.TXN, request.SerializeToString(), Then(self._context, call, done))
+        cost = PUT_COST_BYTES + len(key.key) + len(value)
+        self._context.writes.submit(
+            call, Kind.TXN, request.SerializeToString(), Then(self._context, call, done), cost=cost
+        )
 
     def resign(self, call: UnaryCall, request: pb.ResignRequest) -> None:
         """Succeeds even if the caller does not lead any more."""
@@ -119,7 +117,7 @@ class ElectionService:
     def leader(self, call: UnaryCall, request: pb.LeaderRequest) -> None:
         context = self._context
 
-        def answer() -> Pieces[None]:
+        def answer() -> Job[None]:
             context.guard.check(call, request)
             revision, found = yield from find_holder(context.machine, prefix_of(request.name))
             if found is not None:
@@ -172,7 +170,7 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
         if self._watcher is not None:
             self._context.machine.hub.resume(self._watcher)
 
-    def _look(self) -> Pieces[None]:
+    def _look(self) -> Job[None]:
         machine = self._context.machine
         revision, found = yield from find_holder(machine, self._prefix)
         if self._ended:
@@ -187,7 +185,7 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
             self._watcher = machine.hub.watch(self._prefix, end, revision + 1, no_delete=True, sink=self)
 
     def _send(self, revision: int, kv: KeyValue) -> None:
-        self._call.send(self._context.header(revision) + pb.LeaderResponse(kv=kv).SerializeToString())
+        self._call.send(self._context.headers.encode(revision) + pb.LeaderResponse(kv=kv).SerializeToString())
 
     # From the watch hub
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.member.api.context import decoded
+from kvstore.member.api.guard import decoded
 from kvstore.member.api.server_stream import ServerStream
 from kvstore.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from kvstore.rpc import Methods, Status, StreamMethod, UnaryCall, UnaryMethod

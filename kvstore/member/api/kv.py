@@ -7,43 +7,37 @@ of reading, because permissions are part of the state.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
+from kvstore import errors
 from kvstore.errors import fail
 from kvstore.member.api import long_ranges
-from kvstore.member.api.context import Context, Custom, Reply, decoded
-from kvstore.member.api.large_writes import LARGE_COST, LargeWrites
+from kvstore.member.api.context import Context, Custom, Reply
+from kvstore.member.api.guard import decoded
 from kvstore.member.api.range_stream import RangeStream
 from kvstore.member.api.rates import txn_keys
-from kvstore.member.api.read_answers import ReadAnswers
 from kvstore.member.commands import Kind
 from kvstore.member.state import checks
 from kvstore.member.state.apply import Outcome
+from kvstore.member.state.deletions import Selection
 from kvstore.member.state.protobuf import plain_get, plain_put
-from kvstore.member.state.ranges import Pieces
-from kvstore.member.state.write_buffer import PUT_COST_BYTES
+from kvstore.member.state.space import PUT_COST_BYTES
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Methods, StreamMethod, UnaryCall, UnaryMethod
+from kvstore.shared.scheduler import Job
 
 PHYSICAL_POLL_S: Final = 0.01
+Read = pb.RangeRequest | pb.TxnRequest
 
 
 class KvService:
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._space = context.machine.space
-        self._rates = context.rates
-        self._large_writes = LargeWrites(context)
-        self._answers = ReadAnswers(
-            context.machine,
-            context.auth,
-            context.long_calls,
-            context.header,
-            context.guard.check,
-            context.now,
-        )
-        self._quotas = context.machine.quotas
+        self._writes = context.writes
+        self._headers = context.headers
+        self._machine = context.machine
         self._max_txn_ops = context.config.max_txn_ops
 
     def methods(self) -> Methods:
@@ -64,32 +58,26 @@ class KvService:
             request = decoded(pb.PutRequest, data)
             checks.check_put(request)
             key = request.key
-        if self._quotas.rated:
-            self._count(key)
-        self._space.admit(PUT_COST_BYTES + len(data))
-        self._context.write(call, Kind.PUT, data, Reply(self._context, call))
+        self._writes.submit(
+            call, Kind.PUT, data, Reply(self._context, call), (key,), PUT_COST_BYTES + len(data)
+        )
 
     def delete_range(self, call: UnaryCall, data: bytes) -> None:
         request = decoded(pb.DeleteRangeRequest, data)
         checks.check_delete(request)
-        if self._quotas.rated:
-            self._count(request.key)
-        context = self._context
-        if not request.range_end:
-            context.write(call, Kind.DELETE_RANGE, data, Reply(context, call))
-            return
 
-        def propose() -> Pieces[None]:
-            large = yield from long_ranges.large_of(context.machine, [request])
-            write = partial(context.write, call, Kind.DELETE_RANGE, data, Reply(context, call))
-            context.when_prepared(call, large, write)
+        def prepare() -> Job[tuple[bytes, list[Selection]]]:
+            return data, (yield from long_ranges.large_of(self._machine, [request]))
 
-        context.long_calls.run(call, propose, partial(fail, call))
+        done = Reply(self._context, call)
+        self._writes.submit(
+            call, Kind.DELETE_RANGE, data, done, (request.key,), 0, prepare if request.range_end else None
+        )
 
     def compact(self, call: UnaryCall, request: pb.CompactionRequest) -> None:
         reply = Reply(self._context, call)
         done = Custom(self._context, call, partial(self._await_space, reply)) if request.physical else reply
-        self._context.write(call, Kind.COMPACT, request.SerializeToString(), done)
+        self._context.writes.submit(call, Kind.COMPACT, request.SerializeToString(), done)
 
     def _await_space(self, reply: Reply, outcome: Outcome) -> None:
         """Answers a physical compaction once superseded versions are removed from this member's disk."""
@@ -102,66 +90,85 @@ class KvService:
 
     def range(self, call: UnaryCall, data: bytes) -> None:
         plain = plain_get(data)
-        if plain is not None and not self._context.auth.enabled:
-            key, is_serializable = plain
-            if self._quotas.rated:
-                self._count(key)
-            if is_serializable:
-                self._answers.get(call, key, None)
-            else:
-                self._context.driver.read(partial(self._answers.get, call, key))
-            return
-        request = decoded(pb.RangeRequest, data)
-        checks.check_range(request)
-        if self._quotas.rated:
-            self._count(request.key)
-        self._read(call, request, is_serializable=request.serializable)
+        if plain is None or self._machine.auth.enabled or self._machine.quotas.rated:
+            request = decoded(pb.RangeRequest, data)
+            checks.check_range(request)
+            self._read(call, request, (request.key,), is_serializable=request.serializable)
+        elif plain[1]:
+            self._get(call, plain[0], None)
+        else:
+            self._context.driver.read(partial(self._get, call, plain[0]))
 
     def txn(self, call: UnaryCall, data: bytes) -> None:
-        cost = None if self._quotas.rated else checks.plain_write_cost(data, self._max_txn_ops)
-        if cost is None:
-            request = decoded(pb.TxnRequest, data)
-            request.DiscardUnknownFields()  # they could be marks of compares
-            checks.check_txn(request, self._max_txn_ops)
-            if self._quotas.rated:
-                self._count(*txn_keys(request))
-            if checks.is_read_only(request):
-                self._read(call, request, is_serializable=checks.is_serializable(request))
-                return
-            cost = checks.put_cost(request)
-            if long_ranges.has_ranges(request):
-                self._prepare_txn(call, request, cost)
-                return
-        self._write_txn(call, data, cost)
+        done = Reply(self._context, call)
+        cost = None if self._machine.quotas.rated else checks.plain_write_cost(data, self._max_txn_ops)
+        if cost is not None:
+            self._writes.submit(call, Kind.TXN, data, done, (), cost)
+            return
+        request = decoded(pb.TxnRequest, data)
+        request.DiscardUnknownFields()  # they could be marks of compares
+        checks.check_txn(request, self._max_txn_ops)
+        keys = txn_keys(request) if self._machine.quotas.rated else ()
+        if checks.is_read_only(request):
+            self._read(call, request, keys, is_serializable=checks.is_serializable(request))
+            return
+        prepare = None
+        if long_ranges.has_ranges(request):
+            prepare = partial(
+                long_ranges.prepare, self._machine, request, self._context.config.max_request_bytes
+            )
+        self._writes.submit(call, Kind.TXN, data, done, keys, checks.put_cost(request), prepare)
 
-    def _prepare_txn(self, call: UnaryCall, request: pb.TxnRequest, cost: int) -> None:
-        context, unmarked = self._context, request.SerializeToString()
+    def _get(self, call: UnaryCall, key: bytes, error: errors.StoreError | None) -> None:
+        """The fast path for a request with a key and nothing else. `error` says why the state is not recent enough."""
+        if error is not None:
+            fail(call, error)
+        elif call.congested or self._machine.auth.enabled:  # enabled meanwhile
+            self._answer(call, pb.RangeRequest(key=key))
+        elif not call.cancelled:
+            revision, body = self._machine.get(key)
+            call.reply(self._headers.encode(revision) + body)
 
-        def propose() -> Pieces[None]:
-            large = yield from long_ranges.prepare(context.machine, request)
-            marked = request.SerializeToString()
-            data = marked if len(marked) <= context.config.max_request_bytes else unmarked
-            context.when_prepared(call, large, partial(self._write_txn, call, data, cost))
-
-        context.long_calls.run(call, propose, partial(context.refuse, call))
-
-    def _write_txn(self, call: UnaryCall, data: bytes, cost: int) -> None:
-        if cost:
-            self._space.admit(cost)
-        if cost >= LARGE_COST:
-            self._large_writes.write(call, data, cost)
-        else:
-            self._context.write(call, Kind.TXN, data, Reply(self._context, call))
-
-    def _count(self, *keys: bytes) -> None:
-        """Counts one request on these keys. Raises PrefixQuotaExceeded."""
-        self._rates.admit(keys, self._context.now())
-
-    def _read(
-        self, call: UnaryCall, request: pb.RangeRequest | pb.TxnRequest, *, is_serializable: bool
-    ) -> None:
-        answer = partial(self._answers.answer, call, request)
+    def _read(self, call: UnaryCall, request: Read, keys: Iterable[bytes], *, is_serializable: bool) -> None:
+        self._context.rates.admit(keys)
         if is_serializable:
-            answer()
+            self._answer(call, request)
         else:
-            self._context.read(call, answer)
+            self._context.read(call, partial(self._answer, call, request))
+
+    def _answer(self, call: UnaryCall, request: Read) -> None:
+        if call.cancelled:
+            return
+        if call.congested:
+            call.when_room(partial(self._answer, call, request))
+            return
+        try:
+            self._context.guard.check(call, request)
+            if isinstance(request, pb.TxnRequest) or request.range_end:
+                self._answer_in_job(call, request)
+            else:
+                revision, body = self._machine.range(request)
+                call.reply(self._headers.encode(revision) + body)
+        except errors.StoreError as error:
+            fail(call, error)
+
+    def _answer_in_job(self, call: UnaryCall, request: Read) -> None:
+        context, meter, began = self._context, self._machine.meter, self._context.now()
+
+        def answer() -> Job[None]:
+            revision, parts = yield from self._machine.read(request)
+            call.reply_in_parts([self._headers.encode(revision), *parts])
+            record(ok=True)
+
+        def refuse(error: errors.StoreError) -> None:
+            fail(call, error)
+            record(ok=False)
+
+        def record(*, ok: bool) -> None:
+            if isinstance(request, pb.RangeRequest):
+                meter.times_read(single=False)
+                meter.read(context.now() - began, ok, request.key, request.range_end)
+            else:
+                meter.txns += 1
+
+        context.long_calls.run(call, answer, refuse)

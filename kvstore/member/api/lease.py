@@ -23,10 +23,10 @@ from kvstore.member.state.auth import Identity
 from kvstore.member.state.authorize import may_read_keys_of
 from kvstore.member.state.deletions import Selection
 from kvstore.member.state.lessor import NO_LEASE, keys_in_order
-from kvstore.member.state.ranges import Pieces
-from kvstore.member.state.write_buffer import LEASE_COST_BYTES
+from kvstore.member.state.space import LEASE_COST_BYTES
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod, UnaryCall
+from kvstore.shared.scheduler import Job
 
 TTL_MAX_S: Final = 9_000_000_000
 
@@ -53,11 +53,12 @@ class LeaseService:
     def grant(self, call: UnaryCall, request: pb.LeaseGrantRequest) -> None:
         if request.TTL > TTL_MAX_S:
             raise errors.LeaseTtlTooLarge
-        self._context.machine.space.admit(LEASE_COST_BYTES)
         lease_id = request.ID or self.new_id()
         ttl_s = max(request.TTL, self._ttl_min_s)
         normalized = pb.LeaseGrantRequest(ID=lease_id, TTL=ttl_s).SerializeToString()
-        self._context.write(call, Kind.LEASE_GRANT, normalized, Reply(self._context, call))
+        self._context.writes.submit(
+            call, Kind.LEASE_GRANT, normalized, Reply(self._context, call), cost=LEASE_COST_BYTES
+        )
 
     def new_id(self) -> int:
         while True:
@@ -67,11 +68,16 @@ class LeaseService:
 
     def revoke(self, call: UnaryCall, request: pb.LeaseRevokeRequest) -> None:
         context, keys = self._context, Selection(lease=request.ID)
-        large = [keys] if request.ID and context.machine.deletions.is_large(keys) else []
-        write = partial(
-            context.write, call, Kind.LEASE_REVOKE, request.SerializeToString(), Reply(context, call)
+        payload = request.SerializeToString()
+
+        def prepare() -> Job[tuple[bytes, list[Selection]]]:
+            yield from ()
+            return payload, [keys]
+
+        is_large = request.ID and context.machine.deletions.is_large(keys)
+        context.writes.submit(
+            call, Kind.LEASE_REVOKE, payload, Reply(context, call), prepare=prepare if is_large else None
         )
-        context.when_prepared(call, large, write)
 
     def time_to_live(self, call: UnaryCall, request: pb.LeaseTimeToLiveRequest) -> None:
         # The remaining time comes from the leader, the rest from this member, which must first catch up.
@@ -90,19 +96,20 @@ class LeaseService:
             fail(call, problem)
             return
 
-        def answer() -> Pieces[None]:
+        def answer() -> Job[None]:
             context.guard.check(call, request)  # here, since it is about the keys that are listed
             lease = context.machine.lessor.get(request.ID)
             reply = pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
             if lease is not None and remaining_ms is not None:
                 reply.TTL = max(0, remaining_ms - 1) // 1000  # some time has passed, even if no millisecond
                 reply.grantedTTL = lease.ttl_ms // 1000
-            parts = [context.header(context.machine.revision) + reply.SerializeToString()]
+            parts = [context.headers.encode(context.machine.revision) + reply.SerializeToString()]
             if request.keys and lease is not None and lease.keys:
-                for number, keys in enumerate((yield from keys_in_order(lease)).pieces()):
-                    if number:
-                        yield
+                budget = context.machine.scheduler.budget
+                for keys in budget.batches((yield from keys_in_order(lease, budget))):
                     parts.append(pb.LeaseTimeToLiveResponse(keys=keys).SerializeToString())
+                    if budget.should_yield(len(keys)):
+                        yield
             call.reply_in_parts(parts)
 
         context.long_calls.run(call, answer, partial(fail, call))
@@ -110,19 +117,18 @@ class LeaseService:
     def leases(self, call: UnaryCall, request: pb.LeaseLeasesRequest) -> None:
         context = self._context
 
-        def answer() -> Pieces[None]:
+        def answer() -> Job[None]:
             """Who may read the keys of all leases may list them, as in etcd."""
             access = context.guard.access(context.guard.identity(call)) if context.auth.enabled else None
-            parts = [context.header(context.machine.revision)]
-            for number, leases in enumerate(
-                (yield from context.machine.lessor.by_expiry(context.now())).pieces()
-            ):
-                if number:
-                    yield
+            parts = [context.headers.encode(context.machine.revision)]
+            budget = context.machine.scheduler.budget
+            for leases in budget.batches((yield from context.machine.lessor.by_expiry(context.now()))):
                 if access is not None and not all(may_read_keys_of(access, lease) for lease in leases):
                     raise errors.PermissionDenied
                 found = [pb.LeaseStatus(ID=lease.id) for lease in leases]
                 parts.append(pb.LeaseLeasesResponse(leases=found).SerializeToString())
+                if budget.should_yield(len(leases)):
+                    yield
             call.reply_in_parts(parts)
 
         context.read(call, lambda: context.long_calls.run(call, answer, partial(fail, call)))
@@ -167,7 +173,7 @@ class KeepAliveStream:
             self._finish(*status_of(refusal))
             return
         # The header has the revision from before the renewal, as in etcd.
-        header = self._context.header(self._context.machine.revision)
+        header = self._context.headers.encode(self._context.machine.revision)
         renewals = Renewals([request.ID for request in requests], self._progressed)
         self._unanswered.append(Batch(header, renewals))
         self._lease_manager.renew_all(renewals)

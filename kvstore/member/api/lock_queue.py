@@ -19,19 +19,20 @@ from collections.abc import Callable
 
 from kvstore import errors
 from kvstore.errors import fail
-from kvstore.member.api.context import Call, Context, Then, Undoable
+from kvstore.member.api.context import Context, Then, Undoable
+from kvstore.member.api.guard import Call
 from kvstore.member.commands import Kind
-from kvstore.member.state import ranges
 from kvstore.member.state.apply import Outcome
 from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.ranges import Pieces
+from kvstore.member.state.read_view import ReadView
+from kvstore.member.state.space import LEASE_COST_BYTES, PUT_COST_BYTES
 from kvstore.member.state.watch_hub import Watcher
-from kvstore.member.state.write_buffer import LEASE_COST_BYTES, PUT_COST_BYTES
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.pb.v3lockpb_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvstore.rpc import Methods, Status, UnaryCall
 from kvstore.shared.lock_keys import is_holder, key_of
+from kvstore.shared.scheduler import Job
 
 SESSION_TTL_S = 60
 """TTL of the lease granted to a caller without one (as in etcd's concurrency.NewSession)."""
@@ -46,18 +47,14 @@ def queue_end(prefix: bytes) -> bytes:
     return prefix[:-1] + b"0"
 
 
-def find_holder(machine: StateMachine, prefix: bytes, before: int = 0) -> Pieces[tuple[int, KeyValue | None]]:
+def find_holder(machine: StateMachine, prefix: bytes, before: int = 0) -> Job[tuple[int, KeyValue | None]]:
     """The store's revision, and the first key in the queue; with `before`, the last one that was created before that
     revision. Anybody may name a prefix with a million keys."""
-    keyspace, revision = machine.keyspace, machine.revision
-    at, found = prefix, None
+    revision, found = machine.revision, None
     sign, best = (-1, 0) if before else (1, revision + 1)
-    keyspace.hold(revision)
-    try:
-        while True:
-            now = ranges.past(keyspace, revision)
-            fields, rest = keyspace.first_fields(at, queue_end(prefix), 0, now, ranges.PARSED_PIECE)
-            for kv in pb.RangeResponse.FromString(b"".join(fields)).kvs:
+    with ReadView(machine.keyspace, revision) as view:
+        for page in view.pages(prefix, queue_end(prefix)):
+            for kv in page.pairs():
                 created = kv.create_revision
                 if (
                     sign * created < best
@@ -65,12 +62,9 @@ def find_holder(machine: StateMachine, prefix: bytes, before: int = 0) -> Pieces
                     and is_holder(prefix, kv.key, kv.lease)
                 ):
                     found, best = kv, sign * created
-            if rest is None:
-                return revision, found
-            at = rest
-            yield
-    finally:
-        keyspace.release(revision)
+            if page.has_more:
+                yield
+    return revision, found
 
 
 def created_at(key: bytes, revision: int) -> pb.Compare:
@@ -83,11 +77,10 @@ def put_op(key: bytes, value: bytes, lease_id: int) -> pb.RequestOp:
 
 
 def grant_session(context: Context, call: UnaryCall, lease_id: int, granted: Callable[[], None]) -> None:
-    """Grants a lease of SESSION_TTL_S for a caller without one. Nobody renews it. Raises NoSpace."""
-    context.machine.space.admit(LEASE_COST_BYTES)
+    """Grants a lease of SESSION_TTL_S for a caller without one. Nobody renews it."""
     request = pb.LeaseGrantRequest(ID=lease_id, TTL=SESSION_TTL_S)
     done = Then(context, call, lambda revision, body: granted())
-    context.write(call, Kind.LEASE_GRANT, request.SerializeToString(), done)
+    context.writes.submit(call, Kind.LEASE_GRANT, request.SerializeToString(), done, cost=LEASE_COST_BYTES)
 
 
 class KeyObserver:
@@ -102,7 +95,7 @@ class KeyObserver:
     def _observe(self) -> None:
         self._context.long_calls.run(self._caller, self._look, self.refuse)
 
-    def _look(self) -> Pieces[None]:
+    def _look(self) -> Job[None]:
         raise NotImplementedError
 
     def refuse(self, problem: errors.StoreError) -> None:
@@ -164,19 +157,21 @@ class Waiter(KeyObserver):
         if self._ended:
             return
         self.key = key_of(self.prefix, self.lease_id)
-        try:
-            self._context.machine.space.admit(PUT_COST_BYTES + len(self.key) + len(self._value))
-        except errors.NoSpace:
-            self._context.refuse_for_space(self.refuse)
-            return
         request = pb.TxnRequest(
             compare=[created_at(self.key, 0)],
             success=[put_op(self.key, self._value, self.lease_id)],
             failure=[pb.RequestOp(request_range=pb.RangeRequest(key=self.key))],
         )
-        self._write(Kind.TXN, request.SerializeToString(), self._joined)
+        done = Undoable(self._context, self._call, self._joined)
+        cost = PUT_COST_BYTES + len(self.key) + len(self._value)
+        self._context.writes.submit(self._call, Kind.TXN, request.SerializeToString(), done, cost=cost)
 
-    def _joined(self, revision: int, body: bytes) -> None:
+    def _joined(self, outcome: Outcome) -> None:
+        if isinstance(outcome, errors.StoreError):
+            self.refuse(outcome)
+            return
+        revision, body = outcome
+        assert isinstance(body, bytes), "it reads no ranges"
         response = pb.TxnResponse.FromString(body)
         self.joined_at = self.revision = revision
         if not response.succeeded:
@@ -187,7 +182,7 @@ class Waiter(KeyObserver):
         else:
             self._observe()
 
-    def _look(self) -> Pieces[None]:
+    def _look(self) -> Job[None]:
         """Watches the key just before this one, until it is deleted. Without one this caller is first."""
         machine = self._context.machine
         revision, ahead = yield from find_holder(machine, self.prefix, self.revision)
@@ -213,17 +208,6 @@ class Waiter(KeyObserver):
         else:
             self.revision = 0
             self.refuse("session is expired")
-
-    def _write(self, kind: Kind, payload: bytes, then: Callable[[int, bytes], None]) -> None:
-        def done(outcome: Outcome) -> None:
-            if isinstance(outcome, errors.StoreError):
-                self.refuse(outcome)
-            else:
-                revision, body = outcome
-                assert isinstance(body, bytes), "it reads no ranges"
-                then(revision, body)
-
-        self._context.write(self._call, kind, payload, Undoable(self._context, self._call, done))
 
     # From the watch hub
 
@@ -269,7 +253,7 @@ def leave(
         compare=[created_at(key, revision)],
         success=[pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key))],
     )
-    context.write(call, Kind.TXN, request.SerializeToString(), done)
+    context.writes.submit(call, Kind.TXN, request.SerializeToString(), done)
 
 
 class LockService:
@@ -307,4 +291,4 @@ class LockService:
         context = self._context
         delete = pb.DeleteRangeRequest(key=request.key).SerializeToString()
         done = Then(context, call, lambda revision, body: context.reply(call, revision=revision))
-        context.write(call, Kind.DELETE_RANGE, delete, done)
+        context.writes.submit(call, Kind.DELETE_RANGE, delete, done)

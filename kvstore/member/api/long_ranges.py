@@ -10,18 +10,19 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvstore import errors
-from kvstore.member.state import ranges, txn
+from kvstore.member.state import txn
 from kvstore.member.state.deletions import Selection, selected_by
 from kvstore.member.state.key_ranges import key_range
 from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.ranges import Pieces
+from kvstore.member.state.read_view import ReadView
 from kvstore.pb.etcdserverpb_pb2 import DeleteRangeRequest, TxnRequest
+from kvstore.shared.scheduler import Job
 
 PASSES_MAX: Final = 3
 LEFT_REVISIONS: Final = 100
 """Another pass looks at what has changed during the last one, if that is more than this."""
 RESERVED_BYTES: Final = 64 << 20
-"""Of the memory: for all that a member does besides."""
+"""Memory reserved for everything except the deletion."""
 KEY_COST: Final = 550
 """Bytes of memory for each deleted key, until it is stored."""
 INLINE_BYTES_MAX: Final = 2_000
@@ -45,25 +46,24 @@ def _with_nested(request: TxnRequest) -> Iterator[TxnRequest]:
             yield from _with_nested(op.request_txn)
 
 
-def prepare(machine: StateMachine, request: TxnRequest) -> Pieces[list[Selection]]:
-    """Marks the compares of a transaction. Returns large_of() the deletions that would run."""
+def prepare(machine: StateMachine, request: TxnRequest, bytes_max: int) -> Job[tuple[bytes, list[Selection]]]:
+    """Returns the transaction with marked compares, if that fits into `bytes_max`, and its large deletions."""
     keyspace, large = machine.keyspace, list[Selection]()
     for number in range(PASSES_MAX):
         now = keyspace.revision
-        keyspace.hold(now)
-        try:
+        with ReadView(keyspace, now):
             path = yield from txn.decide(keyspace, request, now, marks=True)
-        finally:
-            keyspace.release(now)
         if not number:
             deletions = [step for kind, step in path.operations() if kind == "request_delete_range"]
             large = yield from large_of(machine, deletions)
         if keyspace.revision - now <= LEFT_REVISIONS:
             break
-    return large
+    if request.ByteSize() > bytes_max:
+        request.DiscardUnknownFields()
+    return request.SerializeToString(), large
 
 
-def large_of(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Pieces[list[Selection]]:
+def large_of(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[list[Selection]]:
     """Those that members should prepare. Raises DeletionTooLarge."""
     yield from _check_memory(machine, deletions)
     large = []
@@ -75,22 +75,20 @@ def large_of(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Piec
     return large
 
 
-def _check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Pieces[None]:
+def _check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[None]:
     """Raises DeletionTooLarge. Visits no key if all of them would fit."""
     keyspace, room = machine.keyspace, max(machine.memory_bytes - RESERVED_BYTES, machine.memory_bytes // 5)
-    if KEY_COST * keyspace.key_count + 2 * machine.stored_bytes <= room:
+    if KEY_COST * keyspace.key_count + 2 * machine.space.stored_bytes <= room:
         return
     keys = page_bytes = reply_bytes = 0
-    for deletion in deletions:
-        start, end = key_range(deletion.key, deletion.range_end)
-        at = start if deletion.range_end else None
-        while at is not None:
-            fields, at = keyspace.first_fields(at, end, 0, None, ranges.PIECE)
-            sizes = list(map(len, fields[1::2]))
-            keys += len(sizes)
-            page_bytes += 2 * sum([size for size in sizes if size <= INLINE_BYTES_MAX])
-            reply_bytes += sum(sizes) if deletion.prev_kv else 0
-            if KEY_COST * keys + min(page_bytes, PAGES_BYTES_MAX) + reply_bytes > room:
-                raise errors.DeletionTooLarge(keys, machine.memory_bytes)
-            if at is not None:
-                yield
+    with ReadView(keyspace, keyspace.revision) as view:
+        for deletion in [each for each in deletions if each.range_end]:
+            for page in view.pages(*key_range(deletion.key, deletion.range_end), bulk=True):
+                sizes = list(map(len, page.encoded_pairs))
+                keys += len(sizes)
+                page_bytes += 2 * sum([size for size in sizes if size <= INLINE_BYTES_MAX])
+                reply_bytes += sum(sizes) if deletion.prev_kv else 0
+                if KEY_COST * keys + min(page_bytes, PAGES_BYTES_MAX) + reply_bytes > room:
+                    raise errors.DeletionTooLarge(keys, machine.memory_bytes)
+                if page.has_more or keyspace.budget.should_yield():
+                    yield

@@ -10,9 +10,9 @@ from kvstore.errors import fail
 from kvstore.member.api.context import Context, Reply
 from kvstore.member.commands import ALARM_LEVELS, Kind
 from kvstore.member.replication.leaderless import log_end
-from kvstore.member.state.ranges import Pieces
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Methods, Status, UnaryCall, UnaryMethod
+from kvstore.shared.scheduler import Job
 from kvstore.version import CLUSTER_VERSION, ETCD_VERSION, VERSION
 from raft import ConfState
 from raft.membership import voters_of
@@ -93,7 +93,7 @@ class MaintenanceService:
         """The hash of this member's own state. Needs no leader, so that members can be compared."""
         context = self._context
 
-        def answer() -> Pieces[None]:
+        def answer() -> Job[None]:
             found = yield from context.machine.hash_for_client(request.revision)
             reply = pb.HashKVResponse(
                 hash=found.value or EMPTY_HASH,
@@ -134,7 +134,7 @@ class MaintenanceService:
                 return
             is_removed = machine.freed_revision >= compacted_to
             if (is_removed and machine.durable_index >= freed_at) or context.now() >= give_up_at:
-                machine.defragmented()
+                machine.space.defragmented()
                 call.reply(pb.DefragmentResponse().SerializeToString())
                 return
             machine.store_soon()
@@ -163,7 +163,7 @@ def change_alarm(context: Context, call: UnaryCall, request: pb.AlarmRequest) ->
         return
     if request.action == pb.AlarmRequest.ACTIVATE:
         context.require_level(ALARM_LEVELS.get(request.alarm, 0))
-    context.write(call, Kind.ALARM, request.SerializeToString(), Reply(context, call))
+    context.writes.submit(call, Kind.ALARM, request.SerializeToString(), Reply(context, call))
 
 
 def is_learner(conf: ConfState, member_id: int) -> bool:

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvstore import errors, log
+from kvstore.shared.backoff import delay_s
 
 PASSWORD_BYTES_MAX = 72  # bcrypt ignores further bytes
 WAITING_PER_USER_MAX = 64
@@ -115,7 +116,7 @@ class Passwords:
                 self._wrong.pop(queue, None)
             else:
                 count = self._wrong.get(queue, (0, 0.0))[0]
-                pause_s = min(PAUSE_FIRST_S * 2 ** min(count, 10), PAUSE_MAX_S)
+                pause_s = delay_s(PAUSE_FIRST_S, PAUSE_MAX_S, count)
                 self._wrong[queue] = count + 1, self._now() + pause_s
                 if result is False:
                     self._refused[_digest(attempt)] = None

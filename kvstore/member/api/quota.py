@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from kvstore import errors
-from kvstore.errors import fail
 from kvstore.member.api.context import Context, Reply
 from kvstore.member.commands import NEEDS_LEVEL, Kind
+from kvstore.member.state.deletions import Selection
 from kvstore.member.state.key_ranges import prefix_range
 from kvstore.member.state.quota_commands import check_prefix, count
-from kvstore.member.state.ranges import Pieces
 from kvstore.pb import quota_pb2 as pb
 from kvstore.rpc import Methods, UnaryCall
+from kvstore.shared.scheduler import Job
 
 
 class QuotaService:
@@ -38,18 +36,18 @@ class QuotaService:
             context.guard.check_root(call)
         request.DiscardUnknownFields()  # they could be a count
 
-        def propose() -> Pieces[None]:
+        def prepare() -> Job[tuple[bytes, list[Selection]]]:
             payload = request.SerializeToString()
             if machine.quotas.get(request.prefix) is None:
                 payload += (yield from count(machine.keyspace, request.prefix)).SerializeToString()
-            context.write(call, Kind.QUOTA_SET, payload, Reply(context, call))
+            return payload, []
 
-        context.long_calls.run(call, propose, partial(fail, call))
+        context.writes.submit(call, Kind.QUOTA_SET, b"", Reply(context, call), prepare=prepare)
 
     def remove(self, call: UnaryCall, request: pb.QuotaRemoveRequest) -> None:
         context = self._context
         context.require_level(NEEDS_LEVEL[Kind.QUOTA_REMOVE])
-        context.write(call, Kind.QUOTA_REMOVE, request.SerializeToString(), Reply(context, call))
+        context.writes.submit(call, Kind.QUOTA_REMOVE, request.SerializeToString(), Reply(context, call))
 
     def get(self, call: UnaryCall, request: pb.QuotaGetRequest) -> None:
         context = self._context

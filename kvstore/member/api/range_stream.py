@@ -4,8 +4,8 @@
                                 │ the client has not read the last ones
                                 └──► waits until it has
 
-Each small chunk is read in one event-loop iteration, and other calls run in between. Between chunks only the revision
-is kept. If that is compacted meanwhile, the stream ends with that error.
+Each small chunk is read in one step, and other calls run in between. The revision is not pinned between
+chunks, because a slow client must not hold up compaction. If it is compacted, the stream ends with that error.
 
 Chunks are in key order and unfiltered. A request with another order or a filter is read completely, as by Range, and
 sent as one chunk; etcd refuses most of these.
@@ -17,18 +17,16 @@ from kvstore import errors
 from kvstore.member.api.context import Context
 from kvstore.member.api.server_stream import ServerStream
 from kvstore.member.state import checks, ranges
-from kvstore.member.state.key_ranges import Bounds, key_range
+from kvstore.member.state.key_ranges import key_range
 from kvstore.member.state.protobuf import field, varint
+from kvstore.member.state.read_view import ReadView
 from kvstore.member.state.txn import nested
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 from kvstore.rpc import StreamCall
+from kvstore.shared.scheduler import Job
 
 FIRST_KEYS = 10
 """The first chunk is small, so that it arrives early."""
-KEYS_MAX = 2_000
-CHUNK = Bounds(KEYS_MAX, 256 << 10)
-"""Takes a few milliseconds to read. May be exceeded by a single larger pair."""
-COUNTED_KEYS = 20_000
 BUFFER_BYTES_MAX = 1 << 20
 _RANGE_RESPONSE, _MORE, _COUNT = b"\x0a", b"\x18\x01", b"\x20"
 
@@ -48,19 +46,15 @@ class RangeStream(ServerStream[RangeRequest]):
         self._request = RangeRequest()
         self._revision = 0  # at which the range is read; 0 before the first chunk
         self._header_revision = 0
-        self._next: bytes | None = b""  # first key of the next chunk; None after the last
+        self._next = b""  # first key of the next chunk
         self._stop: bytes | None = None
-        self._uncounted = b""  # first key that is not counted yet
         self._sent = 0
-        self._counted = 0
-        self._keys = FIRST_KEYS
         self._waiting = False  # until the client has read more
 
     def begin(self, request: RangeRequest) -> None:
         self._request = request
         checks.check_range(request)
-        if self._context.machine.quotas.rated:
-            self._context.rates.admit((request.key,), self._context.now())
+        self._context.rates.admit((request.key,))
         if request.serializable:
             self._caught_up(None)
         else:
@@ -77,63 +71,68 @@ class RangeStream(ServerStream[RangeRequest]):
         self._header_revision = keyspace.revision
         self._revision = request.revision if request.revision > 0 else keyspace.revision
         self._next, self._stop = key_range(request.key, request.range_end)
-        self._uncounted = request.key
         self._continue()
 
     def _answer_whole(self) -> None:
-        def answer() -> ranges.Pieces[None]:
-            revision, parts = yield from self._context.machine.in_pieces(self._request)
-            self._call.send(b"".join(nested(_RANGE_RESPONSE, [self._context.header(revision), *parts])))
+        def answer() -> Job[None]:
+            revision, parts = yield from self._context.machine.read(self._request)
+            self._call.send(
+                b"".join(nested(_RANGE_RESPONSE, [self._context.headers.encode(revision), *parts]))
+            )
             self.finish()
 
         self._context.long_calls.run(self._call, answer, self.refuse)
 
     def _continue(self) -> None:
-        if self._ended:
-            return
-        try:
-            chunk = self._read()
-        except errors.StoreError as problem:
-            self.refuse(problem)
-            return
-        if self._next is None:
-            self._end(chunk)
-            return
-        if chunk:
-            self._call.send(field(_RANGE_RESPONSE, chunk))
-        if self._call.buffered_bytes > BUFFER_BYTES_MAX:
-            self._waiting = True
-        else:
-            self._context.later(0.0, self._continue, self.refuse)
-
-    def _read(self) -> bytes:
-        """The next encoded pairs; b"" while the keys beyond the limit are counted."""
-        request, keyspace = self._request, self._context.machine.keyspace
-        assert self._next is not None, "nothing is read after the end"
-        if self._revision > keyspace.revision:
-            raise errors.FutureRevision
-        revision = ranges.still(keyspace, self._revision)
-        left = request.limit - self._sent if request.limit > 0 else self._keys
-        if request.count_only or left <= 0:
-            self._next = keyspace.learn(self._next, self._stop, revision, COUNTED_KEYS)
-            if self._next is None:
-                self._counted += keyspace.count(self._uncounted, self._stop, revision)
-            return b""
-        fields, self._next = keyspace.first_fields(
-            self._next, self._stop, min(self._keys, left), revision, CHUNK
+        self._context.machine.scheduler.start(
+            self._send_chunks(),
+            client=self._context.guard.client_of(self._call),
+            is_cancelled=lambda: self._ended,
+            on_error=self.refuse,
         )
-        self._uncounted = self._next or b""
-        self._sent += len(fields) // 2
-        self._counted += len(fields) // 2
-        self._keys = KEYS_MAX
-        return ranges.pairs(fields, keys_only=request.keys_only)
 
-    def _end(self, pairs: bytes) -> None:
-        tail = _MORE if 0 < self._request.limit < self._counted and not self._request.count_only else b""
-        if self._counted:
-            tail += _COUNT + varint(self._counted)
-        header = self._context.header(self._header_revision)
-        self._call.send(field(_RANGE_RESPONSE, header + pairs + tail))
+    def _send_chunks(self) -> Job[None]:
+        request = self._request
+        while not request.count_only and not 0 < request.limit <= self._sent:
+            limit = request.limit - self._sent if request.limit > 0 else 0
+            with self._view() as view:
+                page = view.page(
+                    self._next,
+                    self._stop,
+                    limit if self._sent else min(limit or FIRST_KEYS, FIRST_KEYS),
+                    bulk=not request.keys_only,
+                )
+            self._sent += page.count
+            chunk = ranges.pairs(page.fields, keys_only=request.keys_only)
+            if page.next_key is None:
+                self._end(chunk, self._sent)
+                return
+            self._next = page.next_key
+            if chunk:
+                self._call.send(field(_RANGE_RESPONSE, chunk))
+            self._waiting = self._call.buffered_bytes > BUFFER_BYTES_MAX
+            if self._waiting:
+                return
+            yield
+        self._context.long_calls.run(self._call, self._count_rest, self.refuse)
+
+    def _count_rest(self) -> Job[None]:
+        with self._view() as view:
+            rest = yield from view.count(self._next, self._stop)
+        self._end(b"", self._sent + rest)
+
+    def _view(self) -> ReadView:
+        keyspace = self._context.machine.keyspace
+        keyspace.check_readable(self._revision)
+        return ReadView(keyspace, self._revision)
+
+    def _end(self, pairs: bytes, count: int) -> None:
+        tail = _MORE if 0 < self._request.limit < count and not self._request.count_only else b""
+        if count:
+            tail += _COUNT + varint(count)
+        self._call.send(
+            field(_RANGE_RESPONSE, self._context.headers.encode(self._header_revision) + pairs + tail)
+        )
         self.finish()
 
     def drained(self) -> None:

@@ -20,14 +20,17 @@ from kvstore.shared.token_bucket import TokenBucket
 
 
 class RateLimits:
-    def __init__(self, quotas: Quotas, member_count: Callable[[], int]) -> None:
+    def __init__(self, quotas: Quotas, member_count: Callable[[], int], now: Callable[[], float]) -> None:
+        self._now = now
         self._quotas = quotas
         self._member_count = member_count
         self._buckets: dict[bytes, TokenBucket] = {}
 
-    def admit(self, keys: Iterable[bytes], now: float) -> None:
-        """Counts one request on these keys. Raises PrefixQuotaExceeded, and then counts nothing. Need not be called if
-        no quota limits requests."""
+    def admit(self, keys: Iterable[bytes]) -> None:
+        """Counts one request on these keys. Raises PrefixQuotaExceeded, and then counts nothing."""
+        if not self._quotas.rated:
+            return
+        now = self._now()
         asked = {quota.prefix: quota for key in keys for quota in self._rated(key)}
         if not asked:
             return

@@ -18,7 +18,8 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.errors import status_of
-from kvstore.member.api.context import Context, decoded
+from kvstore.member.api.context import Context
+from kvstore.member.api.guard import decoded
 from kvstore.member.api.hints import DelayedProposals, Hints
 from kvstore.member.commands import TAKE_OVER_LEVEL, Kind
 from kvstore.member.replication.lease_manager import LeaseManager
@@ -141,7 +142,7 @@ class AnnounceStream:
             else:
                 raise errors.InvalidAnnouncement("a request says neither announce, keep_alive nor withdraw")
         except errors.NoSpace:
-            self._context.refuse_for_space(lambda problem: self._finish(*status_of(problem)))
+            self._context.writes.reject_for_space(lambda problem: self._finish(*status_of(problem)))
         except errors.StoreError as refusal:
             self._finish(*status_of(refusal))
 
@@ -158,9 +159,8 @@ class AnnounceStream:
     def _announce(self, request: Announcement) -> None:
         self._check(request)
         context = self._context
-        if context.machine.quotas.rated:
-            context.rates.admit((request.key,), context.now())
-        if context.machine.over_quota and context.machine.lessor.get(request.lease_id) is None:
+        context.rates.admit((request.key,))
+        if context.machine.space.is_over_quota and context.machine.lessor.get(request.lease_id) is None:
             raise errors.NoSpace
         if request.take_over:
             context.require_level(TAKE_OVER_LEVEL)
@@ -301,7 +301,7 @@ class AnnounceStream:
             reply = AnnounceResponse(
                 kind=kind, lease_id=self._lease_id, ttl_ms=self._ttl_ms, old_login=old_login
             )
-            self._call.send(self._context.header(revision) + reply.SerializeToString())
+            self._call.send(self._context.headers.encode(revision) + reply.SerializeToString())
 
     def _fail(self, problem: errors.StoreError) -> None:
         self._unanswered -= 1

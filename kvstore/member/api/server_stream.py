@@ -6,7 +6,7 @@ from typing import Generic
 
 from kvstore import errors
 from kvstore.errors import status_of
-from kvstore.member.api.context import M, decoded
+from kvstore.member.api.guard import M, decoded
 from kvstore.rpc import Status, StreamCall
 
 

@@ -14,7 +14,8 @@ from kvstore.member.state.auth import Identity
 from kvstore.rpc import Methods, StreamCall, StreamHandler, StreamMethod, StreamOpener, UnaryCall, UnaryMethod
 
 if TYPE_CHECKING:
-    from kvstore.member.api.context import Context, Guard
+    from kvstore.member.api.context import Context
+    from kvstore.member.api.guard import Guard
 
 EARLY_MESSAGES_MAX = 1000
 ELECTION_TIMEOUTS_MAX = 3
@@ -135,7 +136,7 @@ class RequireLeaderInterceptor:
             self._leaderless_since = now
         if now - self._leaderless_since >= self._timeout_s:
             streams, self._open = list(self._open), OpenStreams[StreamWrapper]()
-            self._context.for_each(streams, lambda stream: stream.fail(errors.NoLeader()))
+            self._context.machine.scheduler.for_each(streams, lambda stream: stream.fail(errors.NoLeader()))
 
 
 class GuardedStream(StreamWrapper):

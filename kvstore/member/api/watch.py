@@ -11,7 +11,6 @@ hub stops sending, and reads history again when the client has caught up.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice
 from random import Random
 from time import perf_counter
 from typing import Final
@@ -20,7 +19,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore import errors
 from kvstore.errors import status_of
-from kvstore.member.api.context import EACH_AT_ONCE, Context
+from kvstore.member.api.context import Context
 from kvstore.member.state.auth import Access, Identity
 from kvstore.member.state.protobuf import varint
 from kvstore.member.state.watch_hub import Watcher
@@ -78,7 +77,7 @@ class WatchService:
     def response(self, watch_id: int, revision: int, events: bytes) -> bytes:
         """An encoded WatchResponse, which is kept for the next watcher."""
         number = b"\x10" + varint(watch_id) if watch_id else b""
-        response = self.context.header(revision) + number + events
+        response = self.context.headers.encode(revision) + number + events
         if len(response) <= _KEPT_BYTES_MAX:
             self.last_events, self.last_response = events, response
             self.last_revision, self.last_id = revision, watch_id
@@ -86,23 +85,19 @@ class WatchService:
 
     def _permissions_changed(self) -> None:
         """Checks the streams a few at a time. One that is to get events is checked before."""
-        is_checking = bool(self.unchecked)
         self.unchecked = dict(self._streams) if self.context.auth.enabled else {}
-        if not is_checking:
-            self._check_some()
-
-    def _check_some(self) -> None:
-        for stream in list(islice(self.unchecked.values(), EACH_AT_ONCE)):
-            stream.check_permissions()
-        if self.unchecked:
-            self.context.after_pause(self._check_some)
+        self.context.machine.scheduler.for_each(
+            list(self.unchecked.values()), lambda stream: stream.check_permissions()
+        )
 
     def tick(self) -> None:
         """Sends progress."""
         now = self.context.now()
         if now >= self._next_progress_check:  # not every tick: checking ten thousand streams takes 2 ms
             self._next_progress_check = now + self._progress_interval_s * _PROGRESS_CHECK_SHARE
-            self.context.for_each(list(self._streams.values()), lambda stream: stream.notify_progress(now))
+            self.context.machine.scheduler.for_each(
+                list(self._streams.values()), lambda stream: stream.notify_progress(now)
+            )
 
     def progress_after(self, now: float) -> float:
         """The time of an idle watch's next progress response: after the configured interval, plus a random part of up
@@ -351,7 +346,7 @@ class WatchStream:
 
     def _send(self, watch_id: int, revision: int, tail: bytes) -> None:
         number = b"\x10" + varint(watch_id) if watch_id else b""
-        self.call.send(self._context.header(revision) + number + tail)
+        self.call.send(self._context.headers.encode(revision) + number + tail)
 
     def _drop(self, watch: Watch) -> None:
         if watch.watcher is not None:
@@ -361,7 +356,7 @@ class WatchStream:
     def _close(self) -> None:
         self.service.closed(self._number)
         watches, self.watches = list(self.watches.values()), {}
-        self._context.for_each(watches, self._drop)
+        self._context.machine.scheduler.for_each(watches, self._drop)
 
 
 def _fragments(parts: list[bytes], size_max: int) -> Iterator[list[bytes]]:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import os
 import struct
-import sys
+import subprocess
 import time
 from dataclasses import asdict, replace
 from threading import Thread
@@ -17,7 +16,8 @@ from kvstore import log
 from kvstore.member.archive.stores import create_folder, redacted
 from kvstore.member.archive.tracker import NOT_RESTORABLE, Observation, Tracker
 from kvstore.member.archive.writer import Task
-from kvstore.member.state.backend import CRASHES
+from kvstore.member.child_process import ChildFailed, ChildFoundCorruption, ChildProcess
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.state.machine import StateMachine
 from raft import membership
 
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from kvstore.member.peers.transport import PeerTransport
     from kvstore.member.replication.driver import Driver
 
-ARCHIVE_STATUS: Final = 22
-"""The one-way peer message with which a leader reports the restorable index and its wall clock."""
 _STATUS: Final = struct.Struct(">qQ")
 SEND_EVERY_S: Final = 0.5
 """Observations are sent to the archiver this often. Each batch with new entries becomes a segment."""
@@ -61,7 +59,7 @@ class Archiving:
         record = os.path.join(os.path.dirname(task.log), "archive-url")
         Thread(target=create_folder, args=(task.url, record), daemon=True).start()
         self._process: asyncio.Task[None] | None = None
-        self._input: asyncio.StreamWriter | None = None
+        self._input: asyncio.WriteTransport | None = None
         self._term = 0
         """The term for which the archiver was started."""
         self._start_at = self._sent_at = self._confirm_at = 0.0
@@ -102,7 +100,7 @@ class Archiving:
             self._send_status()
 
     def noticed(self, from_id: int, payload: bytes) -> None:
-        """Handles an ARCHIVE_STATUS message."""
+        """Handles an PeerMessage.ARCHIVE_STATUS message."""
         if from_id == self._driver.leader_id and len(payload) >= _STATUS.size:
             restorable, wall_ms = _STATUS.unpack_from(payload)
             self._heard_at = self._loop.time()
@@ -141,7 +139,7 @@ class Archiving:
             return
         if previous is None:
             # The backlog may be large, so it is divided at known entries.
-            marks = [mark for mark in self._driver.log_marks() if mark[0] < seen.last]
+            marks = [mark for mark in self._driver.trimmer.log_marks() if mark[0] < seen.last]
             self._unsent += (
                 seen._replace(last=last, term=term, revision=0, confirmed=None) for last, term in marks
             )
@@ -174,7 +172,7 @@ class Archiving:
     def _send_status(self) -> None:
         status = _STATUS.pack(self._tracker.restorable, _wall_ms())
         for peer in membership.peers(self._driver.node.conf, self._driver.member_id):
-            self._transport.notify(peer, ARCHIVE_STATUS, status)
+            self._transport.notify(peer, PeerMessage.ARCHIVE_STATUS, status)
 
     def _finish(self) -> None:
         """Makes the archiver exit when it has archived what it was told about."""
@@ -188,35 +186,25 @@ class Archiving:
 
     async def _run(self) -> None:
         pause_s = RESTART_AFTER_S
-        published = {record.data_id for record in self._machine.members.values() if record.data_id}
+        published = {record.data_id for record in self._machine.cluster.members.values() if record.data_id}
         task = replace(self._task, data_ids=tuple(sorted({*self._task.data_ids, *published})))
         try:
-            process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-P", "-m", "kvstore.member.archive.process"),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-            )
-            assert process.stdin is not None and process.stdout is not None
-            self._input = process.stdin
-            self._input.write(_line(asdict(task)))
-            self._send()
-            if not self._term:
-                self._finish()
-            try:
-                async for line in process.stdout:
+            async with ChildProcess(
+                "kvstore.member.archive.process", stdin=subprocess.PIPE, is_service=True
+            ) as child:
+                self._input = await child.open_input()
+                self._input.write(_line(asdict(task)))
+                self._send()
+                if not self._term:
+                    self._finish()
+                async for line in child.output:
                     self._reported(json.loads(line))
-                status = await process.wait()
-            finally:
-                if process.returncode is None:
-                    with contextlib.suppress(ProcessLookupError):
-                        process.kill()
-                    await process.wait()
-            if status == 0:
-                pause_s = 0.0
-            elif "log" not in self._failures:  # Otherwise the process has reported the reason.
-                self._failed("log", f"the archiver process exited with status {status}")
-            if -status in CRASHES:  # LMDB crashes on some kinds of corruption.
+                await child.finish()
+            pause_s = 0.0
+        except ChildFailed as error:
+            if "log" not in self._failures:  # Otherwise the process has reported the reason.
+                self._failed("log", f"the archiver failed: {error}")
+            if isinstance(error, ChildFoundCorruption):
                 self._machine.on_unreadable()
         except OSError as error:
             self._failed("log", str(error))
@@ -242,7 +230,7 @@ class Archiving:
         if (
             "written" in report and self._term
         ):  # After a change of leader, only the new leader's status counts.
-            self._driver.archived_index = report["written"]
+            self._driver.trimmer.archived_index = report["written"]
             self._tracker.set_restorable(report["restorable"])
             self._send_status()
             self._recovered("leader")

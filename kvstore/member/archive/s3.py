@@ -7,7 +7,6 @@ import builtins
 import contextlib
 import math
 import os
-import random
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -22,6 +21,7 @@ from obstore.store import S3Store
 from kvstore.member.archive.s3_errors import Failure, diagnose
 from kvstore.member.archive.s3_settings import read_settings
 from kvstore.member.archive.stores import HISTORY_NAME, NotFound, StoreFailed, reader
+from kvstore.shared.backoff import Backoff
 
 PART_BYTES: Final = 8 << 20
 """The part size of multipart uploads. Smaller files are sent in one request."""
@@ -220,7 +220,7 @@ class Bucket:
 
     def _retrying(self, verb: str, path: str, attempt: Callable[[], _T]) -> _T:
         """Calls `attempt` until it succeeds, fails permanently, or has been failing for the retry period."""
-        started, first_failure, wait_s = time.monotonic(), math.inf, FIRST_WAIT_S
+        started, first_failure, backoff = time.monotonic(), math.inf, Backoff(FIRST_WAIT_S, LONGEST_WAIT_S)
         while True:
             try:
                 with self._errors(verb, path):
@@ -238,8 +238,7 @@ class Bucket:
                     raise
                 reason = str(problem)
             self._on_retry(reason)
-            time.sleep(min(wait_s * random.uniform(0.5, 1), deadline - now))
-            wait_s = min(2 * wait_s, LONGEST_WAIT_S)
+            time.sleep(min(backoff.next_s(), deadline - now))
 
     @contextlib.contextmanager
     def _errors(self, verb: str, path: str) -> Iterator[None]:

@@ -1,7 +1,7 @@
 """kvstore.v1.Overview: the state of all members, for whoever has the console open.
 
     console ─► Watch ─► this member ─┬─ its own figures                 every 2 s, and only while somebody watches
-                                     └─ OVERVIEW ─► every other member
+                                     └─ PeerMessage.OVERVIEW ─► every other member
 
 All who watch are sent the same bytes. Nothing is kept of the other members once nobody watches.
 """
@@ -20,6 +20,7 @@ from kvstore.member.api.cluster import listed_members
 from kvstore.member.api.context import Context
 from kvstore.member.api.server_stream import ServerStream
 from kvstore.member.console.history import KEPT, History
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.state.auth import Identity
 from kvstore.pb import overview_pb2 as pb
@@ -28,8 +29,6 @@ from kvstore.rpc import Methods, StreamCall, StreamMethod, UnaryCall
 from kvstore.shared.meters import ROUTED_SECONDS, Histogram
 from kvstore.version import VERSION
 
-OVERVIEW: Final = 43
-"""Request between members: time of the last known sample u32 -> MARK and an OverviewResponse."""
 MARK: Final = b"\1"
 """The first byte of each answer. Older members, which do not know the request, answer without it."""
 INTERVAL_S: Final = 2.0
@@ -135,7 +134,7 @@ class Overview:
         """The response to send to consoles, with these samples."""
         context, now = self._context, self._now()
         response = pb.OverviewResponse(leader=context.driver.leader_id, alarms=context.machine.alarms)
-        response.MergeFromString(context.header(context.machine.revision))
+        response.MergeFromString(context.headers.encode(context.machine.revision))
         for member in listed_members(context.machine):
             found = response.members.add()
             if member.ID == context.member_id:
@@ -185,7 +184,7 @@ class Overview:
 
     def _ask_others(self) -> None:
         self._own = self.own_figures()
-        members = self._context.machine.members
+        members = self._context.machine.cluster.members
         for peer in self._peers.peer_ids:
             if peer in members:
                 self._ask(peer)
@@ -206,10 +205,12 @@ class Overview:
                 other.routed = list(response.routed)
 
         known = self._others[peer].samples.at if peer in self._others else ()
-        self._peers.request(peer, OVERVIEW, _SINCE.pack(known[-1] if known else 0), TIMEOUT_S, answered)
+        self._peers.request(
+            peer, PeerMessage.OVERVIEW, _SINCE.pack(known[-1] if known else 0), TIMEOUT_S, answered
+        )
 
     def serve_peer(self, payload: bytes, reply: Callable[[bytes | None], None]) -> None:
-        """Answers OVERVIEW."""
+        """Answers PeerMessage.OVERVIEW."""
         if len(payload) != _SINCE.size:
             reply(None)
             return
@@ -229,7 +230,7 @@ class Overview:
                 _add(self._routed, told, 1)
         while len(self._routed) > ROUTED_MAX:
             del self._routed[next(iter(self._routed))]
-        call.reply(context.header(context.machine.revision))
+        call.reply(context.headers.encode(context.machine.revision))
 
     def _all_routed(self) -> list[pb.RoutedInstance]:
         """Each router tells one member: here all of them together, the newest last."""

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from functools import lru_cache
-from time import perf_counter
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -19,11 +17,12 @@ from kvstore.member.http.json_mapping import WHOLE_BYTES_MAX, reply_json
 from kvstore.rpc import Status, StreamHandler
 from kvstore.shared.author import author
 from kvstore.shared.meters import NOBODY
-from kvstore.shared.time_slice import after_pause
 from kvstore.transport.wire.headers import DEADLINE_TEXT
 
-SLICE_S = 0.001
 UNREAD_BYTES_MAX = 4 << 20  # unread replies, above which no further requests are read
+if TYPE_CHECKING:  # A member that an upgrade has left running imports this module, and may have no scheduler.
+    from kvstore.shared.scheduler import Job, Scheduler
+
 WriteLine = Callable[..., Awaitable[None]]
 """write(text, http): http is the status of the response, if this is its first line. Returns when there is room for
 more. Raises OSError if the client has disconnected."""
@@ -147,13 +146,19 @@ class StreamHttpCall(HttpCall):
         """Waits until the client has read enough of the replies."""
         await self._has_room.wait()
 
-    async def run(self, handler: StreamHandler, reply: type[Message], write: WriteLine) -> None:
+    async def run(
+        self,
+        handler: StreamHandler,
+        reply: type[Message],
+        write: WriteLine,
+        scheduler: Scheduler | None = None,
+    ) -> None:
         """Sends the service's messages until it finishes, or the call is abandoned."""
         while not self.cancelled:
             has_messages = bool(self._queue)
             while self._queue and not self.cancelled:
                 message = self._queue[0]
-                text = b"".join(await encoded(reply, [message])).decode()
+                text = b"".join(await encoded(reply, [message], scheduler)).decode()
                 await write(f'{{"result":{text}}}')
                 if self._queue:
                     self._queue.popleft()
@@ -168,29 +173,17 @@ class StreamHttpCall(HttpCall):
             await self._has_work.wait()
 
 
-async def encoded(kind: type[Message], parts: list[bytes]) -> list[bytes]:
-    """A reply as JSON, in parts; takes the list over. A large one is converted in slices, one in an iteration of the
-    event loop. In a thread it would hold the GIL, for which the loop would wait after each of its system calls."""
-    if sum(map(len, parts)) <= WHOLE_BYTES_MAX:
+async def encoded(kind: type[Message], parts: list[bytes], scheduler: Scheduler | None) -> list[bytes]:
+    """Converts a reply to JSON parts, and takes the list over. A large reply is converted in a job, because a thread
+    would hold the GIL, for which the event loop would wait after each of its system calls."""
+    if scheduler is None or sum(map(len, parts)) <= WHOLE_BYTES_MAX:
         return list(reply_json(kind, parts))
-    loop, texts = asyncio.get_running_loop(), reply_json(kind, parts)
-    found: list[bytes] = []
-    paused = asyncio.Event()
-    while True:
-        async with _converting(loop):
-            some, ends_at = [], perf_counter() + SLICE_S
-            for text in texts:
-                some.append(text)
-                if perf_counter() >= ends_at:
-                    break
-            if not some:
-                return found
-            found.append(b"".join(some))
-            paused.clear()
-            after_pause(paused.set, perf_counter, loop.call_soon)
-            await paused.wait()
+    return await scheduler.run(_collected(reply_json(kind, parts)))
 
 
-@lru_cache(1)
-def _converting(loop: asyncio.AbstractEventLoop) -> asyncio.Lock:
-    return asyncio.Lock()
+def _collected(texts: Iterator[bytes]) -> Job[list[bytes]]:
+    parts = []
+    for text in texts:
+        parts.append(text)
+        yield
+    return parts

@@ -89,7 +89,7 @@ class Checks:
     async def non_learner(self) -> str:
         conf = self._context.driver.node.conf
         learner = self._context.member_id in (*conf.learners, *conf.learners_next)
-        record = self._context.machine.members.get(self._context.member_id)
+        record = self._context.machine.cluster.members.get(self._context.member_id)
         is_read_only = record is not None and record.read_only  # it is complete without a vote
         return "not supported for learner" if learner and not is_read_only else ""
 
@@ -100,7 +100,7 @@ class Checks:
         machine = self._context.machine
         if any(alarm.alarm == AlarmType.NOSPACE for alarm in machine.alarms):
             return "alarm activated: NOSPACE"
-        if machine.over_quota:
+        if machine.space.is_over_quota:
             return f"{machine.db_size} bytes stored, the quota is {self._context.config.quota_backend_bytes}"
         return ""
 

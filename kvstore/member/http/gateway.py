@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from aiohttp import web
 
@@ -29,8 +29,11 @@ from kvstore.transport.tls.certificates import common_name
 from kvstore.transport.wire.headers import DEADLINE_TEXT, timeout_s, unknown_method
 
 T = TypeVar("T")
+if TYPE_CHECKING:
+    from kvstore.shared.scheduler import Scheduler
+
 INLINE_BODY_BYTES_MAX = 64 << 10  # larger bodies are converted to messages in a thread
-WRITTEN_AT_ONCE_MAX = 1 << 20  # of a reply
+STREAMED_ABOVE_BYTES = 1 << 20  # of a reply
 METADATA_PREFIX = "grpc-metadata-"
 HEARTBEAT_S = 30.0  # of websockets, to notice dead clients
 STOPPED_TEXT = "etcdserver: server stopped"
@@ -49,7 +52,15 @@ class ClientGone(Exception):
 
 
 class Gateway:
-    def __init__(self, methods: Methods, *, message_bytes_max: int, usages: Usages | None = None) -> None:
+    def __init__(
+        self,
+        methods: Methods,
+        *,
+        message_bytes_max: int,
+        usages: Usages | None = None,
+        scheduler: Scheduler | None = None,
+    ) -> None:
+        self._scheduler = scheduler
         self._methods = methods
         self._usages = usages or Usages()
         self._bindings = table()
@@ -143,7 +154,7 @@ class Gateway:
         if answer.parts is None:
             raise Refused(answer.status, answer.text)
         call.usage.sent_bytes += sum(map(len, answer.parts))
-        return await encoded(binding.reply, answer.parts)
+        return await encoded(binding.reply, answer.parts, self._scheduler)
 
     async def _message(self, binding: Binding, text: bytes) -> bytes:
         """Converts a request from JSON to the encoded message for the service."""
@@ -191,7 +202,7 @@ class Gateway:
         forwarding = asyncio.create_task(_forward_requests(call, handler, binding, first, requests))
         try:
             async with asyncio.timeout_at(call.deadline):
-                await call.run(handler, binding.reply, write)
+                await call.run(handler, binding.reply, write, self._scheduler)
         except TimeoutError:
             await _fail(write, Status.DEADLINE_EXCEEDED, DEADLINE_TEXT)
         except OSError:
@@ -280,7 +291,7 @@ class _ChunkedWriter:
 async def _response(request: web.Request, parts: list[bytes]) -> web.StreamResponse:
     """A reply of JSON. A large one is not copied as a whole, and waits for the client."""
     size = sum(map(len, parts))
-    if size <= WRITTEN_AT_ONCE_MAX:
+    if size <= STREAMED_ABOVE_BYTES:
         return web.Response(body=b"".join(parts), content_type=JSON)
     response = web.StreamResponse()
     response.content_type, response.content_length = JSON, size

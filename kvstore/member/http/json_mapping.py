@@ -24,8 +24,6 @@ from google.protobuf import json_format, message_factory
 from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from kvstore.member.state.protobuf import end_of_field, head_of_field
-
 M = TypeVar("M", bound=Message)
 WHOLE_BYTES_MAX = 8 << 10
 PIECE_BYTES = 4 << 10
@@ -265,3 +263,31 @@ def _subject(path: str) -> str:
 def _type_name(value: object) -> str:
     names = {type(None): "null", bool: "a boolean", dict: "an object", list: "an array", str: "a string"}
     return names.get(type(value), "a number")
+
+
+def end_of_field(data: bytes, at: int) -> int:
+    """Where the field ends that begins here; `at` if not even its length is complete."""
+    tag, value_at = _number(data, at)
+    kind = tag & 7
+    if value_at == at or kind in (1, 5):
+        return at if value_at == at else value_at + (8 if kind == 1 else 4)
+    number, end = _number(data, value_at)
+    if end == value_at:
+        return at
+    return end + number if kind == 2 else end
+
+
+def head_of_field(data: bytes) -> tuple[int, int]:
+    """The number of the first field, and where its content begins if it has a length."""
+    tag, length_at = _number(data, 0)
+    return tag >> 3, _number(data, length_at)[1]
+
+
+def _number(data: bytes, at: int) -> tuple[int, int]:
+    """The varint that begins here, and where it ends; `at` if it is not complete."""
+    number = 0
+    for place in range(at, min(at + 10, len(data))):
+        number |= (data[place] & 0x7F) << 7 * (place - at)
+        if data[place] < 0x80:
+            return number, place + 1
+    return 0, at

@@ -107,6 +107,7 @@ class HttpServer(LazyHttp):
                 self._methods,
                 message_bytes_max=config.max_request_bytes + (512 << 10),
                 usages=self._context.usages,
+                scheduler=self._context.machine.scheduler,
             )
         access = AccessControl(origins=config.cors, hosts=config.host_whitelist, members=self._member_origins)
         return App(

@@ -11,12 +11,12 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING
 
 from kvstore.member.http.checks import Checks
 from kvstore.member.http.pages import Page, PageHandler, Query, Route
 from kvstore.member.http.server import HttpServer
+from kvstore.shared.scheduler import Job
 from kvstore.transport.wire.server import AddTls, Server, serve
 
 if TYPE_CHECKING:
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 METRICS = "/metrics"
-LINES_AT_ONCE = 50  # about half a millisecond
 
 
 class MetricsPage:
@@ -35,13 +34,13 @@ class MetricsPage:
         self._instances: InstanceCounts | None = None
         self._answered = 0
         self._failed = 0
-        self._one_at_a_time = asyncio.Lock()  # or many scrapes would make an iteration long
 
     async def __call__(self, query: Query) -> Page:
         loop = asyncio.get_running_loop()
         if self._instances is None:
             self._instances = await loop.run_in_executor(None, _load)
-        stored, context = await self._sources.stored_instances(), self._sources.context
+        context = self._sources.context
+        stored = await context.machine.scheduler.run(self._sources.stored_instances())
         count = partial(self._instances.count, stored, dict(context.announced), context.now())
         try:
             text = await self._text(count)
@@ -56,13 +55,20 @@ class MetricsPage:
 
         loop = asyncio.get_running_loop()
         instances = await loop.run_in_executor(None, count)
-        parts = [await loop.run_in_executor(None, families.process_text)]
-        async with self._one_at_a_time:
-            lines = families.lines(self._sources.read(), instances, (self._answered, self._failed))
-            while part := "".join(islice(lines, LINES_AT_ONCE)):
-                parts.append(part)
-                await asyncio.sleep(0)
-        return "".join(parts)
+        process = await loop.run_in_executor(None, families.process_text)
+        scheduler = self._sources.context.machine.scheduler
+
+        def render() -> Job[str]:
+            parts, lines = (
+                [process],
+                families.lines(self._sources.read(), instances, (self._answered, self._failed)),
+            )
+            for batch in scheduler.budget.batches(lines):
+                parts += batch
+                yield
+            return "".join(parts)
+
+        return await scheduler.run(render())
 
 
 def _load() -> InstanceCounts:

@@ -5,12 +5,10 @@ read() runs on the event loop, because that owns these objects, and is fast. fam
 
 from __future__ import annotations
 
-import asyncio
 import os
 import resource
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import islice
 from operator import attrgetter
 from types import SimpleNamespace
 from typing import Final
@@ -23,18 +21,18 @@ from kvstore.member.replication.lease_manager import LeaseManager
 from kvstore.member.replication.member_changes import MemberChanges
 from kvstore.member.replication.slow_leader import SlowLeader
 from kvstore.member.state.key_ranges import prefix_range
-from kvstore.member.state.records import KV_AT
+from kvstore.member.state.read_view import ReadView
 from kvstore.member.wal.writer import WalWriter
 from kvstore.pb.etcdserverpb_pb2 import AlarmType
 from kvstore.pb.internal_pb2 import QuotaRecord
 from kvstore.rpc import Methods, StreamMethod
 from kvstore.shared.meters import Histogram, PeerMeter
+from kvstore.shared.scheduler import Job
 from kvstore.transport.wire.call_metrics import CallMetrics
 
 SERVICES: Final = b"/kvstore/services/"
 """Prefix of announced instances, as in kvstore/shared/instance.py, which a member does not import at its
 start."""
-KEYS_AT_ONCE: Final = 500
 
 
 @dataclass
@@ -107,21 +105,19 @@ class Sources:
             ],
         )
 
-    async def stored_instances(self) -> dict[bytes, bytes]:
-        """The announced instances as KeyValue bytes by key. Calls are served in between."""
+    def stored_instances(self) -> Job[dict[bytes, bytes]]:
+        """Reads the announced instances, as encoded KeyValues by key."""
         start, end = prefix_range(SERVICES)
-        found: dict[bytes, bytes] = {}
+        instances: dict[bytes, bytes] = {}
         while True:
             keyspace = self.context.machine.keyspace  # another one after a snapshot is installed
-            some = {
-                bytes(key): bytes(record[KV_AT:])
-                for key, record in islice(keyspace.scan(start, end), KEYS_AT_ONCE)
-            }
-            found |= some
-            if len(some) < KEYS_AT_ONCE:
-                return found
-            start = next(reversed(some)) + b"\0"
-            await asyncio.sleep(0)
+            with ReadView(keyspace, keyspace.revision) as view:
+                page = view.page(start, end)
+            instances.update(zip([kv.key for kv in page.pairs()], map(bytes, page.encoded_pairs)))
+            if page.next_key is None:
+                return instances
+            start = page.next_key
+            yield
 
     def _features(self) -> dict[tuple[str, str], bool]:
         """Whether the feature of each gate of etcd 3.6 is active here, by whatever flag."""
@@ -142,7 +138,7 @@ class Sources:
         machine = self.context.machine
         kinds = (AlarmType.NOSPACE, AlarmType.CORRUPT)
         raised = {(alarm.memberID, alarm.alarm): True for alarm in machine.alarms}
-        return {(node, kind): False for node in machine.members for kind in kinds} | raised
+        return {(node, kind): False for node in machine.cluster.members for kind in kinds} | raised
 
     def parts(self) -> SimpleNamespace:
         """What the attributes in names.py begin with."""

@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING, Final
 from kvstore import log
 from kvstore.member.peers import protocol
 from kvstore.member.peers.connection import DIAL_TIMEOUT_S, Connection, dial, unacknowledged
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.protocol import Frame, PeerProtocolError, refused
+from kvstore.shared.backoff import Backoff
 from kvstore.transport.tls.errors import is_tls_error
 
 if TYPE_CHECKING:
@@ -183,7 +185,7 @@ class PeerLink:
         if self._active is None:
             self._activate(connection)
             return
-        self._owner.request(self.node_id, protocol.BARRIER, b"", DIAL_TIMEOUT_S, self._release_held)
+        self._owner.request(self.node_id, PeerMessage.BARRIER, b"", DIAL_TIMEOUT_S, self._release_held)
         self.flush()
         self._active, self._transport = connection, HeldWrites()
 
@@ -252,7 +254,8 @@ class PeerLink:
 
     async def _run(self) -> None:
         """Keeps a dialed connection to the peer."""
-        loop, backoff, attempt = asyncio.get_running_loop(), BACKOFF_MIN_S, 0
+        loop, attempt = asyncio.get_running_loop(), 0
+        backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S, self._owner.entropy.uniform)
         while True:
             self._redial.clear()
             started = loop.time()
@@ -265,10 +268,10 @@ class PeerLink:
             if connection is not None:
                 await asyncio.shield(connection.lost)
                 if loop.time() - started > BACKOFF_MAX_S:
-                    backoff = BACKOFF_MIN_S
+                    backoff.reset()
                     continue  # dial at once, to find out whether the peer's process has ended
             attempt += 1
-            pause_s = backoff * (0.5 + self._owner.entropy.random() / 2)
+            pause_s = backoff.next_s()
             if connection is not None:
                 # In any case, even after redial(): two members that abort each other's connections would dial forever.
                 await asyncio.sleep(pause_s)
@@ -276,7 +279,7 @@ class PeerLink:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
                         await self._redial.wait()
-            backoff = min(2 * backoff, BACKOFF_LINKED_MAX_S if self._accepted is not None else BACKOFF_MAX_S)
+            backoff.max_s = BACKOFF_LINKED_MAX_S if self._accepted is not None else BACKOFF_MAX_S
 
     async def _dial(self, url: str) -> Connection | None:
         try:

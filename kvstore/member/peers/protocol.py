@@ -6,7 +6,7 @@ A connection begins with a handshake (connection.py). What follows depends on th
 
     raft      RAFT, NOTIFY, REQUEST and RESPONSE
     snapshot  the dialer sends one snapshot (snapshot_transfer.py)
-    fetch     the same, but the acceptor sends it: it cannot dial, and has asked to be dialed (INVITE)
+    fetch     the same, but the acceptor sends it: it cannot dial, and has asked to be dialed (PeerMessage.INVITE)
     copy      the acceptor makes a snapshot and sends it: the dialer's database is damaged
     probe     nothing: the dialer only wants to know whether it would be accepted
     members   nothing: the dialer only wants to know the cluster's id and members
@@ -57,10 +57,7 @@ COPY: Final = "copy"
 BAD_COPY_CHANNEL: Final = "bad-copy"
 CHANNELS: Final = ("raft", "snapshot", "fetch", COPY, BAD_COPY_CHANNEL, "probe", "members")
 
-# Kinds of NOTIFY and REQUEST from here on are handled by the transport itself.
 OWN_KINDS: Final = 0xFF00
-INVITE: Final = 0xFF00  # notification: dial the sender on channel "fetch", with this ticket (u64)
-BARRIER: Final = 0xFF01  # request: answered when everything before it on the connection has been read
 
 
 class Frame:

@@ -37,6 +37,7 @@ from kvstore.member.peers.link import (
     PeerUnreachable,
     RequestDone,
 )
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.protocol import NOTIFY, RAFT, REQUEST, RESPONSE, Frame, PeerProtocolError, refused
 from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import PeerHello, PeerWelcome
@@ -119,7 +120,7 @@ class RaftChannel:
                 kind, payload = protocol.decode_notify(frame)
                 if kind < protocol.OWN_KINDS:
                     callbacks.on_notify(from_id, kind, payload)
-                elif kind == protocol.INVITE:
+                elif kind == PeerMessage.INVITE:
                     self._owner.invited(from_id, int.from_bytes(payload, "big"))
             elif frame.kind == REQUEST:
                 number, kind, payload = protocol.decode_request(frame)
@@ -517,7 +518,7 @@ class PeerTransport:
         arrived: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
         self._invitations[ticket] = hello, arrived
         try:
-            self.notify(hello.to_id, protocol.INVITE, ticket.to_bytes(8, "big"))
+            self.notify(hello.to_id, PeerMessage.INVITE, ticket.to_bytes(8, "big"))
             async with asyncio.timeout(INVITATION_S):
                 return await arrived
         finally:

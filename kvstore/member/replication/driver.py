@@ -19,17 +19,14 @@ import collections
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
 
 from kvstore import errors
 from kvstore.member.commands import MalformedBatch, decode_header
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.log_trimming import (
-    FOLLOWER_NEEDS,
     MARK_COMMANDS,
-    NOTHING,
-    FollowerNeeds,
     LogRetention,
+    LogTrimmer,
 )
 from kvstore.member.replication.proposals import ConfigWaiters, Done, Proposals
 from kvstore.member.replication.reads import ReadDone, ReadRounds
@@ -39,7 +36,6 @@ from kvstore.member.wal.writer import WalWriter
 from kvstore.pb.internal_pb2 import ConfigContext, MemberRecord
 from kvstore.shared.author import NOBODY
 from kvstore.shared.memory_budget import MemoryBudget
-from kvstore.shared.time_slice import TimeSlice
 from raft import (
     AppendEntries,
     Change,
@@ -48,7 +44,6 @@ from raft import (
     EntriesLost,
     Entry,
     EntryKind,
-    Index,
     InstallSnapshot,
     Message,
     ProposalDropped,
@@ -57,13 +52,9 @@ from raft import (
     Role,
     SnapshotMeta,
     StoredEntries,
-    Term,
     membership,
 )
 from raft.membership import members_of
-
-MACHINE_SLICE_S: Final = 0.002
-TRIMMED_AT_ONCE: Final = 2_500  # entries, in 1 ms
 
 
 @dataclass(frozen=True)
@@ -99,6 +90,8 @@ def apply_config(machine: StateMachine, entry: Entry) -> ConfState:
 
 
 class Driver:
+    """Connects the Raft node to the write-ahead log, the other members and the state machine."""
+
     def __init__(
         self,
         node: RawNode,
@@ -164,26 +157,21 @@ class Driver:
         """Committed entries, oldest first."""
         self._unwritten: list[Ready] | None = None
         """While a snapshot is installed: the Readys that the log gets afterwards, beginning with the snapshot's own."""
-        self._time = TimeSlice(MACHINE_SLICE_S, machine.meter.clock, call_soon)
+        self._time = machine.scheduler.time_slice()
         """For the state machine, in this iteration of the event loop, which may have several turns."""
-        self._retention = LogRetention(
+        retention = LogRetention(
             trim_commands=options.trim_commands,
             tail_commands=options.tail_commands,
             tail_bytes_max=options.tail_bytes_max,
             mark_commands=options.mark_commands,
         )
-        for index, size in log_sizes:
-            self._retention.commands = index - node.first_index + 1  # each entry has a command at least
-            self._retention.bytes = size
-            self._retention.applied_to(index)
-        self._trim_to = 0
+        self.trimmer = LogTrimmer(
+            node, machine, log, transport, retention, options.unarchived_bytes, now, log_sizes
+        )
         self._read_entries: list[tuple[StoredEntries, list[Entry]]] = []
         """What the log has read for followers since the last turn."""
-        self._follower_needs = FollowerNeeds()
         self.snapshots_in_check = 0
         """The number of received snapshots that are being checked, and of which raft does not know yet."""
-        self.archived_index = 0
-        """On the leader: the archive has the log up to here, as far as is known."""
         self._leader_id = 0  # as of the last call of the on_role hooks
         self._term = node.term
         self.leader_changes = 0
@@ -266,11 +254,6 @@ class Driver:
     def persisted_to(self) -> int:
         return self._persisted_to
 
-    def log_marks(self) -> list[tuple[Index, Term]]:
-        """Entries of the applied log with at most about 1 MiB between them: index and term."""
-        log = self.node.log
-        return [(at, term) for at in self._retention.places if (term := log.term(at)) is not None]
-
     @property
     def unapplied(self) -> int:
         return len(self._unapplied)
@@ -288,7 +271,7 @@ class Driver:
         if late:
             self._finish_reads(late, errors.RequestTimeout() if self.node.leader_id else errors.NoLeader())
         self._config_waiters.expire(now)
-        self.trim()
+        self.trimmer.trim()
         self.wake()
 
     def received(self, messages: Sequence[Message]) -> None:
@@ -318,10 +301,6 @@ class Driver:
         if leader_id and not self._stopped:
             self.received([InstallSnapshot(leader_id, self.member_id, self.node.term, meta)])
         return bool(leader_id) or self._stopped
-
-    def noticed(self, from_id: int, payload: bytes) -> None:
-        """Another member tells what followers need (log_trimming.py)."""
-        self._follower_needs.noticed(from_id, payload, self._now())
 
     def forwarded(self, batch: bytes) -> None:
         """Proposes another member's batch. It is dropped if this member is not the leader: its origin sends it again
@@ -359,7 +338,7 @@ class Driver:
 
     def report_snapshot(self, node_id: int, ok: bool) -> None:
         if not self._stopped:
-            self._follower_needs.snapshot_ends(node_id, ok, self._now())
+            self.trimmer.follower_needs.snapshot_ends(node_id, ok, self._now())
             self.node.report_snapshot(node_id, ok)
             self.wake()
 
@@ -502,10 +481,8 @@ class Driver:
         if snapshots:
             messages = [m for m in messages if type(m) is not InstallSnapshot]
             for message in snapshots:
-                durable, first = self.machine.durable_index, self.node.first_index
-                if self._follower_needs.snapshot_begins(message.to, durable, first, self._now()):
+                if self.trimmer.snapshot_begins(message.to):
                     self._send_snapshot(message)
-                    self._tell_needs()  # before another member trims its log
         self._transport.send(messages)
 
     def _send_held_notices(self) -> None:
@@ -520,7 +497,7 @@ class Driver:
         """Installs a snapshot: first the state, durably, then the log's new base. After a crash between the two,
         recovery uses the state's index. Meanwhile nothing is applied or written, but heartbeats are answered."""
         self._unapplied.clear()
-        self._retention.restart()
+        self.trimmer.retention.restart()
         self._unwritten = []
         self._install_snapshot(meta, self._installed)
 
@@ -570,12 +547,12 @@ class Driver:
         own = False
         if header.origin == self.member_id:
             own = self.proposals.check_own(header.incarnation, header.sequence)
-        outcomes = self.machine.apply(entry.index, entry.term, data, own)
+        outcomes = self.machine.apply(entry.index, entry.term, data)
         if self.machine.applied_index < entry.index:
             return
-        # Who sent the others is no command that --snapshot-count counts.
-        self._retention.commands += header.command_count if outcomes is None else len(outcomes)
-        self._retention.bytes += len(data)
+        # The trailing AUTHORS command does not count towards --snapshot-count.
+        self.trimmer.retention.commands += header.command_count if outcomes is None else len(outcomes)
+        self.trimmer.retention.bytes += len(data)
         if own and outcomes is not None:
             self.proposals.applied(header.sequence, outcomes)
 
@@ -616,31 +593,3 @@ class Driver:
             self.proposals.send_all_again()
         for hook in self.on_role:
             hook(node.status().role, node.leader_id)
-
-    def trim(self) -> None:
-        """Deletes what nobody needs of the log. Every tick does it."""
-        node, needs, now = self.node, self._follower_needs, self._now()
-        for follower in needs.delivered(now):
-            node.report_snapshot(follower, True)
-        unarchived_bytes = self._options.unarchived_bytes
-        archived: Index | None = NOTHING
-        if unarchived_bytes:
-            # The last one is kept as well: by that the archive knows that the log is the same.
-            archived = max(0, self.archived_index - 1) if node.is_leader else None
-        needed = needs.first_needed(node.matches(), node.commit, now, archived)
-        # A log that is larger than the database takes longer than another snapshot.
-        needed_bytes_max = max(self.machine.stored_bytes if needs.is_catching_up else 0, unarchived_bytes)
-        self._retention.applied_to(self.machine.applied_index)
-        cut = self._retention.cut(self.machine.durable_index, needed, needed_bytes_max)
-        self._trim_to = max(self._trim_to, cut)
-        last = min(self._trim_to, node.first_index + TRIMMED_AT_ONCE)
-        if last >= node.first_index:
-            node.compact(last)
-            self._log.release(last)
-        self._tell_needs()
-
-    def _tell_needs(self) -> None:
-        notice = self._follower_needs.notice(self.node.commit, self._now())
-        if notice is not None:
-            for peer in membership.peers(self.node.conf, self.member_id):
-                self._transport.notify(peer, FOLLOWER_NEEDS, notice)

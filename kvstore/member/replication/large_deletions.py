@@ -13,13 +13,13 @@ from functools import partial
 from typing import Final
 
 from kvstore import log
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
 from kvstore.member.state.deletions import KEPT_S, Selection
 from kvstore.pb.internal_pb2 import PrepareDeletions
 from raft import membership
 
-PREPARE_DELETIONS: Final = 44  # request between members: PrepareDeletions -> nothing, when they are prepared
 POLL_S: Final = 0.002
 ROUND_TRIP_S: Final = 0.05
 """The others get this long, and twice the time that this member took."""
@@ -63,7 +63,11 @@ class LargeDeletions:
 
         for peer in sorted(awaited):
             self._peers.request(
-                peer, PREPARE_DELETIONS, request.SerializeToString(), KEPT_S, partial(answered, peer)
+                peer,
+                PeerMessage.PREPARE_DELETIONS,
+                request.SerializeToString(),
+                KEPT_S,
+                partial(answered, peer),
             )
         self._prepare_here(selections, await_others)
 

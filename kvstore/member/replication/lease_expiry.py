@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final
 
 from kvstore.member.commands import EXPIRED_GRANTS_LEVEL, Kind
 from kvstore.member.replication.driver import Driver
@@ -21,14 +20,6 @@ from kvstore.member.state.machine import StateMachine
 from kvstore.pb.internal_pb2 import LeaseExpire
 from kvstore.shared.author import expired
 
-INSTANCES_AT_ONCE: Final = 1_000
-"""Most instances in one entry. They are removed before other leases, because clients are still routed to them."""
-EXPIRE_AT_ONCE, EXPIRE_SHARE, EXPIRE_PAUSE_S = 25, 400, 0.003
-"""For other leases: an entry has at least 25, or one 400th of those that have expired, and the next one follows after
-a pause. One large entry would delay all other writes."""
-KEYS_AT_ONCE: Final = 2_000
-"""An entry ends with the lease that brings its keys to this many."""
-
 
 class LeaseExpiry:
     def __init__(
@@ -37,12 +28,10 @@ class LeaseExpiry:
         machine: StateMachine,
         *,
         now: Callable[[], float],
-        call_later: Callable[[float, Callable[[], None]], object],
     ) -> None:
         self._driver = driver
         self._machine = machine
         self._now = now
-        self._call_later = call_later
         self.expired = 0
         """Number of leases that were removed."""
         self._term = 0
@@ -91,15 +80,17 @@ class LeaseExpiry:
         if now < self._under_way_until:
             return
         expire = LeaseExpire(leader=self._driver.member_id, term=self._term)
-        if not self._take(self._instances, INSTANCES_AT_ONCE, expire):
-            self._take(self._leases, max(EXPIRE_AT_ONCE, len(self._leases) // EXPIRE_SHARE), expire)
+        # Instances go first and in larger entries, because clients are still routed to them.
+        budget = self._machine.scheduler.budget
+        if not self._take(self._instances, budget.bulk_items, expire):
+            self._take(self._leases, budget.items, expire)
         count = len(expire.IDs)
         if not count:
             return
         self._under_way_until = now + EXPIRE_AGAIN_S
         if not any(expire.sessions):
             del expire.sessions[:]
-        if self._machine.below_level(EXPIRED_GRANTS_LEVEL):
+        if self._machine.cluster.below_level(EXPIRED_GRANTS_LEVEL):
             del expire.grant_indexes[:]
         command = expire.SerializeToString()
 
@@ -108,10 +99,7 @@ class LeaseExpiry:
             self._under_way_until = 0.0
             if isinstance(outcome, tuple):
                 self.expired += count
-            if self._instances:
-                self._continue()
-            elif self._leases:
-                self._call_later(EXPIRE_PAUSE_S, self._continue)
+            self._continue()
 
         if count == 1 and expire.sessions:
             self.end_instance(expire.IDs[0], command, done)
@@ -122,7 +110,7 @@ class LeaseExpiry:
         """Moves up to count leases to the entry, without those that were granted or claimed again meanwhile. Returns
         False if the entry is empty."""
         now, lessor, keys = self._now(), self._machine.lessor, 0
-        while expired and len(expire.IDs) < count and keys < KEYS_AT_ONCE:
+        while expired and len(expire.IDs) < count and keys < self._machine.scheduler.budget.bulk_items:
             lease_id, session = expired.popitem(last=False)
             lease = lessor.get(lease_id)
             if lease is not None and lessor.is_expired(lease_id, now):

@@ -15,6 +15,7 @@ from typing import Final
 
 from kvstore import errors, log
 from kvstore.member.commands import NEEDS_LEVEL, Kind
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.lease_expiry import LeaseExpiry
@@ -31,10 +32,9 @@ from kvstore.member.state.lessor import (
 )
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.internal_pb2 import LeaseCheckpoint
+from kvstore.shared.scheduler import Job
 from raft import Role
 
-RENEW, REMAINING = 2, 3
-"""Requests between members: lease id -> its whole TTL after a renewal, or what remains of it."""
 _ID: Final = struct.Struct(">q")
 _ANSWER: Final = struct.Struct(">bq")
 """(1, milliseconds), (0, 0) for no such lease, or (-1, 0) if this member cannot answer: ask again."""
@@ -89,7 +89,7 @@ class LeaseManager:
         self._timeout_s = timeout_s
         driver.on_role.append(self._role_changed)
         machine.on_leases = self._start_deadlines
-        self.expiry = LeaseExpiry(driver, machine, now=now, call_later=call_later)
+        self.expiry = LeaseExpiry(driver, machine, now=now)
         self.renewed = 0
         self._leading = False
         self._leader_id = 0
@@ -97,6 +97,7 @@ class LeaseManager:
         """Requests that the leader has not answered yet: what repeats each, in order."""
         self._term = 0
         """The term for which the lessor's deadlines are valid."""
+        self._promoted_term = 0
         self._timer_at: float | None = None
         """When the earliest timer calls tick()."""
         self._unconfirmed: list[ReadDone] = []
@@ -131,10 +132,17 @@ class LeaseManager:
         term = self._driver.term
         if self._machine.applied_term != term:
             return
-        if self._machine.lessor.promote(self._now()):
-            self._term = term
-        else:
-            self._call_later(0.0, self._start_deadlines)
+        if self._promoted_term != term:
+            self._promoted_term = term
+            self._machine.scheduler.start(self._promote(term))
+
+    def _promote(self, term: int) -> Job[None]:
+        while self._leading and self._driver.is_leader and self._driver.term == term:
+            if self._machine.lessor.promote(self._now()):
+                self._term = term
+                self._start_deadlines()
+                return
+            yield
 
     def _start_deadlines(self) -> None:
         """Begins the term if that can be, and starts the time of new leases: from now, and not from the next tick."""
@@ -160,7 +168,6 @@ class LeaseManager:
 
     def tick(self) -> None:
         """Expires every lease whose deadline has passed."""
-        self._machine.lessor.free_some()
         if not self._has_valid_deadlines:
             return
         self.expiry.expire(self._machine.lessor.tick(self._now()), self._term)
@@ -170,7 +177,7 @@ class LeaseManager:
     def _checkpoint(self) -> None:
         """Replicates the remaining TTLs that are due for a checkpoint. Skipped while a member is too old to know the
         command: without a checkpoint, a lease gets its whole TTL under the next leader."""
-        if self._pauses_checkpoints or self._machine.below_level(NEEDS_LEVEL[Kind.LEASE_CHECKPOINT]):
+        if self._pauses_checkpoints or self._machine.cluster.below_level(NEEDS_LEVEL[Kind.LEASE_CHECKPOINT]):
             return
         count_max = CHECKPOINTS_BESIDE_RENEWALS if self._clearing else CHECKPOINTS_MAX
         due = self._machine.lessor.due_checkpoints(self._now(), count_max)
@@ -226,7 +233,7 @@ class LeaseManager:
                 reply(_ANSWER.pack(0 if milliseconds is None else 1, milliseconds or 0))
 
         (lease_id,) = _ID.unpack(payload)
-        if kind == RENEW:
+        if kind == PeerMessage.RENEW:
             self.renew(lease_id, done)
         else:
             self.remaining(lease_id, done)
@@ -281,7 +288,7 @@ class LeaseManager:
         elif self._driver.is_leader:
             self._driver.read(confirmed)
         else:
-            self._forward(REMAINING, lease_id, done, retry)
+            self._forward(PeerMessage.REMAINING, lease_id, done, retry)
 
     # Renewals
 
@@ -333,7 +340,10 @@ class LeaseManager:
             renewals.progressed(renewals, None)
 
         self._forward(
-            RENEW, renewals.lease_ids[place], done, lambda: self._renew(renewals, (place,), deadline)
+            PeerMessage.RENEW,
+            renewals.lease_ids[place],
+            done,
+            lambda: self._renew(renewals, (place,), deadline),
         )
 
     def _renew_confirmed(self, renewals: Renewals, places: Sequence[int], deadline: float) -> None:

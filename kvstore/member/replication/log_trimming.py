@@ -5,15 +5,18 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from raft import NOBODY, Index, NodeID
+from kvstore.member.peers.messages import PeerMessage
+from kvstore.member.peers.transport import PeerTransport
+from kvstore.member.state.machine import StateMachine
+from kvstore.member.wal.writer import WalWriter
+from raft import NOBODY, Index, NodeID, RawNode, Term, membership
 
 MARK_COMMANDS: Final = 1_000  # a new mark after this many commands,
 MARK_BYTES: Final = 1 << 20  # or after this many bytes
-FOLLOWER_NEEDS: Final = 18  # one-way message between members: see FollowerNeeds.notice()
 STANDSTILL_S: Final = 30.0
 """Nothing is kept for a follower that has made no progress for so long."""
 INSTALL_S: Final = 600.0
@@ -22,6 +25,85 @@ NOTICE_EVERY_S: Final = 1.0
 NOTICE_VALID_S: Final = 5.0
 NOTHING: Final = (1 << 64) - 1
 _ID: Final = struct.Struct(">Q")
+
+
+class LogTrimmer:
+    """Deletes the part of the log that neither this member, a follower nor the archive needs."""
+
+    def __init__(
+        self,
+        node: RawNode,
+        machine: StateMachine,
+        log: WalWriter,
+        transport: PeerTransport,
+        retention: LogRetention,
+        unarchived_bytes: int,
+        now: Callable[[], float],
+        log_sizes: Iterable[tuple[int, int]],
+    ) -> None:
+        """`unarchived_bytes` and `log_sizes` are described at DriverOptions and Driver."""
+        self.retention = retention
+        self.follower_needs = FollowerNeeds()
+        self.archived_index = 0
+        """On the leader: the last index that the archive is known to have."""
+        self._node = node
+        self._machine = machine
+        self._log = log
+        self._transport = transport
+        self._unarchived_bytes = unarchived_bytes
+        self._now = now
+        self._trim_to = 0
+        for index, size in log_sizes:
+            retention.commands = index - node.first_index + 1  # each entry has at least one command
+            retention.bytes = size
+            retention.applied_to(index)
+
+    def snapshot_begins(self, follower: NodeID) -> bool:
+        """Keeps the log for a follower that needs a snapshot. Returns False if another member is sending one."""
+        durable, first = self._machine.durable_index, self._node.first_index
+        must_send = self.follower_needs.snapshot_begins(follower, durable, first, self._now())
+        if must_send:
+            self._tell_needs()  # before another member trims its log
+        return must_send
+
+    def log_marks(self) -> list[tuple[Index, Term]]:
+        """Entries of the applied log with at most about 1 MiB between them: index and term."""
+        log = self._node.log
+        return [(at, term) for at in self.retention.places if (term := log.term(at)) is not None]
+
+    def noticed(self, from_id: int, payload: bytes) -> None:
+        """Another member tells what followers need."""
+        self.follower_needs.noticed(from_id, payload, self._now())
+
+    def trim(self) -> None:
+        """Deletes what nobody needs of the log. Every tick does it."""
+        node, needs, now = self._node, self.follower_needs, self._now()
+        for follower in needs.delivered(now):
+            node.report_snapshot(follower, True)
+        unarchived_bytes = self._unarchived_bytes
+        archived: Index | None = NOTHING
+        if unarchived_bytes:
+            # The last one is kept as well: by that the archive knows that the log is the same.
+            archived = max(0, self.archived_index - 1) if node.is_leader else None
+        needed = needs.first_needed(node.matches(), node.commit, now, archived)
+        # A log that is larger than the database takes longer than another snapshot.
+        needed_bytes_max = max(
+            self._machine.space.stored_bytes if needs.is_catching_up else 0, unarchived_bytes
+        )
+        self.retention.applied_to(self._machine.applied_index)
+        cut = self.retention.cut(self._machine.durable_index, needed, needed_bytes_max)
+        self._trim_to = max(self._trim_to, cut)
+        last = min(self._trim_to, node.first_index + self._machine.scheduler.budget.bulk_items)
+        if last >= node.first_index:
+            node.compact(last)
+            self._log.release(last)
+        self._tell_needs()
+
+    def _tell_needs(self) -> None:
+        notice = self.follower_needs.notice(self._node.commit, self._now())
+        if notice is not None:
+            for peer in membership.peers(self._node.conf, self._node.config.id):
+                self._transport.notify(peer, PeerMessage.FOLLOWER_NEEDS, notice)
 
 
 class LogRetention:

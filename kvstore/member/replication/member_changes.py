@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from itertools import count
 
 from kvstore import errors, log
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
 from kvstore.member.state.apply import Outcome
@@ -26,7 +27,6 @@ from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import ConfigContext, MemberChange, MemberChanged, MemberRecord
 from raft import Change, ChangeKind, ConfState
 
-CHANGE_MEMBERS = 16  # request between members: MemberChange -> MemberChanged
 CAUGHT_UP_SHARE = 0.9  # of the leader's log, as in etcd, before a learner may be promoted
 CAUGHT_UP_ENTRIES = 64  # the distance from its end at which the leader promotes a learner automatically
 AUTO_PROMOTION_EVERY_S = 0.1
@@ -111,7 +111,9 @@ class MemberChanges:
 
         left_s = max(0.001, deadline - self._now())
         change.timeout_ms = int(left_s * 1000)
-        self._network.request(driver.leader_id, CHANGE_MEMBERS, change.SerializeToString(), left_s, answered)
+        self._network.request(
+            driver.leader_id, PeerMessage.CHANGE_MEMBERS, change.SerializeToString(), left_s, answered
+        )
 
     def serve(self, payload: bytes, reply: Callable[[bytes], None]) -> None:
         """Answers another member's request. Refuses it if this member does not lead."""
@@ -173,8 +175,8 @@ class MemberChanges:
 
     def _add(self, change: MemberChange, done: Done) -> None:
         conf, urls = self._driver.node.conf, set(change.peerURLs)
-        taken = {url for record in self._state.members.values() for url in record.member.peerURLs}
-        replaced = self._state.members.get(change.replaces)
+        taken = {url for record in self._state.cluster.members.values() for url in record.member.peerURLs}
+        replaced = self._state.cluster.members.get(change.replaces)
         is_voter = change.voter or not change.learner
         if change.replaces and replaced is None:
             raise errors.MemberNotFound
@@ -182,7 +184,7 @@ class MemberChanges:
             raise errors.PeerUrlExists
         if not (is_voter or change.read_only) and self._learner_count(conf) >= self._learners_max:
             raise errors.TooManyLearners
-        known = self._state.members.keys() | self._state.removed
+        known = self._state.cluster.members.keys() | self._state.cluster.removed
         # etcd refuses a member that was added and removed within this second.
         times = count(int(self._wall_s()))
         possible = (new_member_id(change.peerURLs, self._token, each) for each in times)
@@ -203,11 +205,11 @@ class MemberChanges:
 
     def _record(self, node: int) -> MemberRecord:
         """An empty one if it is not known."""
-        return self._state.members.get(node) or MemberRecord()
+        return self._state.cluster.members.get(node) or MemberRecord()
 
     def _remove(self, member_id: int, done: Done) -> None:
         conf = self._driver.node.conf
-        if member_id not in self._state.members:
+        if member_id not in self._state.cluster.members:
             raise errors.MemberNotFound
         if conf.voters == (member_id,):
             raise errors.NotEnoughStarted  # it is the last voter
@@ -227,7 +229,7 @@ class MemberChanges:
 
     def _promote(self, member_id: int, done: Done) -> None:
         conf = self._driver.node.conf
-        if member_id not in self._state.members:
+        if member_id not in self._state.cluster.members:
             raise errors.MemberNotFound
         if member_id not in conf.learners or self._record(member_id).voter:
             raise errors.MemberNotLearner

@@ -14,12 +14,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
 from kvstore.shared.meters import Histogram
 
-PING: Final = 41
-"""Request between members: nothing -> the sum of the receiver's delays as a f32; older versions answer with nothing."""
 INTERVAL_S: Final = 0.09
 """Between two measurements while there are writes: each heartbeat of 100 ms. Only voters ping one another so often."""
 IDLE_INTERVAL_S: Final = 0.49
@@ -140,4 +139,4 @@ class MemberDelays:
             if payload and len(payload) == _SECONDS.size:
                 (self.others[node_id],) = _SECONDS.unpack(payload)
 
-        self._peers.request(node_id, PING, b"", TIMEOUT_S, answered)
+        self._peers.request(node_id, PeerMessage.PING, b"", TIMEOUT_S, answered)

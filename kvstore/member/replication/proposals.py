@@ -31,6 +31,7 @@ from kvstore.member.commands import (
     decode_header,
     encode_batch,
 )
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.recovery import OlderDataDirectory
 from kvstore.member.state.apply import Outcome
@@ -43,7 +44,6 @@ is_abandoned: the client no longer waits, so the command should not take effect 
 needs_outcome: the caller undoes an abandoned command that took effect. Such a command is dropped only if no leader can
 have received it, because the outcome would be unknown otherwise."""
 
-FORWARD: Final = 1  # one-way message between members: a batch for the leader to propose
 
 TIME_STEP_S: Final = 0.01
 """The times in the log of changes are that exact. A client that writes one by one costs less so."""
@@ -108,7 +108,7 @@ class Proposals:
         if leader == self._member_id:
             is_sent = self._propose([pending.data])
         else:
-            is_sent = bool(leader) and self._transport.notify(leader, FORWARD, pending.data)
+            is_sent = bool(leader) and self._transport.notify(leader, PeerMessage.FORWARD, pending.data)
         if is_sent:
             pending.sent, pending.sent_at = True, now
 
@@ -225,6 +225,14 @@ class Pending:
         self.sent_at = 0.0
 
 
+def _no_wall_clock() -> float:
+    return 0.0
+
+
+def _not_yet() -> bool:
+    return False
+
+
 class Outbox:
     def __init__(
         self,
@@ -233,10 +241,10 @@ class Outbox:
         incarnation: int,
         timeout_s: float,
         bytes_max: int = 256 << 20,
-        wall_s: Callable[[], float] = float,
+        wall_s: Callable[[], float] = _no_wall_clock,
     ) -> None:
         """wall_s: Unix time."""
-        self.all_know_authors: Callable[[], bool] = bool
+        self.all_know_authors: Callable[[], bool] = _not_yet
         """Whether all members know Kind.AUTHORS. Asked while names_authors is False."""
         self.names_authors = False
         """Whether batches say who sent their commands."""

@@ -104,7 +104,9 @@ def recover(
 ) -> tuple[Wal, Start]:
     """Opens the log, which increases the incarnation, and combines it with the state. None: the state will be built
     from the whole log. Raises WalError."""
-    applied, term, conf = (state.applied_index, state.applied_term, state.conf) if state else (0, 0, b"")
+    applied, term, conf = (
+        (state.applied_index, state.applied_term, state.cluster.conf) if state else (0, 0, b"")
+    )
     wal, recovered = Wal.open(directory, disk, segment_bytes, applied=applied)
     try:
         start, log_replaced = combine_log_and_state(

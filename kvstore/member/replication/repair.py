@@ -32,8 +32,6 @@ from kvstore.member.wal.disk import Disk
 from kvstore.member.wal.log import SEGMENT_BYTES, Wal
 from kvstore.pb.etcdserverpb_pb2 import Member
 
-BAD_COPY: Final = 24
-"""The one-way peer message that tells a member that the copy it sent was corrupt."""
 UNWRITABLE: Final = ".unwritable"
 """The suffix of a marker file that has the database replaced. LMDB's free list is not covered by any checksum."""
 DIFFERENT: Final = ".different"

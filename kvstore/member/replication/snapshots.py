@@ -9,22 +9,21 @@ import contextlib
 import itertools
 import os
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from kvstore import log
 from kvstore.member.large_files import delete
 from kvstore.member.peers.connection import Connection
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.snapshot_transfer import Connect, SnapshotTransfers
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.database_check import check_copy
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.recovery import decode_conf
-from kvstore.member.replication.repair import BAD_COPY
 from kvstore.member.state import file_checksum
+from kvstore.member.state.lessor import load_leases
 from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.ranges import Pieces, T
 from kvstore.member.state.storage_process import DAMAGE
-from kvstore.member.state.tables import leases_in_pieces
 from kvstore.pb.internal_pb2 import PeerHello
 from raft import InstallSnapshot, SnapshotMeta
 from raft.membership import EMPTY_CONF
@@ -135,7 +134,7 @@ class SnapshotExchange:
             if not reason:
                 return path
             log.warn("the received snapshot is corrupt", peer=peer, error=reason)
-            self._peers.notify(message.sender, BAD_COPY, b"")
+            self._peers.notify(message.sender, PeerMessage.BAD_COPY, b"")
         except OSError as problem:  # The leader sends another snapshot.
             log.warn("cannot check the received snapshot", peer=peer, error=str(problem))
         await loop.run_in_executor(None, _delete, path)
@@ -160,12 +159,12 @@ class SnapshotExchange:
                     await loop.run_in_executor(None, _delete, path)
                     return
                 snapshot = await loop.run_in_executor(None, machine.open_snapshot, path)
-                leases = await _in_turns(leases_in_pieces(snapshot.backend.reader))
+                leases = await machine.scheduler.run(load_leases(snapshot.backend.reader, machine.scheduler))
                 former_leases, close_former = machine.lessor, machine.switch_to(snapshot, leases)
                 log.info("installed a snapshot", index=message.meta.index)
                 self._installed()
             await loop.run_in_executor(None, close_former)
-            await _in_turns(former_leases.discard())
+            former_leases.discard()
         except Exception as problem:
             self._on_failure(problem)
 
@@ -179,16 +178,6 @@ class SnapshotExchange:
         for task in list(self._sending):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-
-
-async def _in_turns(pieces: Pieces[T]) -> T:
-    """Does one piece in each iteration of the event loop."""
-    while True:
-        try:
-            next(pieces)
-        except StopIteration as end:
-            return cast(T, end.value)
-        await asyncio.sleep(0)
 
 
 def _delete(path: str) -> None:

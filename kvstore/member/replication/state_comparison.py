@@ -19,10 +19,12 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore import log
 from kvstore.member.commands import NOTHING, Kind, own_command
+from kvstore.member.peers.messages import NoticeHandler, PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
 from kvstore.member.state.apply import Outcome
@@ -30,8 +32,6 @@ from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, AlarmType
 from raft import membership
 
-MESSAGES = COMPARE, STATE, DIFFERENT, REPLACING, COPY_STATE, CONFIRMED = 19, 20, 21, 23, 25, 26
-"""The kinds of one-way messages between members."""
 EVERY_S: Final = 30.0
 WAIT_S: Final = 10.0
 """The leader waits this long for the members' checksums."""
@@ -118,26 +118,41 @@ class StateComparison:
         self._copies = set()
         self._machine.compare_at(self._index)
         for peer in peers:
-            self._peers.notify(peer, COMPARE, _NUMBER.pack(self._index))
+            self._peers.notify(peer, PeerMessage.COMPARE, _NUMBER.pack(self._index))
         self._driver.enqueue(*NOTHING, _ignore)
 
-    def noticed(self, from_id: int, kind: int, payload: bytes) -> None:
+    def handlers(self) -> dict[int, NoticeHandler]:
+        kinds = (
+            PeerMessage.COMPARE,
+            PeerMessage.STATE,
+            PeerMessage.DIFFERENT,
+            PeerMessage.REPLACING,
+            PeerMessage.COPY_STATE,
+            PeerMessage.CONFIRMED,
+        )
+        return {kind: partial(self.noticed, kind) for kind in kinds}
+
+    def noticed(self, kind: int, from_id: int, payload: bytes) -> None:
         if len(payload) < _NUMBER.size:
             return
         (index,), rest = _NUMBER.unpack_from(payload), payload[_NUMBER.size :]
-        if kind == COMPARE:
+        if kind == PeerMessage.COMPARE:
             self._machine.compare_at(index)
-        elif kind in (STATE, COPY_STATE):
-            self._collect(from_id, index, rest, is_copy=kind == COPY_STATE)
-        elif kind == CONFIRMED:
+        elif kind in (PeerMessage.STATE, PeerMessage.COPY_STATE):
+            self._collect(from_id, index, rest, is_copy=kind == PeerMessage.COPY_STATE)
+        elif kind == PeerMessage.CONFIRMED:
             if index == self._reported_index:
                 self._machine.confirm_copy(index)
         elif len(rest) % _NUMBER.size == 0:
             members = [member_id for (member_id,) in _NUMBER.iter_unpack(rest)]
-            if kind == REPLACING and members:
+            if kind == PeerMessage.REPLACING and members:
                 self._replacing = members[0], self._now() + REPLACEMENT_S
             # A late message must not replace the database that has replaced the wrong one.
-            elif kind == DIFFERENT and from_id == self._driver.leader_id and index == self._reported_index:
+            elif (
+                kind == PeerMessage.DIFFERENT
+                and from_id == self._driver.leader_id
+                and index == self._reported_index
+            ):
                 self._on_different(members)
 
     def _stored(self, index: int, sums: bytes) -> None:
@@ -146,7 +161,9 @@ class StateComparison:
             self._collect(self._driver.member_id, index, sums, is_copy=is_copy)
         elif self._driver.leader_id:
             self._peers.notify(
-                self._driver.leader_id, COPY_STATE if is_copy else STATE, _NUMBER.pack(index) + sums
+                self._driver.leader_id,
+                PeerMessage.COPY_STATE if is_copy else PeerMessage.STATE,
+                _NUMBER.pack(index) + sums,
             )
 
     def _collect(self, member_id: int, index: int, sums: bytes, *, is_copy: bool) -> None:
@@ -167,9 +184,9 @@ class StateComparison:
         index, verdict = self._index, judge(states, conf.voters, self._copies)
         for member_id in sorted(self._copies - set(verdict.outliers)) if verdict.quorum else ():
             if member_id == self._driver.member_id:
-                self.noticed(member_id, CONFIRMED, _NUMBER.pack(index))
+                self.noticed(member_id, PeerMessage.CONFIRMED, _NUMBER.pack(index))
             else:
-                self._peers.notify(member_id, CONFIRMED, _NUMBER.pack(index))
+                self._peers.notify(member_id, PeerMessage.CONFIRMED, _NUMBER.pack(index))
         if len(set(states.values())) < 2:
             return
         self._index = 0  # Compare again, even if nothing is written.
@@ -201,7 +218,11 @@ class StateComparison:
         chosen = min(verdict.outliers, key=lambda each: (each != own, each not in conf.voters))
         self._replacing = chosen, self._now() + REPLACEMENT_S
         for peer in membership.peers(conf, own):
-            kind, members = (DIFFERENT, verdict.quorum) if peer == chosen else (REPLACING, [chosen])
+            kind, members = (
+                (PeerMessage.DIFFERENT, verdict.quorum)
+                if peer == chosen
+                else (PeerMessage.REPLACING, [chosen])
+            )
             self._peers.notify(peer, kind, b"".join(map(_NUMBER.pack, (index, *members))))
         if chosen == own:
             self._on_different(verdict.quorum)

@@ -25,6 +25,7 @@ from kvstore.member.state.machine import StateMachine
 from kvstore.member.wal.log import WalMetadata
 from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import ConfigContext, MemberRecord, PeerHello, PeerWelcome
+from kvstore.shared.backoff import Backoff
 from raft import ConfState, EntryKind
 from raft.membership import EMPTY_CONF, decode, initial
 
@@ -126,17 +127,17 @@ async def ask_cluster(config: Config, security: Dialing | None) -> list[PeerWelc
                 return welcome
         return None
 
-    deadline, pause_s = loop.time() + JOIN_TIMEOUT_S, 0.05
+    deadline, backoff = loop.time() + JOIN_TIMEOUT_S, Backoff(0.05, 1.0)
     while asked:
         welcomes = await asyncio.gather(*(ask(urls) for urls in asked.values()))
         if answers := [welcome for welcome in welcomes if welcome is not None]:
             return answers
+        pause_s = backoff.next_s()
         if loop.time() + pause_s > deadline:
             break
-        if pause_s == 0.05:
+        if backoff.failures == 1:
             log.info("waiting for a member of the cluster to answer", urls=_urls(asked))
         await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, 1.0)
     raise MemberFailed(
         f"could not retrieve cluster information from the given URLs: {', '.join(_urls(asked)) or 'none given'}"
     )
@@ -190,7 +191,7 @@ def flag_peer_urls(config: Config) -> Mapping[str, Sequence[str]]:
 def peer_urls(machine: StateMachine, start: Start, seeds: Sequence[Member]) -> dict[int, list[str]]:
     """Returns the peer URLs of every other member by id, also of members whose addition is logged but not applied.
     seeds: members named by ask_cluster(), for a member whose state and log are empty."""
-    records = list(machine.members.values())
+    records = list(machine.cluster.members.values())
     for entry in start.entries:
         if entry.kind == EntryKind.CONFIG and entry.index > start.applied:
             records += ConfigContext.FromString(decode(entry.data)[1]).added

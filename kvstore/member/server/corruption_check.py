@@ -1,6 +1,6 @@
 """Compares the data of all members. The leader does so periodically; a starting member can do it before it serves.
 
-Each member computes the checksum of the same revisions (kvstore/member/state/kv_hash.py), in slices. Members that lag
+Each member computes the checksum of the same revisions (kvstore/member/state/kv_hash.py). Members that lag
 behind, or have another compaction revision, are left out of that round. A member that differs from a quorum of voters
 gets the CORRUPT alarm, and the whole cluster rejects writes until an operator disarms it. If no quorum agrees, the
 alarm names member 0, as in etcd.
@@ -13,38 +13,30 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
-from kvstore import errors, log
+from kvstore import log
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.state_comparison import UNKNOWN_MEMBER, judge, raise_corrupt_alarm
-from kvstore.member.state.kv_hash import KvHash, hash_in_pieces
+from kvstore.member.state.kv_hash import KvHash, hash_versions
 from kvstore.member.state.machine import StateMachine
-from kvstore.shared.time_slice import CallSoon, after_pause
+from kvstore.shared.scheduler import Job
 
-HASH_KV = 42  # request between members: revision u64 -> checksum u32, compaction revision u64; or nothing
 HASH_TIMEOUT_S = 30.0
 _REQUEST, _RESPONSE = struct.Struct(">Q"), struct.Struct(">IQ")
 
 
-def hash_in_slices(
-    machine: StateMachine, revision: int, call_soon: CallSoon, done: Callable[[KvHash | None], None]
-) -> None:
-    """Calls done(hash) later, or done(None) if this member does not have the revision yet or has compacted it."""
-    pieces = hash_in_pieces(machine.keyspace, revision)
+def compute_hash(machine: StateMachine, revision: int, done: Callable[[KvHash | None], None]) -> None:
+    """Calls done(hash), or done(None) if this member does not have the revision yet or has compacted it."""
+    keyspace, result = machine.keyspace, None
 
-    def step() -> None:
-        try:
-            next(pieces)
-        except StopIteration as end:
-            done(end.value)
-        except Exception as problem:  # somebody waits for the outcome
-            if not isinstance(problem, errors.StoreError):
-                log.unexpected(problem)
-            done(None)
-        else:
-            after_pause(step, machine.meter.clock, call_soon)
+    def compute() -> Job[None]:
+        nonlocal result
+        result = yield from hash_versions(keyspace, revision)
 
-    call_soon(step)
+    machine.scheduler.start(
+        compute(), is_cancelled=lambda: machine.keyspace is not keyspace, on_end=lambda: done(result)
+    )
 
 
 def corrupt_members(hashes: Mapping[int, KvHash], voters: Collection[int]) -> list[int]:
@@ -66,7 +58,6 @@ class CorruptionCheck:
     machine: StateMachine
     peers: PeerTransport
     interval_s: float
-    call_soon: CallSoon
     _due: float | None = None
     _is_running: bool = False
 
@@ -78,12 +69,10 @@ class CorruptionCheck:
         elif now >= self._due and not self._is_running:
             self._due = now + self.interval_s
             self._is_running = True
-            collect_hashes(
-                self.machine, self.peers, self.driver.member_id, self.call_soon, self._raise_alarms
-            )
+            collect_hashes(self.machine, self.peers, self.driver.member_id, self._raise_alarms)
 
     def serve(self, payload: bytes, reply: Callable[[bytes | None], None]) -> None:
-        """Answers HASH_KV."""
+        """Answers PeerMessage.HASH_KV."""
         if len(payload) != _REQUEST.size:
             reply(None)
             return
@@ -91,7 +80,7 @@ class CorruptionCheck:
         def done(result: KvHash | None) -> None:
             reply(b"" if result is None else _RESPONSE.pack(result.value, result.compact_revision))
 
-        hash_in_slices(self.machine, _REQUEST.unpack(payload)[0], self.call_soon, done)
+        compute_hash(self.machine, _REQUEST.unpack(payload)[0], done)
 
     def _raise_alarms(self, hashes: dict[int, KvHash]) -> None:
         self._is_running = False
@@ -106,7 +95,6 @@ def collect_hashes(
     machine: StateMachine,
     peers: PeerTransport,
     own_id: int,
-    call_soon: CallSoon,
     done: Callable[[dict[int, KvHash]], None],
 ) -> None:
     """Asks this member and its peers for the hash of this member's current revision. Calls done(hashes by member id)
@@ -134,6 +122,6 @@ def collect_hashes(
             if not pending:
                 done(hashes)
 
-        peers.request(peer, HASH_KV, _REQUEST.pack(revision), HASH_TIMEOUT_S, answered)
+        peers.request(peer, PeerMessage.HASH_KV, _REQUEST.pack(revision), HASH_TIMEOUT_S, answered)
 
-    hash_in_slices(machine, revision, call_soon, hashed_here)
+    compute_hash(machine, revision, hashed_here)

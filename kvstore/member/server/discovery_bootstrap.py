@@ -17,6 +17,7 @@ from kvstore.client import Client, ClientError, Tls
 from kvstore.member.settings import initial_cluster
 from kvstore.member.settings.config import Config, ConfigError
 from kvstore.member.settings.discovery import DiscoverySettings
+from kvstore.shared.backoff import Backoff
 
 PREFIX = "/_etcd/registry"  # of the v3 protocol's keys
 RETRY_S = (1.0, 30.0)  # first and longest pause before a service that does not answer is asked again
@@ -45,7 +46,7 @@ async def discover_members(config: Config, settings: DiscoverySettings) -> Confi
 
 
 async def _join(registry: Registry, own: Registration) -> str:
-    pause_s, is_registered, told = RETRY_S[0], False, -1
+    backoff, is_registered, told = Backoff(*RETRY_S), False, -1
     while True:
         try:
             size = _parse_size(await registry.size(), registry)
@@ -67,14 +68,14 @@ async def _join(registry: Registry, own: Registration) -> str:
                 told = len(known)
                 log.info("waiting for the other members to register", registered=told, size=size)
             await registry.wait()
-            pause_s = RETRY_S[0]
+            backoff.reset()
         except ConfigError:
             raise
         except registry.errors as problem:
             text = str(problem) or "no answer in time"
-            log.warn("the discovery service does not answer", error=text, retry_in_s=pause_s)
+            pause_s = backoff.next_s()
+            log.warn("the discovery service does not answer", error=text, retry_in_s=round(pause_s, 1))
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, RETRY_S[1])
 
 
 def _parse_size(text: str | None, registry: Registry) -> int:

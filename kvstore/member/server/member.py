@@ -36,6 +36,7 @@ from kvstore.member.commands import FromNewerMember, Kind, own_command
 from kvstore.member.console.console import Console, console_routes
 from kvstore.member.http.peer_port import open_peer_pages
 from kvstore.member.http.server import HttpServer
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.replication import recovery, repair
 from kvstore.member.replication.recovery import Start, StateBehindLog
 from kvstore.member.server import bootstrap, fatal
@@ -65,6 +66,7 @@ from kvstore.member.wal.disk import Disk, RealDisk
 from kvstore.member.wal.log import Wal, WalError, WalMetadata
 from kvstore.pb.etcdserverpb_pb2 import CompactionRequest, Member
 from kvstore.shared.memory_budget import MemoryBudget
+from kvstore.shared.scheduler import Scheduler
 from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.wire.protocol import ReadQueue, WriteScheduler
 from kvstore.version import COMPILED, ETCD_VERSION, VERSION
@@ -212,7 +214,7 @@ class MemberServer:
             revision=self.machine.revision,
         )
         seeds: list[Member] = []
-        if not self.machine.conf and not start.entries and predecessor is None:
+        if not self.machine.cluster.conf and not start.entries and predecessor is None:
             # This member joins and has no data yet. It needs the others' addresses to answer them.
             seeds = list((await bootstrap.ask_cluster(config, self._peer_dialing))[0].members)
         self._build_replica(wal, start, seeds, directory)
@@ -322,6 +324,7 @@ class MemberServer:
             call_later=self._loop.call_later,
             memory_bytes=available_bytes(),
             uniform=self._random.uniform,
+            scheduler=Scheduler(self._loop.call_soon),
             change_log=ChangeLogLimits(
                 retention_ms=int(self.config.change_log_retention_s * 1000),
                 bytes_max=self.config.change_log_size,
@@ -360,7 +363,7 @@ class MemberServer:
         if not config.archive_url:
             return None
         # Not loaded by a member without an archive, to save its memory.
-        from kvstore.member.archive.archiving import ARCHIVE_STATUS, Archiving
+        from kvstore.member.archive.archiving import Archiving
         from kvstore.member.archive.format import read_keys
         from kvstore.member.archive.stores import check_library
         from kvstore.member.archive.writer import Task
@@ -384,7 +387,7 @@ class MemberServer:
             spool=directory.snap,
         )
         archiving = Archiving(task, self._replica.driver, self.machine, self._replica.transport)
-        self._replica.notice_handlers[ARCHIVE_STATUS] = archiving.noticed
+        self._replica.member.notice_handlers[PeerMessage.ARCHIVE_STATUS] = archiving.noticed
         return archiving
 
     def _start_tracing(self, given: str) -> None:
@@ -424,7 +427,7 @@ class MemberServer:
         if console is not None:
             self._http.routes += console_routes(context)
         self._peer_http = replica.http = open_peer_pages(context)
-        self._monitoring = replica.monitoring = Monitoring(
+        self._monitoring = Monitoring(
             member,
             methods=methods,
             call_metrics=call_metrics,
@@ -452,7 +455,9 @@ class MemberServer:
             tls_acceptor=self._client_acceptor,
             call_metrics=call_metrics,
             write_scheduler=write_scheduler,
-            read_queue=ReadQueue(loop, is_behind=lambda: replica.driver.unapplied > 0),
+            read_queue=ReadQueue(
+                loop, self.machine.scheduler.time_slice(), is_behind=lambda: replica.driver.unapplied > 0
+            ),
         )
         cutover.begin(self._servers, self._http)
 

@@ -12,11 +12,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from kvstore.member.console.overview import OVERVIEW
 from kvstore.member.http.pages import Route
 from kvstore.member.metrics.page import METRICS, MetricsPage, MetricsServer
 from kvstore.member.metrics.sources import LateHeartbeats, Sources
-from kvstore.member.server.corruption_check import HASH_KV, CorruptionCheck
+from kvstore.member.peers.messages import PeerMessage
+from kvstore.member.server.corruption_check import CorruptionCheck
 from kvstore.member.server.space_alarm import SpaceAlarm
 from kvstore.shared.meters import ROUTED_SECONDS, Histogram, Usages
 from kvstore.transport.wire.call_metrics import NEVER_S, CallMetrics
@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     from kvstore.member.settings.config import Config
     from kvstore.member.wal.writer import WalWriter
     from kvstore.rpc import Methods
-
-Reply = Callable[[bytes | None], None]
 
 
 def open_call_metrics(config: Config, usages: Usages) -> CallMetrics:
@@ -63,14 +61,16 @@ class Monitoring:
         self._loop = asyncio.get_running_loop()
         self._late_heartbeats = LateHeartbeats(config.heartbeat_interval_ms / 1000)
         self._space_alarm = SpaceAlarm(context.driver, context.machine, auto_disarm=config.auto_disarm)
-        context.raise_space_alarm = self._space_alarm.raise_if_full
+        context.writes.raise_space_alarm = self._space_alarm.raise_if_full
         self._corruption_check = CorruptionCheck(
             context.driver,
             context.machine,
             transport,
             interval_s=config.corrupt_check_s,
-            call_soon=self._loop.call_soon,
         )
+        member.request_handlers[PeerMessage.HASH_KV] = self._corruption_check.serve
+        if console is not None:
+            member.request_handlers[PeerMessage.OVERVIEW] = console.serve_peer
         context.machine.meter.slow_apply_s = config.warning_apply_s or float("inf")
         sources = Sources(
             context=context,
@@ -101,19 +101,6 @@ class Monitoring:
         self._corruption_check.tick(now)
         if self._console is not None:
             self._console.tick(now)
-
-    def serve_peer(self, kind: int, payload: bytes, reply: Reply) -> bool:
-        """Answers another member's request, if it is for one of the checks. Else returns False."""
-        if kind == HASH_KV:
-            self._corruption_check.serve(payload, reply)
-            return True
-        if kind == OVERVIEW:
-            if self._console is not None:
-                self._console.serve_peer(payload, reply)
-            else:
-                reply(None)
-            return True
-        return False
 
     async def close(self) -> None:
         await self._metrics.close()

@@ -42,7 +42,7 @@ class PeerAddress:
         """Proposes the change if there is one. Called at every tick of a member that serves."""
         if self._is_up_to_date or self._now() < self._next_try:
             return
-        own = self._machine.members.get(self._member_id)
+        own = self._machine.cluster.members.get(self._member_id)
         if own is None or sorted(own.member.peerURLs) == self._urls:
             self._store_urls()
             return

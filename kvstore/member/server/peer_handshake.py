@@ -21,9 +21,9 @@ class PeerHandshake:
 
     def check(self, hello: PeerHello) -> PeerWelcome:
         """Refuses a removed member, and one whose data directory is not the one published for its id."""
-        if hello.from_id in self._machine.removed:
+        if hello.from_id in self._machine.cluster.removed:
             return PeerWelcome(refusal=REMOVED_TEXT, code="removed")
-        known = self._machine.members.get(hello.from_id)
+        known = self._machine.cluster.members.get(hello.from_id)
         if known is not None and known.data_id and known.data_id != hello.data_id:
             text = f"member {hello.from_id:x} has already been bootstrapped"
             return PeerWelcome(refusal=text, code="already-bootstrapped")
@@ -42,7 +42,7 @@ class PeerHandshake:
     def mismatched(self) -> list[int]:
         """Returns the connected members whose data directory is not the one published for their id. They passed check()
         right after this member's start, when the end of the log was not applied yet."""
-        known = self._machine.members
+        known = self._machine.cluster.members
         return [
             member_id
             for member_id, data_id in self._data_ids.items()

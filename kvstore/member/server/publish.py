@@ -73,7 +73,7 @@ class MemberPublisher:
         for url in config.listen_client_urls:
             how = "securely" if url.is_secure else "insecurely; this is strongly discouraged!"
             log.routine(f"serving client traffic {how}", address=str(url))
-        log.for_terminals(greeting(config, len(self.machine.members)))
+        log.for_terminals(greeting(config, len(self.machine.cluster.members)))
         notify(READY)
 
 

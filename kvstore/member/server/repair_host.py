@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Final
 from google.protobuf.message import DecodeError
 
 from kvstore import log
+from kvstore.member.child_process import ChildFailed, run_child
 from kvstore.member.peers import protocol
 from kvstore.member.peers.connection import Dialer, dial, probe
 from kvstore.member.peers.snapshot_transfer import SnapshotTransfers
-from kvstore.member.replication.database_check import check_copy, in_a_process
+from kvstore.member.replication.database_check import check_copy
 from kvstore.member.replication.recovery import read_metadata
 from kvstore.member.server.bootstrap import ask_cluster
 from kvstore.member.server.fatal import REMOVED_TEXT, MemberFailed
@@ -89,14 +90,13 @@ class RepairHost:
                     os.unlink(path)
 
         clean_up()  # A start that was killed may have left these files.
-        code = "from kvstore.member.state.mending import main; main()"
-        status, output = await in_a_process(code, database, target, "1" if may_lose else "")
-        if not status:
-            return target
-        clean_up()
-        reason = output.decode(errors="replace").strip().rpartition("\n")[2]
-        log.info("the database cannot be rebuilt from its redundant data", reason=reason)
-        return ""
+        try:
+            await run_child("kvstore.member.state.mending", database, target, "1" if may_lose else "")
+        except ChildFailed as error:
+            clean_up()
+            log.info("the database cannot be rebuilt from its redundant data", reason=str(error))
+            return ""
+        return target
 
     async def other_members(self) -> Sequence[Member]:
         if self._config.force_new_cluster:
@@ -120,10 +120,10 @@ class RepairHost:
             if members := MemberListResponse.FromString(file.read()).members:
                 return members
         # Earlier versions did not write that file.
-        code = "import sys; from kvstore.member.server.repair_host import print_members; print_members(sys.argv[1])"
-        status, output = await in_a_process(code, self._directory.db)
-        with contextlib.suppress(DecodeError):
-            if not status and (members := MemberListResponse.FromString(output).members):
+        with contextlib.suppress(ChildFailed, DecodeError):
+            if members := MemberListResponse.FromString(
+                await run_child(__name__, self._directory.db)
+            ).members:
                 return members
         try:
             return (await ask_cluster(self._config, self._security))[0].members
@@ -191,9 +191,11 @@ def save_members(path: str, members: Sequence[Member]) -> None:
         log.warn("cannot save the list of members", error=str(error))
 
 
-def print_members(directory: str) -> None:
-    """Writes the members in a database to stdout, as a MemberListResponse."""
-    env = open_environment(os.path.join(directory, DATABASE), map_bytes=MAP_BYTES, sync=False, read_only=True)
+def main() -> None:
+    """Writes the members in the database directory argv[1] to stdout, as a MemberListResponse."""
+    env = open_environment(
+        os.path.join(sys.argv[1], DATABASE), map_bytes=MAP_BYTES, sync=False, read_only=True
+    )
     with env.begin() as txn:
         records = txn.cursor(env.open_db(TABLES[MEMBERS], txn=txn, create=False)).iternext(keys=False)
         members = [MemberRecord.FromString(record).member for record in records]

@@ -16,18 +16,17 @@ from kvstore.member.api.passwords import PasswordThread
 from kvstore.member.api.tokens import Tokens
 from kvstore.member.assembly import Clock, assemble
 from kvstore.member.http.server import HttpServer
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.snapshot_transfer import SnapshotTransfers
 from kvstore.member.peers.transport import PeerCallbacks, PeerTransport
 from kvstore.member.replication.driver import DriverOptions
 from kvstore.member.replication.leaderless import LeaderlessWarning
 from kvstore.member.replication.recovery import OlderDataDirectory, Start
-from kvstore.member.replication.repair import BAD_COPY
 from kvstore.member.replication.snapshots import SnapshotExchange
 from kvstore.member.server import fatal
 from kvstore.member.server.bootstrap import flag_peer_urls, peer_urls
 from kvstore.member.server.corruption_check import collect_hashes
 from kvstore.member.server.fatal import bootstrapped_text, fail_on_error, fail_with
-from kvstore.member.server.monitoring import Monitoring
 from kvstore.member.server.peer_handshake import PeerHandshake
 from kvstore.member.server.publish import MemberPublisher
 from kvstore.member.server.repair_host import save_members
@@ -52,7 +51,6 @@ if TYPE_CHECKING:
 LEADERSHIP_TRANSFER_TIMEOUT_S = 0.5
 UNARCHIVED_BYTES_MAX = 256 << 20
 """What the log keeps at most while the archive cannot be written. A start of the member reads it in seconds."""
-REMOVED = 17  # notice between members: the receiver was removed from the cluster
 LAST_MESSAGES_S = 0.01
 REMOVED_GRACE_S = 2.0  # to tell a removed member before its connection is closed
 
@@ -94,10 +92,7 @@ class Replica:
         self._removed_at: dict[int, float] = {}  # when this member noticed the removal of another
         self._removals: set[asyncio.Task[None]] = set()
         self.member_id = start.metadata.member_id
-        self.monitoring: Monitoring | None = None  # set later; peers may already send requests
         self.http: HttpServer | None = None  # set later: answers plain HTTP requests on the peer port
-        self.notice_handlers: dict[int, Callable[[int, bytes], None]] = {}
-        """Handlers of optional features for one-way peer messages, by kind."""
         self.log_writer = WalWriter(
             wal,
             post=loop.call_soon_threadsafe,
@@ -156,6 +151,7 @@ class Replica:
             on_different=self._take_a_copy,
         )
         self.driver = self.snapshots.driver = self.member.driver
+        self.member.notice_handlers[PeerMessage.REMOVED] = lambda from_id, payload: on_removed()
         self.driver.on_role.append(self._role_changed)
         self.leaderless = LeaderlessWarning(self.driver, self.transport, loop.time)
         self.driver.on_config.append(self._config_changed)
@@ -163,25 +159,25 @@ class Replica:
     def _callbacks(self) -> PeerCallbacks:
         return PeerCallbacks(
             on_messages=fail_on_error(lambda messages: self.driver.received(messages)),
-            on_notify=self._notified,
-            on_request=self._requested,
+            on_notify=lambda from_id, kind, payload: self.member.notified(from_id, kind, payload),
+            on_request=lambda from_id, kind, payload, reply: self.member.requested(kind, payload, reply),
             on_unreachable=fail_on_error(lambda node_id: self.driver.report_unreachable(node_id)),
             on_process_ended=fail_on_error(lambda node_id: self.driver.report_process_ended(node_id)),
             on_refused=self._refused,
             check_hello=self._check_hello,
-            data_id=lambda node_id: self._machine.members.get(node_id, MemberRecord()).data_id,
+            data_id=lambda node_id: self._machine.cluster.members.get(node_id, MemberRecord()).data_id,
             http=lambda: self.http.protocol() if self.http is not None else None,
             members=self._members,
             level=lambda: self._machine.level,
             snapshot_channel=self.transfers.channel,
-            on_bad_copy=lambda node_id: self.member.notified(node_id, BAD_COPY, b""),
+            on_bad_copy=lambda node_id: self.member.notified(node_id, PeerMessage.BAD_COPY, b""),
             on_copy=lambda node_id, connection: self.snapshots.copy(node_id, connection),
         )
 
     def _members(self) -> list[Member]:
         voters = voters_of(self.driver.node.conf)
         members = []
-        for member_id, record in sorted(self._machine.members.items()):
+        for member_id, record in sorted(self._machine.cluster.members.items()):
             members.append(member := Member())
             member.CopyFrom(record.member)
             member.isLearner = member_id not in voters
@@ -204,7 +200,7 @@ class Replica:
             leads_alone
             and not welcome.refusal
             and hello.channel == "raft"
-            and hello.from_id not in machine.members
+            and hello.from_id not in machine.cluster.members
         ):
             if driver.node.log.conf_index <= machine.applied_index:
                 unknown = f"member {hello.from_id:x} of this cluster connects, and is not known here"
@@ -218,32 +214,20 @@ class Replica:
         if welcome.code == "removed":
             self._on_removed()
 
-    def _notified(self, from_id: int, kind: int, payload: bytes) -> None:
-        if kind == REMOVED:
-            self._on_removed()
-        elif kind in self.notice_handlers:
-            self.notice_handlers[kind](from_id, payload)
-        else:
-            self.member.notified(from_id, kind, payload)
-
-    def _requested(
-        self, from_id: int, kind: int, payload: bytes, reply: Callable[[bytes | None], None]
-    ) -> None:
-        if self.monitoring is None or not self.monitoring.serve_peer(kind, payload, reply):
-            self.member.requested(kind, payload, reply)
-
     # Membership
 
     def _config_changed(self, conf: ConfState, added: Sequence[MemberRecord], applied: bool) -> None:
         """Connects to new members as soon as the change is in the log, before it is applied: committing it may need
         their votes."""
         for record in added:
-            if record.member.ID not in self._machine.removed:
+            if record.member.ID not in self._machine.cluster.removed:
                 self.transport.set_peer(record.member.ID, record.member.peerURLs)
         if applied:
             for member_id in self.transport.peer_ids:
-                if member_id in self._machine.removed:
-                    self.transport.notify(member_id, REMOVED, b"")  # it gets no entries that would tell it
+                if member_id in self._machine.cluster.removed:
+                    self.transport.notify(
+                        member_id, PeerMessage.REMOVED, b""
+                    )  # it gets no entries that would tell it
             write = log.info if self._publisher.is_ready else log.routine
             write(
                 "applied a configuration change",
@@ -264,7 +248,7 @@ class Replica:
         """Opens and closes connections so that they match the list of members. A removed member keeps its connection
         for REMOVED_GRACE_S, to hear of its removal."""
         machine, now = self._machine, self._loop.time()
-        if self.member_id in machine.removed:
+        if self.member_id in machine.cluster.removed:
             self._on_removed()
             return
         if (self._saving is None or self._saving.done()) and (
@@ -274,16 +258,18 @@ class Replica:
             self._saving = self._loop.run_in_executor(None, save_members, self._members_file, members)
         if self.bad_sources and self._publisher.is_ready:
             self.bad_sources = {
-                each for each in self.bad_sources if not self.transport.notify(each, BAD_COPY, b"")
+                each
+                for each in self.bad_sources
+                if not self.transport.notify(each, PeerMessage.BAD_COPY, b"")
             }
-        for member_id, record in machine.members.items():
+        for member_id, record in machine.cluster.members.items():
             urls = self._urls(record.member)
             if member_id != self.member_id and self.transport.urls(member_id) != urls:
                 self.transport.set_peer(member_id, urls)
         for member_id in self._handshake.mismatched():
             self.transport.disconnect(member_id)  # when it connects again, the handshake refuses it
         for member_id in self.transport.peer_ids:
-            if member_id not in machine.removed:
+            if member_id not in machine.cluster.removed:
                 continue
             if now - self._removed_at.setdefault(member_id, now) > REMOVED_GRACE_S:
                 removal = self._loop.create_task(self.transport.remove_peer(member_id))
@@ -319,7 +305,7 @@ class Replica:
         while loop.time() < deadline and not all(map(self.transport.connected, peers)):  # noqa: ASYNC110
             await asyncio.sleep(0.05)  # members that stay down are left out
         collected: asyncio.Future[dict[int, KvHash]] = loop.create_future()
-        collect_hashes(self._machine, self.transport, self.member_id, loop.call_soon, collected.set_result)
+        collect_hashes(self._machine, self.transport, self.member_id, collected.set_result)
         hashes = await collected
         own = hashes.pop(self.member_id, None)
         hashes = {each: found for each, found in hashes.items() if each in voters_of(self.driver.node.conf)}

@@ -33,7 +33,7 @@ class SpaceAlarm:
 
     def tick(self, now: float) -> None:
         machine, own = self.machine, self.driver.member_id
-        machine.measure_space()
+        machine.space.measure()
         space = machine.space
         is_full, has_room = space.is_full, space.has_room
         space.forget_refusal()
@@ -51,13 +51,13 @@ class SpaceAlarm:
                 log.warn("alarm disarmed", alarm="NOSPACE", used_bytes=space.used, quota_bytes=space.quota)
                 self._set(AlarmRequest.DEACTIVATE, own)
             elif self.driver.is_leader:
-                for gone in sorted(raised - machine.members.keys() - {0})[:1]:
+                for gone in sorted(raised - machine.cluster.members.keys() - {0})[:1]:
                     self._set(AlarmRequest.DEACTIVATE, gone)
 
     def raise_if_full(self, done: Callable[[], None]) -> None:
         """Called when a write was refused because there is no space. Raises the alarm if needed, and calls done() when
         it is active or could not be raised."""
-        self.machine.measure_space()
+        self.machine.space.measure()
         if self._raised() or not self.machine.space.is_full:
             done()
             return

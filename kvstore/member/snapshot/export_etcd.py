@@ -21,6 +21,7 @@ from kvstore.etcd_db.pages import ELEMENT_BYTES, HEADER
 from kvstore.etcd_db.writer import Layout, Run
 from kvstore.member.snapshot import users
 from kvstore.member.state import tables
+from kvstore.member.state.cluster import Cluster
 from kvstore.member.state.reader import Reader
 from kvstore.member.state.records import (
     FLAGS_AT,
@@ -47,8 +48,8 @@ Bucket = tuple[bytes, Iterable[tuple[bytes, bytes]]]
 Version = tuple[Buffer, Buffer]
 """Its position in the history, and the rest of its record."""
 RUN_BYTES = 56 << 10
-VERSIONS_AT_ONCE = 16
-"""A run may have so many too much."""
+RUN_SLACK_VERSIONS = 16
+"""A run may exceed RUN_BYTES by this many versions."""
 _VIEWS_ABOVE_BYTES = 1 << 10
 """On average in a run. Views of larger records are cheaper than copies."""
 # In the history table, the revision is the key, and the fields after it are the value.
@@ -110,9 +111,9 @@ class History:
 
     def _plan(self, sizes: Iterator[int]) -> None:
         count = size = 0
-        while many := list(islice(sizes, 8 * VERSIONS_AT_ONCE)):
+        while many := list(islice(sizes, 8 * RUN_SLACK_VERSIONS)):
             # Small ones are counted together, which takes less time.
-            step = len(many) if sum(many) < RUN_BYTES else VERSIONS_AT_ONCE
+            step = len(many) if sum(many) < RUN_BYTES else RUN_SLACK_VERSIONS
             for at in range(0, len(many), step):
                 some = many[at : at + step]
                 count += len(some)
@@ -225,7 +226,7 @@ def _members(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _removed(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
-    for member_id in tables.load_removed(reader):
+    for member_id in Cluster(reader).removed:
         yield schema.member_key(member_id), schema.REMOVED
 
 

@@ -7,7 +7,6 @@ not to the client, and gives up after TIMEOUT_S. It ends when the member ends.
     argv: snapshot DATABASE MAP_BYTES  ->  its size as NUMBER; the PLACE of each block in the spool file (stdin);
                                            the SHA-256 digest of all blocks
           hash     DATABASE MAP_BYTES  ->  the hash as NUMBER
-Exit status 0, or 1 with one line on stderr.
 """
 
 from __future__ import annotations
@@ -21,10 +20,11 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 
 from kvstore.etcd_db.status import hash_of
+from kvstore.member.child_exit import exit_with
 from kvstore.member.snapshot.export_etcd import History, buckets, layout
 from kvstore.member.snapshot.spool import NUMBER, SpoolWriter
 from kvstore.member.state.reader import Reader
-from kvstore.member.state.storage_process import open_environment, open_tables
+from kvstore.member.state.storage_process import DAMAGE, open_environment, open_tables
 
 TIMEOUT_S = 1800.0
 NICENESS = 5
@@ -91,8 +91,7 @@ def main() -> None:
     try:
         run(sys.argv[1:], sys.stdin.fileno(), lambda data: os.write(sys.stdout.fileno(), data))
     except Exception as problem:  # the member reads one line from stderr
-        print(f"{type(problem).__name__}: {problem}", file=sys.stderr)
-        sys.exit(1)
+        exit_with(f"{type(problem).__name__}: {problem}", is_corruption=isinstance(problem, DAMAGE))
 
 
 if __name__ == "__main__":

@@ -6,10 +6,11 @@ import asyncio
 import contextlib
 import errno
 import os
-import sys
+import subprocess
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 
+from kvstore.member.child_process import ChildFailed, ChildFoundCorruption, ChildProcess
 from kvstore.member.large_files import free
 from kvstore.member.snapshot.spool import BLOCK_BYTES, NUMBER, PLACE, SpoolReader
 from kvstore.member.state.backend import DATABASE
@@ -17,8 +18,8 @@ from kvstore.member.state.backend import DATABASE
 _KEEP_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(64 << 20)}
 """For glibc: a freed block is used again. By default its memory is returned, and mapped anew for the next one, which
 takes a tenth of the time."""
+_MODULE = "kvstore.member.snapshot.export_process"
 _DIGEST_BYTES = 32  # of SHA-256
-_MAX_ERROR_CHARACTERS = 500
 
 
 class ExportFailed(Exception):
@@ -107,40 +108,25 @@ class Exporter:
 
     async def hash(self) -> int:
         """CRC-32C of the whole state. Raises ExportFailed."""
-        async with self.process("hash", stdin=asyncio.subprocess.DEVNULL) as output:
+        async with self.process("hash", stdin=subprocess.DEVNULL) as output:
             return int(NUMBER.unpack(await output.readexactly(NUMBER.size))[0])
 
     @contextlib.asynccontextmanager
     async def process(self, kind: str, *, stdin: int) -> AsyncIterator[asyncio.StreamReader]:
         """Runs the child process. Yields what it writes. Raises ExportFailed if that ends too early."""
+        arguments = kind, os.path.join(self.database_dir, DATABASE), str(self.map_bytes)
         try:
-            process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-P", "-m", "kvstore.member.snapshot.export_process"),
-                *(kind, os.path.join(self.database_dir, DATABASE), str(self.map_bytes)),
-                stdin=stdin,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.PIPE,
-                env={**os.environ, **_KEEP_MEMORY, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-            )
-        except OSError as problem:
-            raise ExportFailed(str(problem)) from None
-        assert process.stdout is not None and process.stderr is not None
-        try:
-            yield process.stdout
-        except asyncio.IncompleteReadError:
-            errors = (await process.stderr.read()).decode(errors="replace")
-            line = errors.strip().rpartition("\n")[2][:_MAX_ERROR_CHARACTERS]
-            status = await process.wait()
-            if "MDB_" in line:
+            async with ChildProcess(_MODULE, *arguments, stdin=stdin, environment=_KEEP_MEMORY) as child:
+                try:
+                    yield child.output
+                except asyncio.IncompleteReadError:
+                    await child.finish()  # raises the reason
+                    raise ChildFailed("the export ended early") from None
+                await child.finish()
+        except (ChildFailed, OSError) as error:
+            if isinstance(error, ChildFoundCorruption):
                 self.on_unreadable()
             for full in map(os.strerror, (errno.ENOSPC, errno.EDQUOT)):
-                if full in line:  # the client's own disk may well have room
-                    line = f"{full} on the member's machine, in {self.directory}"
-            raise ExportFailed(line or f"the export ended with status {status}") from None
-        else:
-            await process.wait()
-        finally:
-            if process.returncode is None:
-                with contextlib.suppress(ProcessLookupError):
-                    process.kill()
-                await process.wait()
+                if full in str(error):  # the client's own disk may well have room
+                    raise ExportFailed(f"{full} on the member's machine, in {self.directory}") from None
+            raise ExportFailed(str(error)) from None

@@ -1,13 +1,13 @@
 """Applies commands: decides for each kind what runs it, and collects the replies.
 
-    KeyCommands         put, delete, transactions, compaction
+    key_commands.py     put, delete, transactions, compaction
     lease_commands.py   leases and announced instances
     member_commands.py  what members publish of themselves
     auth_commands.py    users, roles, whether authentication is on
     quota_commands.py   quotas on prefixes
 
-A command that touches many keys is a generator, and runs in pieces between which others read. They see the state before
-it (Keyspace.suspend). An entry with many commands is divided between them.
+A command that touches many keys is a job. Reads between its steps see the state before the command
+(Keyspace.suspend). An entry with many commands also takes several steps.
 
 Deterministic: the result depends only on the command, the entry's term and the state. A command either raises a
 StoreError before it changes anything, or takes effect completely. Any other exception is a bug: it stops the member,
@@ -33,39 +33,32 @@ from kvstore.member.commands import (
     Kind,
     UnknownCommand,
 )
-from kvstore.member.state import checks, ranges, txn
 from kvstore.member.state.auth import AuthStore
 from kvstore.member.state.auth_commands import AuthCommands
 from kvstore.member.state.authorize import authorize_as_etcd, authorize_command
 from kvstore.member.state.compaction import Compaction
-from kvstore.member.state.deletions import Deletions, selected_by
+from kvstore.member.state.deletions import Deletions
+from kvstore.member.state.key_commands import Body, KeyCommands
 from kvstore.member.state.lease_commands import LeaseCommands
 from kvstore.member.state.lessor import Lessor
 from kvstore.member.state.member_commands import MemberCommands
-from kvstore.member.state.mvcc import Deleted, Keyspace, lease_of
-from kvstore.member.state.protobuf import field, plain_put
+from kvstore.member.state.mvcc import Keyspace
 from kvstore.member.state.quota_commands import QuotaCommands
 from kvstore.member.state.quotas import Quotas
-from kvstore.member.state.ranges import Pieces
-from kvstore.member.state.records import ALARMS, KV_AT, LEASE_KEYS, META
-from kvstore.member.state.tables import ALARM, ID, LEVEL_KEY, attachment
-from kvstore.member.state.txn import LateDelete, LateReply
-from kvstore.member.state.write_buffer import Latest, Space, WriteBuffer
+from kvstore.member.state.records import ALARMS, META
+from kvstore.member.state.space import Space
+from kvstore.member.state.tables import ALARM, ID, LEVEL_KEY
+from kvstore.member.state.write_buffer import WriteBuffer
 from kvstore.pb.etcdserverpb_pb2 import (
     AlarmMember,
     AlarmRequest,
     AlarmResponse,
     AlarmType,
-    CompactionRequest,
-    DeleteRangeRequest,
-    PutRequest,
-    TxnRequest,
 )
 from kvstore.pb.internal_pb2 import AuthorizedCommand, Authors, MemberRecord
+from kvstore.shared.scheduler import Job
 
-Body = bytes | LateReply
-"""Of a reply, without its header."""
-Effect = Callable[[bytes], bytes | Pieces[Body]]
+Effect = Callable[[bytes], bytes | Job[Body]]
 """Applies a command's payload. The result is the body of the reply. Raises a StoreError to refuse it."""
 Outcome = tuple[int, Body] | errors.StoreError
 """(revision after the command, body of the reply), or why it was refused."""
@@ -79,11 +72,6 @@ CHANGING: Final = (
 )
 """Refused while the alarm CORRUPT is on, since further changes would make the members differ more, and while READONLY
 is."""
-COMMANDS_AT_ONCE: Final = 50
-"""Commands, or records that they write, in one step: half a millisecond."""
-VISITED_AT_ONCE: Final = 500
-"""A range with more keys is left to deletions.py."""
-_PREV_KV: Final = b"\x12"  # the tag of PutResponse.prev_kv
 
 
 class Applier:
@@ -121,7 +109,7 @@ class Applier:
         self._revision_before = 0
         self._authors = b""
         """kvstore.internal.Authors of the current entry, if it has some."""
-        self._running: Pieces[Body] | None = None
+        self._running: Job[Body] | None = None
         """The command that is applied in part."""
         self._key_commands = KeyCommands(keyspace, write_buffer, lessor, deletions, compaction)
         self._lease_commands = LeaseCommands(self._key_commands, lessor, write_buffer)
@@ -145,7 +133,7 @@ class Applier:
     def _recording_level(self, level: int, effect: Effect) -> Effect:
         """An effect that also records the level of commands that readers of this state must know."""
 
-        def apply(payload: bytes) -> bytes | Pieces[Body]:
+        def apply(payload: bytes) -> bytes | Job[Body]:
             reply = effect(payload)
             self.record_level(level)
             return reply
@@ -166,16 +154,18 @@ class Applier:
         self._lease_commands.term = term
         self._commands, self._outcomes = commands, []
         self._revision_before = self._keyspace.revision
-        return self._apply(commands if len(commands) <= COMMANDS_AT_ONCE else commands[:COMMANDS_AT_ONCE])
+        return self.proceed()
 
     def proceed(self) -> list[Outcome] | None:
         """Applies more of the entry. Returns all outcomes at its end, else None."""
+        budget = self._keyspace.budget
+        budget.renew()
         if self._running is not None:
             done = len(self._outcomes)
             if not self._advance(self._commands[done][0], self._running):
                 return None
         done = len(self._outcomes)
-        return self._apply(self._commands[done : done + COMMANDS_AT_ONCE])
+        return self._apply(self._commands[done : done + budget.items])
 
     def _apply(self, commands: Sequence[tuple[int, bytes]]) -> list[Outcome] | None:
         """Applies these commands in one loop: one call for each command would cost a third of a put.
@@ -183,9 +173,7 @@ class Applier:
         Raises UnknownCommand before any other check of such a command: members that know it may refuse it, but this
         one cannot tell."""
         auth, effects, keyspace = self._auth, self._effects, self._keyspace
-        outcomes, written = self._outcomes, self._write_buffer.filling.records
-        enough = len(written) + COMMANDS_AT_ONCE
-        keyspace.begin_step()
+        outcomes, budget = self._outcomes, keyspace.budget
         for kind, payload in commands:
             effect = effects.get(kind)
             if effect is None:
@@ -202,12 +190,12 @@ class Applier:
                 elif not self._advance(kind, body):
                     break
                 # A transaction may write many keys, and a small command may replace a large value.
-                if len(written) >= enough or keyspace.bytes_left <= 0:
+                if budget.items_left <= 0 or budget.bytes_left <= 0:
                     break
         return outcomes if len(outcomes) == len(self._commands) else None
 
-    def _advance(self, kind: int, running: Pieces[Body]) -> bool:
-        """Runs the next piece of a command. Returns whether it was the last."""
+    def _advance(self, kind: int, running: Job[Body]) -> bool:
+        """Runs the next step of a command. Returns whether it was the last."""
         self._running = running
         try:
             next(running)
@@ -250,7 +238,7 @@ class Applier:
             told = ", ".join(f"{count} x {Kind(kind).name}" for kind, count in sorted(Counter(kinds).items()))
             meter.warn(seconds, "", told)
 
-    def _authorized(self, authorize: Authorize, payload: bytes) -> bytes | Pieces[Body]:
+    def _authorized(self, authorize: Authorize, payload: bytes) -> bytes | Job[Body]:
         """A command with a user's identity, which is ignored if authentication has been turned off meanwhile."""
         command = AuthorizedCommand.FromString(payload)
         self._signed_kinds.append(command.kind)
@@ -261,7 +249,7 @@ class Applier:
             authorize(self._auth, self._lessor, command)
         return effect(command.payload)
 
-    def _logged_by_etcd(self, payload: bytes) -> bytes | Pieces[Body]:
+    def _logged_by_etcd(self, payload: bytes) -> bytes | Job[Body]:
         """A lease gets no grant index: members that found it in etcd's database know none."""
         index, self._lease_commands.index = self._lease_commands.index, 0
         try:
@@ -356,155 +344,3 @@ class Applier:
 
 def _refuse(error: type[errors.StoreError], payload: bytes) -> bytes:
     raise error
-
-
-class KeyCommands:
-    def __init__(
-        self,
-        keyspace: Keyspace,
-        write_buffer: WriteBuffer,
-        lessor: Lessor,
-        deletions: Deletions,
-        compaction: Compaction,
-    ) -> None:
-        self.keyspace = keyspace
-        self.deletions = deletions
-        self._meter = keyspace.meter
-        self._write_buffer = write_buffer
-        self._lessor = lessor
-        self._compaction = compaction
-
-    def effects(self) -> dict[int, Callable[[bytes], bytes | Pieces[bytes | txn.LateReply]]]:
-        return {
-            Kind.PUT: self._put,
-            Kind.DELETE_RANGE: self._delete_range,
-            Kind.TXN: self._txn,
-            Kind.COMPACT: self._compact,
-        }
-
-    def _put(self, payload: bytes) -> bytes:
-        plain = plain_put(payload)
-        if plain is not None:
-            key, value, lease = plain
-            if lease and not self._lessor.exists(lease):
-                raise errors.LeaseNotFound
-            before = self.keyspace.current(key)
-            quotas = self.keyspace.quotas
-            if quotas is not None:
-                quotas.admit_put(key, len(value), before)
-            self.write_pair(key, value, lease, before)
-            return b""
-        request = PutRequest.FromString(payload)
-        lease = request.lease
-        if lease and not self._lessor.exists(lease):
-            raise errors.LeaseNotFound
-        if request.ignore_value or request.ignore_lease:
-            before = self.keyspace.current(request.key)
-            if before is None or not before.version:
-                raise errors.KeyNotFound
-        quotas = self.keyspace.quotas
-        if quotas is not None and not request.ignore_value:
-            quotas.admit_put(request.key, len(request.value), self.keyspace.current(request.key))
-        return self.write_put(request)
-
-    def write_put(self, request: PutRequest) -> bytes:
-        """Writes the pair. The caller has checked that the lease exists, and the key for ignore_value and
-        ignore_lease."""
-        before = self.keyspace.current(request.key)
-        value, lease = request.value, request.lease
-        if request.ignore_value:
-            value = ranges.value_of(before)
-        if request.ignore_lease and before is not None:
-            lease = before.lease
-        self.write_pair(request.key, value, lease, before)
-        if request.prev_kv and before is not None and before.version:
-            return field(_PREV_KV, before.record[KV_AT:])
-        return b""
-
-    def write_pair(self, key: bytes, value: bytes, lease: int, before: Latest | None) -> None:
-        """before: keyspace.current(key). The caller has checked that the lease exists."""
-        meter = self._meter
-        meter.puts += 1
-        meter.put_bytes += len(key) + len(value)
-        self.keyspace.put(key, value, lease, before)
-        old_lease = 0 if before is None else before.lease
-        if lease != old_lease:
-            self._move_to_lease(key, old_lease, lease)
-
-    def lease_exists(self, lease_id: int) -> bool:
-        return self._lessor.exists(lease_id)
-
-    def _delete_range(self, payload: bytes) -> bytes | Pieces[bytes | txn.LateReply]:
-        request = DeleteRangeRequest.FromString(payload)
-        if request.range_end:
-            return self._answer_range_delete(request)
-        return self.write_delete(request.key, request.prev_kv)
-
-    def _answer_range_delete(self, request: DeleteRangeRequest) -> Pieces[Body]:
-        body = yield from self.write_range_delete(request)
-        if isinstance(body, bytes):
-            return body
-        reply = LateReply()
-        reply.parts.append(LateDelete(body, is_operation=False))
-        return reply
-
-    def write_delete(self, key: bytes, prev_kv: bool) -> bytes:
-        """Deletes a single key."""
-        self._meter.deletes += 1
-        before = self.keyspace.current(key)
-        if before is None or not before.version:
-            return b""
-        self.keyspace.delete([key], [before.record])
-        if before.lease:
-            self._move_to_lease(key, before.lease, 0)
-        return txn.delete_response(1, [before.record[KV_AT:]] if prev_kv else ())
-
-    def write_range_delete(self, request: DeleteRangeRequest) -> Pieces[bytes | Deleted]:
-        """Returns the body of the reply, or what was deleted if the reply has the values of many keys."""
-        self._meter.deletes += 1
-        selection = selected_by(request)
-        keys, records, rest = self.keyspace.existing(selection.start, selection.end, VISITED_AT_ONCE)
-        if rest is not None:
-            deleted = yield from self.deletions.apply(selection)
-            if deleted is None:
-                return b""
-            return deleted if request.prev_kv else txn.delete_response(deleted.size)
-        self.keyspace.delete(keys, records)
-        for key, lease in zip(keys, map(lease_of, records)):
-            if lease:
-                self._move_to_lease(key, lease, 0)
-        previous = [record[KV_AT:] for record in records] if request.prev_kv else []
-        return txn.delete_response(len(keys), previous)
-
-    def _move_to_lease(self, key: bytes, old_lease: int, lease: int) -> None:
-        """Detaches the key from its old lease and attaches it to another one. 0 stands for no lease."""
-        operations = self._write_buffer.filling.operations
-        if old_lease:
-            self._lessor.detach(old_lease, key)
-            operations[LEASE_KEYS, attachment(old_lease, key)[0]] = None
-        if lease:
-            self._lessor.attach(lease, key)
-            place, content = attachment(lease, key)
-            operations[LEASE_KEYS, place] = content
-
-    def _txn(self, payload: bytes) -> bytes | Pieces[bytes | txn.LateReply]:
-        self._meter.txns += 1
-        return txn.run(self, payload)
-
-    def _compact(self, payload: bytes) -> bytes:
-        """Moves the compaction point. As compactions are log entries, all members' reads and transactions see them at
-        the same point in history (etcd 18667)."""
-        revision, keyspace = CompactionRequest.FromString(payload).revision, self.keyspace
-        if revision <= keyspace.compact_revision:
-            raise errors.Compacted(keyspace.compact_revision)
-        if revision > keyspace.revision:
-            raise errors.FutureRevision
-        keyspace.compact_revision = revision
-        self._compaction.set_target(revision)
-        return b""
-
-    def txn_without_space(self, payload: bytes) -> bytes | Pieces[bytes | txn.LateReply]:
-        """The effect of a transaction while the alarm NOSPACE is on: only those that put nothing are run."""
-        if checks.put_cost(TxnRequest.FromString(payload)):
-            raise errors.NoSpace
-        return self._txn(payload)

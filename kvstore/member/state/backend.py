@@ -10,18 +10,14 @@ import contextlib
 import os
 import queue
 import select
-import signal
 import socket
-import subprocess
-import sys
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-import lmdb
-
 from kvstore import log
+from kvstore.member.child_process import ChildFoundCorruption, ChildProcess
 from kvstore.member.state import file_checksum
 from kvstore.member.state.checksums import Damaged
 from kvstore.member.state.disk_room import is_full
@@ -42,9 +38,6 @@ DATABASE: Final = "state.mdb"
 SLOW_START_MS: Final = 10_000
 CLOSE_TIMEOUT_S: Final = 60.0
 ALIVE_CHECK_S: Final = 1.0
-CRASHES: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE)
-"""How a process ends when LMDB follows a damaged page."""
-STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 Committed = Callable[[int], None]
 Failed = Callable[[Exception], None]
 CallSoon = Callable[[Callable[[], None]], object]
@@ -143,8 +136,7 @@ class ProcessBackend:
             self.reader = Reader(self._env, open_tables(self._env, create=False))
         except BaseException:
             self._channel.close()
-            self._process.kill()
-            self._process.wait()
+            self._process.stop()
             raise
         self._frames: queue.SimpleQueue[Encode | None] = queue.SimpleQueue()
         self._replies: queue.SimpleQueue[int | Exception] = queue.SimpleQueue()
@@ -175,14 +167,10 @@ class ProcessBackend:
         self._frames.put(None)
         self._worker.join(CLOSE_TIMEOUT_S)  # until the submitted frame is committed
         if self._worker.is_alive():
-            self._process.kill()  # a hanging disk must not block the member's shutdown
+            self._process.popen.kill()  # a hanging disk must not block the member's shutdown
             self._worker.join()
         self._channel.close()
-        try:
-            self._process.wait(CLOSE_TIMEOUT_S)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
+        self._process.stop(CLOSE_TIMEOUT_S)
         self.reader.close()
         self._env.close()
 
@@ -201,7 +189,7 @@ class ProcessBackend:
             try:
                 encode = self._frames.get(timeout=ALIVE_CHECK_S)
             except queue.Empty:
-                if self._process.poll() is None:
+                if self._process.popen.poll() is None:
                     continue
                 encode = bytes  # sending an empty frame fails and reports the error
             if encode is None:
@@ -236,36 +224,30 @@ class ProcessBackend:
         try:
             return _read_reply(self._channel, self._path)
         except StorageFailed as problem:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                if -self._process.wait(CLOSE_TIMEOUT_S) in CRASHES:
-                    raise DatabaseDamaged(str(problem)) from None
+            if isinstance(self._process.stop(CLOSE_TIMEOUT_S), ChildFoundCorruption):
+                raise DatabaseDamaged(str(problem)) from None
             raise
 
 
-def _start(path: str, options: BackendOptions) -> tuple[socket.socket, subprocess.Popen[bytes]]:
-    """Starts a minimal Python (-I -S: no site, no environment, no user packages) with the paths of its two imports."""
+def _start(path: str, options: BackendOptions) -> tuple[socket.socket, ChildProcess]:
+    """Starts the storage process. Raises DatabaseDamaged if the file differs from its checksum."""
     try:
         is_whole = file_checksum.is_unchanged(path)
     except Damaged as problem:
         raise DatabaseDamaged(f"{path}: {problem}") from None
     near, far = socket.socketpair()
-    root = os.path.abspath(__file__ + "/../../../..")
-    roots = [root, os.path.abspath(lmdb.__file__ + "/../..")]
-    program = (
-        f"import sys; sys.path[:0] = {roots!r}; from kvstore.member.state.storage_process import main; main()"
-    )
-    command = [sys.executable, "-I", "-S", "-c", program]
-    command += [str(far.fileno()), path, str(options.map_bytes), str(int(options.sync)), str(int(is_whole))]
-    # The process inherits the mask, so that these signals are blocked from its start.
-    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-    try:
-        with far:
-            process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, pass_fds=(far.fileno(), *options.inherit_fds)
-            )
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
-    return near, process
+    with far:
+        arguments = (
+            str(far.fileno()),
+            path,
+            str(options.map_bytes),
+            str(int(options.sync)),
+            str(int(is_whole)),
+        )
+        descriptors = (far.fileno(), *options.inherit_fds)
+        return near, ChildProcess(
+            commit.__module__, *arguments, pass_fds=descriptors, is_service=True, is_minimal=True
+        )
 
 
 def _read_reply(channel: socket.socket, path: str) -> int:
@@ -282,7 +264,7 @@ def _read_reply(channel: socket.socket, path: str) -> int:
             log.info(text, percent=int(number), database=path)
     except (EOFError, ConnectionError):
         text = "the storage process ended"
-    if "MDB_" not in text and (full := is_full(os.path.dirname(path))):
+    if status != DAMAGED and (full := is_full(os.path.dirname(path))):
         text = os.strerror(full)
     kind = DatabaseDamaged if status == DAMAGED else StorageFailed
     raise kind(text if path in text else f"{path}: {text}")

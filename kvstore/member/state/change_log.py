@@ -29,12 +29,9 @@ PIECE_KEYS: Final = 500
 PIECE_BYTES: Final = 256 << 10
 """Of keys in one piece, unless it has only one."""
 CHANGE_BYTES: Final = 48
-"""That a change takes besides its key, at most: a client that writes one by one is named each time."""
+"""Worst-case overhead per change, in bytes: unbatched writes each store their author."""
 EXCLUDED_RUN: Final = 32
 """Consecutive excluded changes that end a piece. Fewer are stored as empty keys, which is smaller than a new piece."""
-REMOVED_AT_ONCE: Final = 20 * (PIECE_KEYS + EXCLUDED_RUN)
-"""Changes that may expire with each stored memtable, about twice as many as a memtable adds. Each piece counts
-EXCLUDED_RUN more, which bounds the number of pieces."""
 UNKNOWN: Final = Author()
 
 
@@ -88,17 +85,17 @@ class ChangeLog:
     def excludes_keys(self) -> bool:
         return bool(self._limits.excluded)
 
-    def remove_old(self, memtable: MemTable) -> None:
-        """Removes pieces that are beyond the limits, a few at a time."""
+    def remove_old(self, memtable: MemTable, changes_max: int) -> None:
+        """Removes pieces that are beyond the limits, with about this many changes in total."""
         if not memtable.authors:
             return
         newest = at_ms_of(memtable.authors[-1])
-        left = REMOVED_AT_ONCE
+        left = changes_max
         for place, stored in self._reader.table(CHANGES):
             piece = ChangedKeys.FromString(stored)
-            left -= len(piece.keys) + EXCLUDED_RUN
-            if left < 0:
+            if left <= 0:
                 return
+            left -= len(piece.keys) + EXCLUDED_RUN  # the addition bounds the number of pieces
             is_old = max(_times(piece), default=0) < newest - self._limits.retention_ms
             if not is_old and self._logged_bytes - piece.logged_bytes < self._limits.bytes_max:
                 return

@@ -9,11 +9,10 @@ import os
 import sys
 from typing import Final
 
+from kvstore.member.child_exit import exit_with
 from kvstore.member.state.checksums import check_database
 from kvstore.member.state.storage_process import DAMAGE, open_environment, open_tables
 
-CORRUPT: Final = 3
-"""The exit status for a corrupt database. The reason is on stdout."""
 MAP_BYTES: Final = 1 << 40
 BACKGROUND_NICENESS: Final = 19
 
@@ -29,5 +28,4 @@ def main() -> None:
         check_database(env, open_tables(env, create=not is_in_use, is_whole=True), lambda what, percent: None)
         env.close()
     except DAMAGE as problem:
-        print(problem)
-        sys.exit(CORRUPT)
+        exit_with(str(problem), is_corruption=True)

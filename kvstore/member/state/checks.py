@@ -24,7 +24,7 @@ from kvstore.member.state.protobuf import (
     plain_compare,
     plain_operation,
 )
-from kvstore.member.state.write_buffer import PUT_COST_BYTES
+from kvstore.member.state.space import PUT_COST_BYTES
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 _SORT_ORDERS: Final = range(3)

@@ -28,6 +28,7 @@ from zlib import adler32, crc32
 import lmdb
 
 from kvstore.member.state.records import (
+    BATCH_RECORDS,
     CHECKS,
     FLAGS_AT,
     HISTORY,
@@ -55,9 +56,8 @@ _CHECK = struct.Struct("<BI")
 _TAG = b"\x7d"
 _TO_ZERO = 0x6DD90A9D
 """The CRC-32 of any bytes, followed by that CRC xor this number in little-endian order, is 0."""
-_AT_ONCE = 1_000
-_PIECES_A_COMMIT = 200
-_BYTES_AT_ONCE = 8 << 20
+_BATCHES_PER_COMMIT = 400
+_COMMIT_BYTES_MAX = 8 << 20
 PROGRESS_EVERY_S = 1.0
 
 
@@ -199,8 +199,8 @@ def _sums_of_all(
         seek, left = txn.cursor(table), stat["entries"]
         items = txn.cursor(table).iternext()
         # Large values have pages of their own. Then fewer are read at once, as each takes memory.
-        at_once = 8 if stat["overflow_pages"] else _AT_ONCE
-        while some := list(islice(items, at_once)):
+        batch_size = 8 if stat["overflow_pages"] else BATCH_RECORDS
+        while some := list(islice(items, batch_size)):
             if number == KEYS:
                 total, without = sum_of_keys(some)
                 sums[number] += total
@@ -233,8 +233,8 @@ def _list_checks(env: Any, tables: list[Any], progress: Progress) -> None:
             if not history.set_range(place):
                 return
             items = history.iternext()
-            for _ in range(_PIECES_A_COMMIT):
-                if some := list(islice(items, _AT_ONCE)):
+            for _ in range(_BATCHES_PER_COMMIT):
+                if some := list(islice(items, BATCH_RECORDS)):
                     places = [each for each, _ in some]
                     checks.putmulti(zip(places, checks_of(some)), append=True)
                     place = places[-1] + b"\0"
@@ -266,7 +266,7 @@ def _add_checks(env: Any, tables: list[Any], sums: list[int], progress: Progress
                         (place, joined(map(checked, records_in(stored))) if is_many else checked(stored))
                     )
                     size += len(stored)
-                    if size > _BYTES_AT_ONCE:
+                    if size > _COMMIT_BYTES_MAX:
                         break
             if not some:
                 store_sums(txn, tables, sums)

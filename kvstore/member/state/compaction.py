@@ -6,18 +6,16 @@ drops tombstones below the target together with their keys. A tombstone exactly 
 from there still gets the delete (etcd 18089, 19179). The current revision does not change (etcd 17780).
 
 Progress is stored in the same transaction as the removals. Removals are idempotent, so after a restart the removal
-continues at the start of the revision it had reached. Compactor runs it at a limited speed, so that it slows down
-writes less. Pure.
+continues at the start of the revision it had reached. CompactionRate limits its speed, so that it slows
+down writes less. Pure.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable
 from typing import Final
 
 from kvstore.member.state.kv_hash import CompactedHashes
-from kvstore.member.state.meters import StateMeter
 from kvstore.member.state.reader import Reader
 from kvstore.member.state.records import (
     ANCHOR_AT,
@@ -30,18 +28,15 @@ from kvstore.member.state.records import (
 )
 from kvstore.member.state.write_buffer import MemTable
 
-SLICE_RECORDS: Final = 200  # take 0.5 ms on the loop, and as long in the storage process
 RECORD_BYTES: Final = 2 << 10
 """A slice has at most so many bytes for each record that it may have, since all of them are checked."""
 SLICE_EVERY_S: Final = 0.005
-SLICES_AT_ONCE: Final = 4  # at most
+RATE_FACTOR_MAX: Final = 4
+"""A compaction that is falling behind runs at most this many times as fast."""
 DONE_WITHIN_S: Final = 10.0
 IDLE_S: Final = 1.0  # without a slice, after which the next one is the first of a compaction
 DROPS_PER_MEMTABLE: Final = 20_000
 """More would make a transaction of the storage process too long."""
-
-
-CallLater = Callable[[float, Callable[[], None]], object]
 
 
 class Compaction:
@@ -68,13 +63,10 @@ class Compaction:
         reachable = min(self.target, committed_revision)
         return not self.done and self._position <= bound(reachable) and len(into.drops) < DROPS_PER_MEMTABLE
 
-    def step(
-        self, store: Reader, committed_revision: int, into: MemTable, records: int | None = None
-    ) -> None:
-        """Adds the removals of one slice to a memtable. records: how many to visit, by default SLICE_RECORDS."""
+    def step(self, store: Reader, committed_revision: int, into: MemTable, most: int) -> None:
+        """Visits at most `most` records, and adds their removals to a memtable."""
         if not self.ready(committed_revision, into):
             return
-        most = SLICE_RECORDS if records is None else records
         reachable = min(self.target, committed_revision)
         some = store.history_slice(self._position, most + 1, most * RECORD_BYTES)
         count = bisect_left(some, (REVISION.pack(reachable + 1, 0), b""))
@@ -107,11 +99,12 @@ class Compaction:
 
 class CompactionRate:
     """Limits how fast a compaction removes records. Without a limit every member's loop and storage process would be
-    busy with it at the same time. A slice has SLICE_RECORDS and one more for each put since the last, or what is needed
-    to finish within DONE_WITHIN_S, and at most SLICES_AT_ONCE times as many. Only that deadline makes a late slice
-    larger, because on a busy machine the next one is then later still."""
+    busy with it at the same time. A slice has one step's records and one more for each put since the last, or what is
+    needed to finish within DONE_WITHIN_S, and at most RATE_FACTOR_MAX times as many. Only that deadline makes a late
+    slice larger, because on a busy machine the next one is then later still."""
 
-    def __init__(self) -> None:
+    def __init__(self, step_records: int) -> None:
+        self._step_records = step_records
         self._last_slice_at = float("-inf")
         self._puts = 0
 
@@ -121,59 +114,8 @@ class CompactionRate:
         elapsed = now - self._last_slice_at
         if elapsed < 0.9 * SLICE_EVERY_S:  # timers have a resolution of 1 ms
             return 0
-        wanted = SLICE_RECORDS
+        wanted = self._step_records
         if elapsed <= IDLE_S:
             wanted = max(wanted + puts - self._puts, int(left * elapsed / DONE_WITHIN_S))
         self._last_slice_at, self._puts = now, puts
-        return min(wanted, SLICE_RECORDS * SLICES_AT_ONCE)
-
-
-class Compactor:
-    """Runs a compaction slice by slice, in turns of the event loop."""
-
-    def __init__(
-        self,
-        meter: StateMeter,
-        *,
-        now: Callable[[], float] | None,
-        call_later: CallLater | None,
-        wake: Callable[[], None],
-    ) -> None:
-        """now: monotonic seconds. wake: requests a turn. Without now and call_later the rate is not limited."""
-        self._meter = meter
-        self._now = now
-        self._call_later = call_later
-        self._wake = wake
-        self._rate = CompactionRate()
-        self._is_timer_set = False
-
-    def run_slice(
-        self, compaction: Compaction, store: Reader, committed_revision: int, into: MemTable
-    ) -> None:
-        """Does one slice, if the compaction can go on now and the rate allows it."""
-        if not compaction.ready(committed_revision, into):
-            return
-        records = None
-        if self._now is not None and self._call_later is not None:
-            puts = self._meter.puts + self._meter.put_bytes // RECORD_BYTES
-            records = self._rate.due(self._now(), compaction.target - compaction.progress, puts)
-            if not records:
-                return
-        began, before = self._meter.clock(), compaction.removed
-        compaction.step(store, committed_revision, into, records)
-        self._meter.compacting(self._meter.clock() - began, compaction.removed - before, compaction.done)
-
-    def needs_turn(self, compaction: Compaction, committed_revision: int, into: MemTable) -> bool:
-        """Whether the next slice can follow at once. With a limited rate a timer requests the turn for it."""
-        if not compaction.ready(committed_revision, into):
-            return False  # the next commit requests a turn
-        if self._call_later is None:
-            return True
-        if not self._is_timer_set:
-            self._is_timer_set = True
-            self._call_later(SLICE_EVERY_S, self._slice_due)
-        return False
-
-    def _slice_due(self) -> None:
-        self._is_timer_set = False
-        self._wake()
+        return min(wanted, self._step_records * RATE_FACTOR_MAX)

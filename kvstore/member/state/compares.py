@@ -16,31 +16,30 @@ from typing import Any, Final
 from kvstore.member.state import ranges
 from kvstore.member.state.key_ranges import KeyRange, key_range
 from kvstore.member.state.mvcc import Keyspace
-from kvstore.member.state.ranges import Pieces
+from kvstore.member.state.read_view import ReadView
 from kvstore.member.state.records import bound, key_of
 from kvstore.member.state.write_buffer import Latest
-from kvstore.pb.etcdserverpb_pb2 import Compare, RangeResponse
+from kvstore.pb.etcdserverpb_pb2 import Compare
 from kvstore.pb.internal_pb2 import ComparedRange
 from kvstore.pb.mvccpb_pb2 import KeyValue
+from kvstore.shared.scheduler import Job
 
 _VERSION, _CREATE, _MOD, _VALUE = 0, 1, 2, 3
 """Compare's targets. They are slow as attributes of protobuf's class."""
 
 
-def all_true(
-    keyspace: Keyspace, compares: Iterable[Compare], now: int, *, marks: bool = False
-) -> Pieces[bool]:
-    """Whether all compares are true at a revision. marks: adds to those of ranges how far they are."""
-    for number, compare in enumerate(compares):
-        if number and (compare.range_end or keyspace.has_read_much()):
-            yield
-        if compare.range_end:
-            holds = yield from _is_true_in_range(keyspace, compare, now, marks)
-        else:
-            kv = keyspace.get(compare.key, ranges.past(keyspace, now))
-            holds = _is_true_of(compare, None if kv is None else KeyValue.FromString(bytes(kv)))
-        if not holds:
-            return False
+def all_true(keyspace: Keyspace, compares: Iterable[Compare], now: int, *, marks: bool = False) -> Job[bool]:
+    """Whether all compares are true at a revision. With `marks`, records in each long range how far it was true."""
+    with ReadView(keyspace, now) as view:
+        for compare in compares:
+            if compare.range_end:
+                holds = yield from _is_true_in_range(keyspace, view, compare, marks)
+            else:
+                holds = _is_true_of(compare, view.get(compare.key))
+            if not holds:
+                return False
+            if keyspace.budget.should_yield():
+                yield
     return True
 
 
@@ -62,15 +61,6 @@ def is_plain_true(latest: Latest | None, target: int, result: int, wanted: int |
     return latest is not None and latest.version > 0 and _holds(result, ranges.value_of(latest), wanted)
 
 
-def is_true(keyspace: Keyspace, compare: Compare) -> bool:
-    """Whether the compare with a single key is true now."""
-    name = _FIELDS.get(compare.target)
-    if name is None:
-        return _is_true_of(compare, None)
-    latest = keyspace.current(compare.key)
-    return is_plain_true(latest, compare.target, compare.result, getattr(compare, name))
-
-
 _FIELDS: Final[dict[int, str]] = {
     Compare.VERSION: "version",
     Compare.CREATE: "create_revision",
@@ -81,64 +71,56 @@ _FIELDS: Final[dict[int, str]] = {
 """The field of KeyValue and of Compare, by target."""
 
 
-def _is_true_in_range(keyspace: Keyspace, compare: Compare, now: int, marks: bool) -> Pieces[bool]:
+def _is_true_in_range(keyspace: Keyspace, view: ReadView, compare: Compare, marks: bool) -> Job[bool]:
     """Whether the compare is true for every key of a range. An empty range is treated like a missing key."""
     start, end = key_range(compare.key, compare.range_end)
     known = ComparedRange.FromString(compare.SerializeToString())
-    at: bytes | None = start
-    is_long = 0 < known.revision <= now
+    unchecked: bytes | None = start
+    is_long = 0 < known.revision <= view.revision
     if is_long:
-        at = known.rest or None
-        if not (yield from _is_still_true(keyspace, compare, (start, at or end), known.revision, now)):
+        unchecked = known.rest or None
+        if not (
+            yield from _is_still_true(keyspace, view, compare, (start, unchecked or end), known.revision)
+        ):
             return False
     field_of, holds, wanted = _comparison(compare)
-    while at is not None:
-        found, rest = keyspace.first_fields(at, end, 0, ranges.past(keyspace, now), ranges.PARSED_PIECE)
-        # Without a step in Python for each key, because a range may have a million.
-        if not all(map(holds, map(field_of, RangeResponse.FromString(b"".join(found)).kvs), repeat(wanted))):
+    for page in view.pages(unchecked, end) if unchecked is not None else ():
+        if not all(map(holds, map(field_of, page.pairs()), repeat(wanted))):
             break
-        at = rest
-        if at is not None:
+        unchecked = page.next_key
+        if page.has_more:
             is_long = True
             yield
     if marks and is_long:
         compare.DiscardUnknownFields()
-        compare.MergeFromString(ComparedRange(revision=now, rest=at or b"").SerializeToString())
-    return at is None and (_is_true_of(compare, None) or (yield from _has_keys(keyspace, (start, end), now)))
+        compare.MergeFromString(
+            ComparedRange(revision=view.revision, rest=unchecked or b"").SerializeToString()
+        )
+    if unchecked is not None or _is_true_of(compare, None):
+        return unchecked is None
+    for page in view.pages(start, end, 1, bulk=True):
+        if page.count:
+            return True
+        if page.has_more:
+            yield
+    return False
 
 
 def _is_still_true(
-    keyspace: Keyspace, compare: Compare, keys: KeyRange, since: int, now: int
-) -> Pieces[bool]:
-    """Whether the compare is true of those keys that were put after a revision, and exist. Compaction leaves the
-    versions that can be read at `now`."""
+    keyspace: Keyspace, view: ReadView, compare: Compare, keys: KeyRange, since: int
+) -> Job[bool]:
+    """Whether the compare is true of the existing keys that were put after the revision `since`."""
     start, end = keys
-    for records, has_more in keyspace.changes(bound(since), now):
-        for record in records:
-            key = key_of(record)
-            if start <= key and (end is None or key < end) and not _is_true_at(keyspace, compare, key, now):
+    for records, has_more in keyspace.changes(bound(since), view.revision):
+        for key in map(key_of, records):
+            kv = view.get(key) if start <= key and (end is None or key < end) else None
+            if kv is not None and not _is_true_of(compare, kv):
                 return False
-            if keyspace.has_read_much():
+            if keyspace.budget.should_yield():
                 yield
         if has_more:
             yield
     return True
-
-
-def _is_true_at(keyspace: Keyspace, compare: Compare, key: bytes, now: int) -> bool:
-    """Of one key in a range, which need not exist."""
-    kv = keyspace.get(key, ranges.past(keyspace, now))
-    return kv is None or _is_true_of(compare, KeyValue.FromString(bytes(kv)))
-
-
-def _has_keys(keyspace: Keyspace, keys: KeyRange, now: int) -> Pieces[bool]:
-    at, end = keys
-    while True:
-        found, rest = keyspace.first_fields(at, end, 1, ranges.past(keyspace, now), ranges.PIECE)
-        if found or rest is None:
-            return bool(found)
-        at = rest
-        yield
 
 
 def _comparison(compare: Compare) -> tuple[Callable[[KeyValue], Any], Callable[[Any, Any], bool], Any]:

@@ -3,27 +3,21 @@
     prepare() ─► turn(): keys are read, some in each turn, and again when they are written ─► apply(): placed at once
 
 A member prepares a deletion before it is in the log (replication/large_deletions.py). That changes no state, and no
-result: apply() does in pieces whatever is not done yet, while other writes wait. Pure.
+result: apply() does in steps whatever is not done yet, while other writes wait. Pure.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from itertools import islice
 from typing import Final, NamedTuple
 
 from kvstore.member.state.key_ranges import Bounds, key_range, overlap
 from kvstore.member.state.lessor import Lessor, keys_in_order
 from kvstore.member.state.mvcc import Deleted, Keyspace
-from kvstore.member.state.ranges import Pieces
 from kvstore.member.state.tombstones import Tombstones
 from kvstore.pb.etcdserverpb_pb2 import DeleteRangeRequest
+from kvstore.shared.scheduler import Container, Job
 
-KEYS_AT_ONCE: Final = 500
-"""In one step: 1 or 2 ms."""
-LARGE: Final = Bounds(2_000, 4 << 20)
-"""A deletion that visits more is worth preparing: others would wait for more than 5 ms."""
-DETACHED_AT_ONCE: Final = 2_500
 PREPARED_MAX: Final = 256
 KEPT_S: Final = 30.0
 """How long a prepared deletion waits for its log entry, which may never come."""
@@ -53,23 +47,24 @@ class Preparation:
 
     def restart(self, *, is_empty: bool = False) -> None:
         """is_empty: no key is selected at present."""
-        self.tombstones = Tombstones()
+        self.tombstones = Tombstones(self._keyspace.budget.bulk_items)
         self._written: dict[bytes, None] = {}  # keys to look at again
         self._scan: Iterator[None] | None = None
         if not is_empty:
             self._scan = self._scan_lease() if self.selection.lease else self._scan_range()
 
-    def _scan_range(self) -> Pieces[None]:
+    def _scan_range(self) -> Job[None]:
         at: bytes | None = self.selection.start
         while at is not None:
-            keys, records, at = self._keyspace.existing(at, self.selection.end, KEYS_AT_ONCE)
+            keys, records, at = self._keyspace.existing(at, self.selection.end)
             self.tombstones.append(keys, records)
             yield
 
-    def _scan_lease(self) -> Pieces[None]:
+    def _scan_lease(self) -> Job[None]:
         lease = self._lessor.get(self.selection.lease)
         if lease is not None:
-            for some in (yield from keys_in_order(lease)).pieces():
+            budget = self._keyspace.budget
+            for some in budget.batches((yield from keys_in_order(lease, budget))):
                 left = some
                 while left:
                     keys = [key for key in left if key not in self._written]
@@ -86,7 +81,7 @@ class Preparation:
     @property
     def is_ready(self) -> bool:
         """Whether at most one step is left."""
-        return self._scan is None and len(self._written) <= KEYS_AT_ONCE
+        return self._scan is None and len(self._written) <= self._keyspace.budget.items
 
     @property
     def is_done(self) -> bool:
@@ -97,13 +92,13 @@ class Preparation:
             if next(self._scan, True):
                 self._scan = None
             return
-        for _ in range(min(KEYS_AT_ONCE, len(self._written))):
+        for _ in range(min(self._keyspace.budget.items, len(self._written))):
             key = self._written.popitem()[0]
             self.tombstones.discard(key)
             latest = self._keyspace.current(key)
             if latest is not None and latest.version and self.selection.lease in (0, latest.lease):
                 self.tombstones.add(key, latest.record)
-            if self._keyspace.has_read_much():
+            if self._keyspace.budget.should_yield():
                 return
 
     def shares_keys_with(self, placed: Tombstones) -> bool:
@@ -122,17 +117,18 @@ class Deletions:
         self._on_deleted = on_deleted
         self._bytes_max = bytes_max
         self._prepared: dict[Selection, Preparation] = {}
-        self._unused: list[Tombstones] = []  # whose memory is not freed yet
         self.is_idle = True
         """turn() has nothing to do."""
 
     def is_large(self, selection: Selection) -> bool:
+        """Whether a deletion takes more than about eight steps, and so is worth preparing."""
+        keyspace = self._keyspace
+        large = Bounds(keyspace.budget.bulk_items, 8 * keyspace.budget.bytes_max)
         if not selection.lease:
-            return self._keyspace.has_more_than(LARGE, selection.start, selection.end)
+            return keyspace.has_more_than(large, selection.start, selection.end)
         lease = self._lessor.get(selection.lease)
         return lease is not None and (
-            len(lease.keys) > (LARGE.keys_max or 0)
-            or self._keyspace.estimated_bytes(lease.keys) > LARGE.bytes_max
+            len(lease.keys) > large.keys_max or keyspace.estimated_bytes(lease.keys) > large.bytes_max
         )
 
     # Before the log entry
@@ -154,10 +150,7 @@ class Deletions:
 
     def turn(self, now: float) -> bool:
         """Does one step. True: there is more to do. Not to be called while a command has written in part."""
-        if self._keyspace.settle_counts():
-            return True
-        if self._unused and self._unused[-1].free_some():
-            self._unused.pop()
+        self._keyspace.budget.renew()
         for selection, each in list(self._prepared.items()):
             if not each.is_ready:
                 each.kept_until = now + KEPT_S
@@ -169,21 +162,21 @@ class Deletions:
             next((each for each in unfinished if not each.is_ready), unfinished[0]).step()
             if sum([each.tombstones.memory_bytes for each in self._prepared.values()]) > self._bytes_max:
                 self._drop(next(reversed(self._prepared)))
-        self.is_idle = not (self._prepared or self._unused)
-        return bool(unfinished or self._unused)
+        self.is_idle = not self._prepared
+        return bool(unfinished)
 
     def _written(self, key: bytes) -> None:
         for each in self._prepared.values():
             each.written(key)
 
     def _drop(self, selection: Selection) -> None:
-        self._unused.append(self._prepared.pop(selection).tombstones)
+        self._keyspace.scheduler.free(self._prepared.pop(selection).tombstones.containers())
         if not self._prepared:
             self._keyspace.on_write = None
 
     # The log entry
 
-    def apply(self, selection: Selection) -> Pieces[Deleted | None]:
+    def apply(self, selection: Selection) -> Job[Deleted | None]:
         """Deletes the selected keys, and detaches them from their leases. None: there are none."""
         taken = self._prepared.pop(selection, None) or Preparation(selection, self._keyspace, self._lessor)
         while not taken.is_done:
@@ -194,32 +187,35 @@ class Deletions:
         deleted = self._keyspace.delete_many(tombstones) if tombstones.count else None
         if deleted is not None:
             self._on_deleted(deleted)
-            self.is_idle = False
             for each in self._prepared.values():
                 if each.shares_keys_with(tombstones):
-                    self._unused.append(each.tombstones)
+                    self._keyspace.scheduler.free(each.tombstones.containers())
                     each.restart()
         taken.expected -= 1
         if taken.expected > 0:  # a client has asked again, for example
             taken.restart(is_empty=True)
             self._prepared[selection] = taken
+            self.is_idle = False
         self._keyspace.on_write = self._written if self._prepared else None
         yield from self._detach(tombstones)
         return deleted
 
-    def _detach(self, tombstones: Tombstones) -> Pieces[None]:
+    def _detach(self, tombstones: Tombstones) -> Job[None]:
         """Visits no key of a lease that loses all."""
-        counts, some_stay = iter(tombstones.lease_counts.items()), False
-        while some := list(islice(counts, DETACHED_AT_ONCE)):
-            for lease_id, count in some:
-                lease = self._lessor.get(lease_id)
-                if lease is not None and len(lease.keys) == count:
-                    tombstones.garbage.append(lease.keys)
-                    lease.keys = {}
-                else:
-                    some_stay = True
-            if len(tombstones.lease_counts) > DETACHED_AT_ONCE:
+        some_stay = False
+        emptied: list[Container] = []
+        for lease_id, count in tombstones.lease_counts.items():
+            if (
+                self._keyspace.budget.should_yield()
+            ):  # not afterwards: a revoked lease must not be seen without keys
                 yield
+            lease = self._lessor.get(lease_id)
+            if lease is not None and len(lease.keys) == count:
+                emptied.append(lease.keys)
+                lease.keys = {}
+            else:
+                some_stay = True
+        self._keyspace.scheduler.free(emptied)
         for block in tombstones.blocks if some_stay else ():
             for key, lease_id in block.leases.items():
                 self._lessor.detach(lease_id, key)

@@ -26,7 +26,7 @@ SUFFIX: Final = ".crc32"
 """Ends the name of the checksum's file."""
 FIRST_PAGES_BYTES: Final = 2 * 4096
 _DIGITS: Final = 8
-AT_ONCE_BYTES: Final = 256 << 10
+BUFFER_BYTES: Final = 256 << 10
 PART_BYTES: Final = 16 << 20
 STOP_MAX_S: Final = 5.0
 """If it takes longer, the member stops without a checksum."""
@@ -64,8 +64,8 @@ def _checksum_of(path: str, limit_s: float) -> str:
         found.append(f"{crc32(os.pread(file.fileno(), FIRST_PAGES_BYTES, 0)):08x}")
 
         def checksum_of_part(start: int) -> str:
-            buffer, checksum = memoryview(bytearray(AT_ONCE_BYTES)), 0
-            for place in range(start, start + PART_BYTES, AT_ONCE_BYTES):
+            buffer, checksum = memoryview(bytearray(BUFFER_BYTES)), 0
+            for place in range(start, start + PART_BYTES, BUFFER_BYTES):
                 count = os.preadv(file.fileno(), [buffer], place)
                 checksum = crc32(buffer[:count], checksum)
             return f"{checksum:08x}"

@@ -4,22 +4,23 @@ The key space is divided by fence keys into segments. The count of a segment is 
 only in segments that are unknown or partly covered, and adds fences so that the next count need not. Writes update
 known counts. learn() only visits keys, a limited number at a time: after it has gone through a range, count() is fast.
 Only ranges that are counted take memory. Nothing is stored, so a restart clears everything. Pure.
-
-Measured, 10,000 keys, "the first ten of all" (2026-11, one core): 6 ms by looking at each, 0.1 ms by segments.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final
 
+from kvstore.member.state.records import FLAGS_AT, KV_AT
+from kvstore.pb.mvccpb_pb2 import KeyValue
+
 SEGMENT_KEYS: Final = 128
 FENCES_MAX: Final = 1 << 16
+PAST_COUNTS_MAX: Final = 4
 
-KeysIn = Callable[[bytes, bytes | None], Iterable[bytes]]
-"""The existing keys with start <= key < end, in order; end None: no end."""
 Look = Callable[[bytes, bytes | None], Iterable[tuple[bytes, bool]]]
 """All keys in the range, including those that do not exist at the counted revision, and whether each does."""
 
@@ -30,7 +31,6 @@ class KeyCounts:
         self._fences_max = fences_max
         self._fences: list[bytes] = [b""]  # segment i starts at fence i and ends at the next one
         self._counts: dict[bytes, int] = {}  # known counts, by the fence where the segment starts
-        self._unsettled: list[list[bytes]] = []  # removed keys that the counts still include
 
     def added(self, key: bytes) -> None:
         fence = self._fences[bisect_right(self._fences, key) - 1]
@@ -47,27 +47,13 @@ class KeyCounts:
                 self._counts[fences[following - 1]] -= end - at
             at = end
 
-    def removed_later(self, keys: list[bytes]) -> None:
-        """As removed(), in settle_some() or before the next count."""
-        self._unsettled.append(keys)
-
-    def settle_some(self) -> bool:
-        """Returns whether there was something to do."""
-        if not self._unsettled:
-            return False
-        self.removed(self._unsettled.pop())
-        return True
-
     def copy(self) -> KeyCounts:
         made = KeyCounts(self._segment_keys, self._fences_max)
         made._fences, made._counts = self._fences.copy(), self._counts.copy()
-        made._unsettled = self._unsettled.copy()
         return made
 
     def learn(self, start: bytes, end: bytes | None, look: Look, keys_max: int) -> bytes | None:
         """Visits the next keys_max keys outside of known segments. Returns where to continue, None at the end."""
-        if self.settle_some():
-            return start
         at, left = start, keys_max
         number = bisect_right(self._fences, at) - 1
         while left > 0:
@@ -88,11 +74,9 @@ class KeyCounts:
             at = upto
         return at
 
-    def count(self, start: bytes, end: bytes | None, keys_in: KeysIn) -> int:
+    def count(self, start: bytes, end: bytes | None, look: Look) -> int:
         if end is not None and start >= end:
             return 0
-        while self.settle_some():
-            pass
         if len(self._fences) > self._fences_max:
             self._fences, self._counts = [b""], {}
         total, at = 0, start
@@ -106,7 +90,8 @@ class KeyCounts:
                 upto = following
             else:
                 upto = following if end is None or (following is not None and following < end) else end
-                total += self._count_unknown(at, upto, keys_in(at, upto), 2 * self._segment_keys)
+                keys = (key for key, exists in look(at, upto) if exists)
+                total += self._count_unknown(at, upto, keys, 2 * self._segment_keys)
             if upto is None or upto == end:
                 return total
             at = upto
@@ -133,3 +118,28 @@ class KeyCounts:
             self._counts[fence] = self._segment_keys
         self._counts[fences[-1]] = count - (len(fences) - 1) * self._segment_keys
         return count
+
+
+class PastCounts:
+    """Caches the counts of a few past revisions, because all pages of a listing use the revision of the first."""
+
+    def __init__(self) -> None:
+        self._by_revision: OrderedDict[int, KeyCounts] = OrderedDict()
+
+    def get(self, revision: int) -> KeyCounts | None:
+        if revision in self._by_revision:
+            self._by_revision.move_to_end(revision)
+        return self._by_revision.get(revision)
+
+    def derive(self, revision: int, current: KeyCounts, later: list[bytes]) -> KeyCounts:
+        """Caches a copy of the current counts with the records after a revision undone."""
+        counts = self._by_revision[revision] = current.copy()
+        if len(self._by_revision) > PAST_COUNTS_MAX:
+            self._by_revision.popitem(last=False)
+        for record in reversed(later):
+            kv = KeyValue.FromString(record[KV_AT:])
+            if record[FLAGS_AT]:
+                counts.added(kv.key)
+            elif kv.version == 1:
+                counts.removed([kv.key])
+        return counts

@@ -8,19 +8,16 @@ from __future__ import annotations
 
 import bisect
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 KeyRange = tuple[bytes, bytes | None]
 
 
 class Bounds(NamedTuple):
-    """Limits of one read: visited keys, including deleted ones (None: no limit), and bytes."""
+    """Limits of one read: visited keys, including deleted ones, and bytes."""
 
-    keys_max: int | None
+    keys_max: int
     bytes_max: int
-
-
-UNBOUNDED: Final = Bounds(None, 1 << 62)
 
 
 def key_range(key: bytes, range_end: bytes) -> KeyRange:

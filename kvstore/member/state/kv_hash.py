@@ -13,9 +13,10 @@ from typing import Final, NamedTuple
 
 from kvstore import errors
 from kvstore.member.state.mvcc import Keyspace
-from kvstore.member.state.ranges import Pieces
+from kvstore.member.state.read_view import ReadView
 from kvstore.member.state.reader import fast_crc32
 from kvstore.member.state.records import FLAGS_AT, bound, main_of
+from kvstore.shared.scheduler import Job
 
 KEPT_MAX: Final = 10
 
@@ -64,7 +65,7 @@ class CompactedHashes:
         return next((each for each in self._begun if each.revision == revision), None)
 
 
-def hash_in_pieces(keyspace: Keyspace, revision: int = 0, begun: Begun | None = None) -> Pieces[KvHash]:
+def hash_versions(keyspace: Keyspace, revision: int = 0, begun: Begun | None = None) -> Job[KvHash]:
     """revision 0 or less: the current one. begun: goes on with this hash. Raises FutureRevision, Compacted."""
     revision = max(0, revision)
     if revision > keyspace.revision:
@@ -74,14 +75,10 @@ def hash_in_pieces(keyspace: Keyspace, revision: int = 0, begun: Begun | None = 
     revision = revision or keyspace.revision
     compact_revision = keyspace.compact_revision if begun is None else begun.compact_revision
     last, value = (bound(compact_revision), 0) if begun is None else (begun.last, begun.value)
-    held = main_of(last) - (begun is not None)
-    keyspace.hold(held)
-    try:
+    with ReadView(keyspace, main_of(last) - (begun is not None)):
         for records, has_more in keyspace.changes(last, revision):
             hashed = [part for record in records for part in (record[:12], record[FLAGS_AT:])]
             value = fast_crc32()(b"".join(hashed), value)
             if has_more:
                 yield
         return KvHash(value, compact_revision, revision)
-    finally:
-        keyspace.release(held)

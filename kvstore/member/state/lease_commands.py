@@ -6,28 +6,23 @@ As in apply.py a command either raises a StoreError before it changes anything, 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from kvstore import errors
 from kvstore.member.commands import Kind
 from kvstore.member.state import ranges
 from kvstore.member.state.deletions import Selection
 from kvstore.member.state.lessor import Lease, Lessor
-from kvstore.member.state.ranges import Pieces
 from kvstore.member.state.records import LEASE_KEYS, LEASES, SHORT_MAX, place_of_name
 from kvstore.member.state.tables import lease_place
 from kvstore.member.state.write_buffer import WriteBuffer
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, LeaseCheckpoint, LeaseExpire, LeaseRecord
 from kvstore.pb.readiness_pb2 import AnnounceResponse
+from kvstore.shared.scheduler import Job
 
 if TYPE_CHECKING:
-    from kvstore.member.state.apply import KeyCommands
-
-LEASES_AT_ONCE: Final = 100
-"""Of those that expire together, in one step: 1 ms."""
-DELETED_AT_ONCE: Final = 500
-"""A lease with more keys is left to deletions.py."""
+    from kvstore.member.state.key_commands import KeyCommands
 
 
 class LeaseCommands:
@@ -43,7 +38,7 @@ class LeaseCommands:
         self._write_buffer = write_buffer
         self._record = LeaseRecord()
 
-    def effects(self) -> dict[int, Callable[[bytes], bytes | Pieces[bytes]]]:
+    def effects(self) -> dict[int, Callable[[bytes], bytes | Job[bytes]]]:
         return {
             Kind.LEASE_GRANT: self._grant,
             Kind.LEASE_REVOKE: self._revoke,
@@ -72,10 +67,10 @@ class LeaseCommands:
         record.grant_index = lease.grant_index
         self._write_buffer.filling.operations[LEASES, lease_place(lease.id)] = record.SerializeToString()
 
-    def _revoke(self, payload: bytes) -> Pieces[bytes]:
+    def _revoke(self, payload: bytes) -> Job[bytes]:
         return self._end_lease(pb.LeaseRevokeRequest.FromString(payload).ID)
 
-    def _expire(self, payload: bytes) -> Pieces[bytes]:
+    def _expire(self, payload: bytes) -> Job[bytes]:
         """Revokes expired leases, the keys of each in one revision, as in etcd. Does nothing if the proposing leader's
         term has ended: its successor gave all leases more time."""
         request = LeaseExpire.FromString(payload)
@@ -83,12 +78,12 @@ class LeaseCommands:
             sessions = request.sessions or [0] * len(request.IDs)
             grants = request.grant_indexes or [0] * len(request.IDs)
             expired = zip(request.IDs, sessions, grants, strict=True)
-            for number, (lease_id, session, grant) in enumerate(expired, 1):
+            for lease_id, session, grant in expired:
                 lease = self._lessor.get(lease_id)
                 if lease is not None and lease.session == session and grant in (0, lease.grant_index):
                     yield from self._end_lease(lease_id)
                     self._keyspace.end()  # the next lease gets a revision of its own
-                if not number % LEASES_AT_ONCE or self._keyspace.has_read_much():
+                if self._keyspace.budget.should_yield():
                     yield
         return b""
 
@@ -106,13 +101,13 @@ class LeaseCommands:
                 self._store_lease(lease)
         return b""
 
-    def _end_lease(self, lease_id: int, reply: bytes = b"") -> Pieces[bytes]:
+    def _end_lease(self, lease_id: int, reply: bytes = b"") -> Job[bytes]:
         """Deletes the keys of the lease, removes it, and returns `reply`. Raises LeaseNotFound."""
         lease = self._lessor.get(lease_id)
         if lease is None:
             raise errors.LeaseNotFound
         place = lease_place(lease_id)
-        keys = sorted(lease.keys) if len(lease.keys) <= DELETED_AT_ONCE else []
+        keys = sorted(lease.keys) if len(lease.keys) <= self._keyspace.budget.items else []
         records = self._keyspace.newest(keys) if keys else []
         if len(records) < len(lease.keys):
             yield from self._keys.deletions.apply(Selection(lease=lease_id))
@@ -127,7 +122,7 @@ class LeaseCommands:
 
     # Instances
 
-    def _announce(self, payload: bytes) -> bytes | Pieces[bytes]:
+    def _announce(self, payload: bytes) -> bytes | Job[bytes]:
         """Creates the instance's lease and key in one revision, or gives an existing lease to the new stream. Writes no
         revision if the same instance returns within its grace period: routers need not hear of it."""
         request, lessor = Announce.FromString(payload), self._lessor
@@ -159,7 +154,7 @@ class LeaseCommands:
         """Whether the lease is that of the announced instance. It may have other keys, but no other instance."""
         return not lease.keys or request.key in lease.keys or lease.session == request.session
 
-    def _announce_end(self, payload: bytes) -> bytes | Pieces[bytes]:
+    def _announce_end(self, payload: bytes) -> bytes | Job[bytes]:
         """Ignored unless the ended stream still holds the lease."""
         request = AnnounceEnd.FromString(payload)
         lease = self._lessor.get(request.lease_id)
@@ -170,7 +165,7 @@ class LeaseCommands:
         self._store_lease(self._lessor.begin_grace(lease.id, request.grace_ms))
         return b""
 
-    def announce_without_space(self, payload: bytes) -> bytes | Pieces[bytes]:
+    def announce_without_space(self, payload: bytes) -> bytes | Job[bytes]:
         """The effect of an announcement while the alarm NOSPACE is on: only known instances are accepted."""
         if self._lessor.get(Announce.FromString(payload).lease_id) is None:
             raise errors.NoSpace

@@ -13,14 +13,17 @@ clock, so a lease granted while this member leads starts to run at the next sche
 from __future__ import annotations
 
 import heapq
-from array import array
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore import errors
-from kvstore.member.state.ranges import Pieces
-from kvstore.member.state.sorting import Sorted
+from kvstore.member.state.records import LEASE_KEYS, LEASES
+from kvstore.member.state.tables import ID, Tables
+from kvstore.pb.internal_pb2 import LeaseRecord
+from kvstore.shared.scheduler import Budget, Job, Scheduler, blocking_scheduler
+from kvstore.shared.sorting import Sorted
 
 NO_LEASE: Final = 0
 """renew() returns this in place of a TTL if there is no such lease."""
@@ -28,10 +31,6 @@ EXPIRED: Final = -1
 """renew() returns this for a lease that has expired and is not revoked yet: ask again later."""
 HAS_CHECKPOINT: Final = -2
 """renew() returns this for a lease whose checkpoint must be cleared first."""
-LEASES_AT_ONCE: Final = 250
-"""Whose time begins or comes up, in one iteration of the event loop: half a millisecond."""
-SORTED_AT_ONCE: Final = 400
-"""Leases, or keys of one: a fifth of a millisecond."""
 EXPIRE_AGAIN_S: Final = 3.0
 """A lease that tick() has returned and that still exists after this long is returned again."""
 STEP_SHARE: Final = 0.1
@@ -42,15 +41,12 @@ CHECKPOINTS_MAX: Final = 200
 CHECKPOINTS_PAUSE_S: Final = 0.02
 CHECKPOINTS_BESIDE_RENEWALS: Final = CHECKPOINTS_MAX // 10
 """The same while renewals clear checkpoints: each new one might be the next to be cleared."""
-SHARD_SHARES: Final = (8, 9, 10, 11, 12, 13, 14, 20)
-_SHARES: Final = sum(SHARD_SHARES)  # a prime, so that ids with a common step are spread too
 
 
 @dataclass(slots=True)
 class Lease:
     id: int
     ttl_ms: int
-    place: int = 0  # in LeaseTable.ids
     keys: dict[bytes, None] = field(default_factory=dict)
     """A dictionary, because the garbage collector does not visit it."""
     lowest: bytes = b""
@@ -73,53 +69,26 @@ class Lease:
         return (self.grace_ms or self.ttl_ms) / 1000
 
 
-def keys_in_order(lease: Lease) -> Pieces[Sorted]:
-    ordered, keys = Sorted(), tuple(lease.keys)  # the garbage collector visits it only once
-    for start in range(0, len(keys), SORTED_AT_ONCE):
-        if start:
+def keys_in_order(lease: Lease, budget: Budget) -> Job[Iterator[bytes]]:
+    ordered = Sorted(budget.bulk_items)
+    for keys in budget.batches(tuple(lease.keys)):  # the garbage collector visits a tuple only once
+        ordered.add([(key, key) for key in keys])
+        if budget.should_yield(len(keys)):
             yield
-        ordered.add([(key, key) for key in keys[start : start + SORTED_AT_ONCE]])
-    return ordered
-
-
-class LeaseTable:
-    """Leases by id, in shards: a dictionary grows in one step, which takes over 10 ms at 175,000 entries."""
-
-    def __init__(self) -> None:
-        self._shards: list[dict[int, Lease]] = []
-        """By the remainder of an id. Each gets another share of the ids, so that they do not grow at the same time."""
-        for share in SHARD_SHARES:
-            self._shards += [{}] * share
-        self.ids: array[int] = array("q")
-        """In any order, to be copied at once. Those of dictionaries take 15 ms for 100,000."""
-
-    def get(self, lease_id: int) -> Lease | None:
-        return self._shards[lease_id % _SHARES].get(lease_id)
-
-    def __getitem__(self, lease_id: int) -> Lease:
-        return self._shards[lease_id % _SHARES][lease_id]
-
-    def add(self, lease: Lease) -> None:
-        self._shards[lease.id % _SHARES][lease.id] = lease
-        lease.place = len(self.ids)
-        self.ids.append(lease.id)
-
-    def pop(self, lease_id: int) -> Lease | None:
-        lease = self._shards[lease_id % _SHARES].pop(lease_id, None)
-        if lease is not None and (last := self.ids.pop()) != lease_id:
-            self.ids[lease.place], self[last].place = last, lease.place
-        return lease
+    return ordered.items()
 
 
 class Lessor:
-    def __init__(self) -> None:
-        self._leases = LeaseTable()
+    """The table of leases, and on the leader their deadlines."""
+
+    def __init__(self, scheduler: Scheduler | None = None) -> None:
+        self._scheduler = scheduler or blocking_scheduler()
+        self._budget = self._scheduler.budget
+        self._leases: dict[int, Lease] = {}
         self._heap: list[tuple[float, int]] = []
         self.unscheduled: list[int] = []  # on the leader: leases that schedule() will give a deadline
-        self._former: list[list[tuple[float, int]]] = []
-        """Heaps of earlier terms. To free one at once would take long."""
         self.leading = False
-        self._starting: array[int] | None = None
+        self._starting: list[int] | None = None
         """While this member becomes leader: those that have no deadline yet."""
         self._checkpoints = LeaseCheckpoints(self._leases.get)
 
@@ -132,13 +101,13 @@ class Lessor:
         if self.exists(lease_id):
             raise errors.LeaseExists
         lease = Lease(lease_id, ttl_ms)
-        self._leases.add(lease)
+        self._leases[lease_id] = lease
         self._restart_clock(lease)
         return lease
 
     def revoke(self, lease_id: int) -> Lease:
         """Removes and returns the lease. The caller must delete its keys. Raises LeaseNotFound."""
-        lease = self._leases.pop(lease_id)
+        lease = self._leases.pop(lease_id, None)
         if lease is None:
             raise errors.LeaseNotFound
         return lease
@@ -177,10 +146,10 @@ class Lessor:
             lease.keys.pop(key, None)
 
     def __len__(self) -> int:
-        return len(self._leases.ids)
+        return len(self._leases)
 
     def exists(self, lease_id: int) -> bool:
-        return self._leases.get(lease_id) is not None
+        return lease_id in self._leases
 
     def get(self, lease_id: int) -> Lease | None:
         return self._leases.get(lease_id)
@@ -191,29 +160,19 @@ class Lessor:
         return [] if lease is None else sorted(lease.keys)
 
     def leases(self) -> list[int]:
-        return sorted(self._leases.ids)
+        return sorted(self._leases)
 
-    def by_expiry(self, now: float) -> Pieces[Sorted]:
-        """Every lease, the first to expire first. In order of ids where this member does not lead and keeps no time."""
+    def by_expiry(self, now: float) -> Job[Iterator[Lease]]:
+        """Returns every lease, the first to expire first. A follower has no deadlines, and orders them by id."""
         if self.leading:
             self.schedule(now)
-        ordered, forever, leading = Sorted(), float("inf"), self.leading
-        ids = self._leases.ids[:]
-        for start in range(0, len(ids), SORTED_AT_ONCE):
-            if start:
+        ordered, leading = Sorted(self._budget.bulk_items), self.leading
+        for ids in self._budget.batches(tuple(self._leases)):
+            leases = filter(None, map(self._leases.get, ids))
+            ordered.add([(((leading and lease.deadline) or math.inf, lease.id), lease) for lease in leases])
+            if self._budget.should_yield(len(ids)):
                 yield
-            found = [
-                lease
-                for lease_id in ids[start : start + SORTED_AT_ONCE]
-                if (lease := self._leases.get(lease_id))
-            ]
-            ordered.add(
-                [
-                    ((lease.deadline if leading and lease.deadline else forever, lease.id), lease)
-                    for lease in found
-                ]
-            )
-        return ordered
+        return ordered.items()
 
     # The leader's clock
 
@@ -222,9 +181,9 @@ class Lessor:
         some are left for the next call."""
         if self._starting is None:
             self.demote()
-            self._starting = self._leases.ids[:]
-        some = self._starting[-LEASES_AT_ONCE:]
-        del self._starting[-LEASES_AT_ONCE:]
+            self._starting = list(self._leases)
+        some = self._starting[-self._budget.items :]
+        del self._starting[-self._budget.items :]
         for lease in filter(None, map(self._leases.get, some)):
             left_s = min(lease.span_s, lease.remaining_ms / 1000) if lease.remaining_ms else lease.span_s
             lease.deadline = lease.queued = now + left_s
@@ -240,24 +199,13 @@ class Lessor:
     def demote(self) -> None:
         """This member does not lead any more: leases do not expire here."""
         self.leading, self._starting = False, None
-        self._former += self._heap, self._checkpoints.heap
+        self._scheduler.free([self._heap, self._checkpoints.heap])
         self._heap, self._checkpoints.heap = [], []
         self.unscheduled = []
 
-    def free_some(self) -> None:
-        """To be called regularly, also while this member does not lead."""
-        if self._former:
-            del self._former[-1][-LEASES_AT_ONCE:]
-            if not self._former[-1]:
-                self._former.pop()
-
-    def discard(self) -> Pieces[None]:
-        """Frees the leases, when a snapshot has replaced them."""
-        ids = self._leases.ids
-        while ids:
-            self._leases.pop(ids[-1])
-            if not len(ids) % SORTED_AT_ONCE:
-                yield
+    def discard(self) -> None:
+        """Frees the leases, after a snapshot has replaced them."""
+        self._scheduler.free([self._leases])
 
     def schedule(self, now: float) -> None:
         """Sets the deadline of leases that were granted, claimed or began their grace period since the last call."""
@@ -297,7 +245,7 @@ class Lessor:
         self.schedule(now)
         due: list[int] = []
         heap = self._heap
-        for _ in range(LEASES_AT_ONCE):
+        for _ in range(self._budget.items):
             if not heap or heap[0][0] > now:
                 break
             came_up, lease_id = heap[0]
@@ -435,3 +383,21 @@ def _due(lease: Lease) -> float | None:
         step_s = max(lease.ttl_ms / 1000 * STEP_SHARE, STEP_MIN_S)
         left_s = (lease.checkpoint_ms or lease.ttl_ms) / 1000 - step_s
     return lease.deadline - left_s if left_s > 0 else None
+
+
+def load_leases(store: Tables, scheduler: Scheduler) -> Job[Lessor]:
+    """Reads the leases from a database, which must not change meanwhile."""
+    lessor = Lessor(scheduler)
+    for _, value in store.table(LEASES):
+        record = LeaseRecord.FromString(value)
+        lease = lessor.grant(record.ID, record.ttl_ms)
+        lease.session, lease.grace_ms = record.session, record.grace_ms
+        lease.remaining_ms, lease.grant_index = record.remaining_ms, record.grant_index
+        if scheduler.budget.should_yield():
+            yield
+    for place, long_key in store.table(LEASE_KEYS):
+        lease_id = int.from_bytes(place[: ID.size], "big", signed=True)
+        lessor.attach(lease_id, long_key or place[ID.size :])
+        if scheduler.budget.should_yield():
+            yield
+    return lessor

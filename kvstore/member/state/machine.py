@@ -15,8 +15,7 @@ Everything except snapshot_to() runs on the event loop's thread. Invariants (DES
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Sequence
-from functools import partial
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 import lmdb
@@ -27,21 +26,26 @@ from kvstore.member.state.apply import Applier, Outcome
 from kvstore.member.state.auth import AuthStore
 from kvstore.member.state.backend import DATABASE, BackendOptions, CallSoon, Failed, OpenBackend, open_backend
 from kvstore.member.state.change_log import ChangeLogLimits
-from kvstore.member.state.compaction import CallLater, Compaction, Compactor
+from kvstore.member.state.cluster import Cluster
+from kvstore.member.state.compaction import Compaction
 from kvstore.member.state.deletions import Deletions
-from kvstore.member.state.kv_hash import KvHash, hash_in_pieces
-from kvstore.member.state.lessor import Lessor
+from kvstore.member.state.housekeeping import CallLater, Housekeeping
+from kvstore.member.state.kv_hash import KvHash, hash_versions
+from kvstore.member.state.lessor import Lessor, load_leases
 from kvstore.member.state.meters import StateMeter
 from kvstore.member.state.mvcc import Deleted, Keyspace
 from kvstore.member.state.quotas import Quotas
-from kvstore.member.state.records import ALARMS, MEMBERS, META, QUOTAS
+from kvstore.member.state.read_view import ReadView
+from kvstore.member.state.records import ALARMS, META, QUOTAS
+from kvstore.member.state.space import Space
 from kvstore.member.state.storage import Replacement, Storage
 from kvstore.member.state.storage_process import META_BYTES
 from kvstore.member.state.watch_hub import LargeDeletion, WatchHub
-from kvstore.member.state.write_buffer import FLUSH_BYTES, JITTER_MIN, MemTable, Space
+from kvstore.member.state.write_buffer import FLUSH_BYTES, MemTable
 from kvstore.pb.etcdserverpb_pb2 import AlarmType, RangeRequest, TxnRequest
 from kvstore.pb.internal_pb2 import MemberRecord
 from kvstore.shared.memory_budget import MemoryBudget
+from kvstore.shared.scheduler import Job, Scheduler, blocking_scheduler, run_to_end
 
 MAP_BYTES: Final = 64 << 30
 REPLACED: Final = ".damaged"
@@ -84,11 +88,17 @@ def _never_soon(call: Callable[[], None]) -> None:
     on the storage thread."""
 
 
+def _no_jitter(low: float, high: float) -> float:
+    return high
+
+
 def _raise(problem: Exception) -> None:
     raise problem
 
 
 class StateMachine:
+    """Owns the parts of the replicated state: applies log entries to them, loads them and replaces them."""
+
     def __init__(
         self,
         directory: str,
@@ -105,7 +115,8 @@ class StateMachine:
         call_later: CallLater | None = None,
         opener: OpenBackend = open_backend,
         memory_bytes: int = 1 << 40,
-        uniform: Callable[[float, float], float] = max,
+        uniform: Callable[[float, float], float] = _no_jitter,
+        scheduler: Scheduler | None = None,
         change_log: ChangeLogLimits = ChangeLogLimits(),  # noqa: B008  a frozen value
     ) -> None:
         """Opens or creates the state in an existing directory. Blocks for the start of the storage process.
@@ -117,6 +128,7 @@ class StateMachine:
         wake: requests a turn(). call_later(seconds, call): with it and `now` the rate of compactions is
         limited; else each turn does a slice. opener: opens the database; simulations have their own. memory_bytes: that
         the member may use; with little, changes are stored sooner. uniform: as of Random, for the jitter of commits.
+        scheduler: runs long work, and has the budget of a step; by default jobs run to their end immediately.
         """
         if backend not in ("lmdb", "sync"):
             raise ValueError(f"backend is 'lmdb' or 'sync', not {backend!r}")
@@ -141,7 +153,8 @@ class StateMachine:
         self._compared_index = 0
         self._last_term = 0  # of which on_leases() knows
         self.meter = StateMeter()
-        self.space = Space(quota_bytes, int(map_bytes * CEILING_SHARE))
+        self.scheduler = scheduler or blocking_scheduler()
+        self.space = Space(quota_bytes, int(map_bytes * CEILING_SHARE), self._unflushed_bytes)
         self.storage = Storage(
             directory,
             BackendOptions(
@@ -150,6 +163,7 @@ class StateMachine:
             opener=opener,
             call_soon=call_soon_threadsafe,
             meter=self.meter,
+            scheduler=self.scheduler,
             on_seal=self._add_position,
             on_committed=self._committed,
             on_failure=self._storage_failed,
@@ -157,34 +171,39 @@ class StateMachine:
             change_log=change_log,
         )
         self._now = now
-        self._uniform = uniform
         self._seal_bytes = MemoryBudget(memory_bytes).commit
         self._broken = False
         """Applying an entry or the storage has failed: nothing more is applied or stored."""
         self._apply_seconds = 0.0
         """For the current entry so far."""
-        self.db_size = 0
-        self.stored_bytes = 0
-        """What the data take in the database's file, and so in a snapshot."""
         self.freed_revision = 0
         """Superseded versions are removed up to here in LMDB, and the space they took is free."""
-        self._compactor = Compactor(self.meter, now=now, call_later=call_later, wake=self._wake)
+        self._housekeeping = Housekeeping(
+            self.storage,
+            self.scheduler.budget.items,
+            now=now,
+            call_later=call_later,
+            wake=self._wake,
+            uniform=uniform,
+        )
         self.storage.open()
         try:
             self._load()
         except lmdb.Error:
             self.storage.close()
             raise
-        self.hub = WatchHub(self.keyspace, listening=self._listen, wake=self._wake)
+        self.hub = WatchHub(
+            self.keyspace, listening=self._listen, wake=self._wake, budget=self.scheduler.budget
+        )
 
     # Applying
 
-    def apply(self, index: int, term: int, data: bytes, own: bool | None = None) -> list[Outcome] | None:
+    def apply(self, index: int, term: int, data: bytes) -> list[Outcome] | None:
         """Applies one committed entry. b"" only increases the applied index.
 
         Returns the outcomes of the commands in order, or None if the entry or its batch (commands.py) was applied
         before. A large entry takes several calls: None, with the applied index still below the entry's, means that
-        more of it remains. Others may read in between. own: not used here; the driver passes it to all machines.
+        more of it remains. Others may read in between.
         """
         if index <= self.applied_index:
             return None
@@ -213,7 +232,7 @@ class StateMachine:
         if outcomes is None:
             self.keyspace.suspend()
             self._write_buffer.is_partial = True
-            self._write_buffer.split()
+            self._write_buffer.split(8 * self.scheduler.budget.bulk_items)
         else:
             self._write_buffer.is_partial = False
             self._applier.log_authors()
@@ -235,24 +254,13 @@ class StateMachine:
             return
         if self._broken:
             raise RuntimeError("the state machine has failed, and applies no further entries")
-        operations = self._write_buffer.filling.operations
-        self._write_buffer.is_urgent = True
-        for record in added:
-            self._record_level_of(record)
-            member_id = record.member.ID
-            if member_id not in self.removed:
-                self.members[member_id] = record
-                operations[MEMBERS, tables.ID.pack(member_id)] = record.SerializeToString()
-        for member_id in sorted(self.members.keys() - set(members)):
-            del self.members[member_id]
-            self.removed.add(member_id)
-            operations[MEMBERS, tables.ID.pack(member_id)] = None
-            operations[META, tables.removed_key(member_id)] = b""
-        self.conf = operations[META, tables.CONF_KEY] = conf
+        self.store_soon()
+        self._record_level_of(added)
+        self.cluster.reconfigure(conf, members, added, self._write_buffer.filling)
         self._applied(index, term)
 
-    def _record_level_of(self, record: MemberRecord) -> None:
-        if record.read_only:
+    def _record_level_of(self, records: Iterable[MemberRecord]) -> None:
+        if any(record.read_only for record in records):
             self._applier.record_level(READ_ONLY_LEVEL)
 
     @property
@@ -282,36 +290,11 @@ class StateMachine:
         if self.lessor.unscheduled or self.applied_term != self._last_term:
             self._last_term = self.applied_term
             self.on_leases()
-        # A revision that is written in part is no watcher's yet.
+        # Do not deliver a partially applied revision.
         more = not (self.hub.is_idle or self.keyspace.changing) and self.hub.turn()
         if not (self.deletions.is_idle or self.keyspace.changing):
             more = self.deletions.turn(0.0 if self._now is None else self._now()) or more
-        if self.keyspace.garbage:
-            self.keyspace.garbage.pop()
-        if self.keyspace.garbage or self.storage.has_much_to_free:
-            more = True
-        compaction, write_buffer = self._compaction, self._write_buffer
-        if compaction.done or write_buffer.is_partial:
-            self._store_if_due()
-            return more
-        compactor, keyspace = self._compactor, self.keyspace
-        compactor.run_slice(
-            compaction, self.storage.reader, keyspace.removable_revision, write_buffer.filling
-        )
-        if compaction.done:
-            # The space it frees counts once this is in LMDB, even if the last slice removed nothing.
-            write_buffer.filling.applied_index = self.applied_index
-            self.store_soon()
-        self._store_if_due(urgent=not compaction.done)
-        return compactor.needs_turn(compaction, keyspace.removable_revision, write_buffer.filling) or more
-
-    def _store_if_due(self, *, urgent: bool = False) -> None:
-        storage, now = self.storage, self._now
-        if storage.spent:
-            storage.free_some()
-        if not storage.is_committing and self._write_buffer.is_due(None if now is None else now(), urgent):
-            storage.flush()
-            self._write_buffer.jitter = self._uniform(JITTER_MIN, 1.0)
+        return self._housekeeping.step(self.keyspace, self._compaction, self.applied_index) or more
 
     def store_soon(self) -> None:
         """Flushes to LMDB within URGENT_FLUSH_AFTER_S (write_buffer.py)."""
@@ -342,20 +325,16 @@ class StateMachine:
         meter.read(meter.clock() - began, True, key, b"")
         return answer
 
-    def in_pieces(self, request: RangeRequest | TxnRequest) -> ranges.Pieces[tuple[int, ranges.Parts]]:
-        """Answers a range, or a transaction with ranges only, a few milliseconds at a time. The result is (the
-        revision when it began, response without header)."""
+    def read(self, request: RangeRequest | TxnRequest) -> Job[tuple[int, ranges.Parts]]:
+        """Answers a range or a read-only transaction. Returns the revision at its start, and the response."""
+        keyspace, revision = self.keyspace, self.revision
         if isinstance(request, RangeRequest):
-            return ranges.in_pieces(self.keyspace, request)
-        return txn.read_only(self.keyspace, request)
+            return revision, (yield from ranges.read(keyspace, request))
+        return revision, (yield from txn.read_only(keyspace, request))
 
-    def hash_kv(self, revision: int = 0) -> KvHash:
-        """revision 0: the current one. Blocks: members use hash_in_pieces()."""
-        return ranges.finish(hash_in_pieces(self.keyspace, revision))
-
-    def hash_for_client(self, revision: int = 0) -> ranges.Pieces[KvHash]:
-        """As hash_in_pieces(), but a compaction to this revision changes nothing."""
-        return hash_in_pieces(self.keyspace, revision, self._compaction.hashes.get(revision or self.revision))
+    def hash_for_client(self, revision: int = 0) -> Job[KvHash]:
+        """As hash_versions(), but a compaction to this revision changes nothing."""
+        return hash_versions(self.keyspace, revision, self._compaction.hashes.get(revision or self.revision))
 
     @property
     def revision(self) -> int:
@@ -364,15 +343,6 @@ class StateMachine:
     @property
     def compact_revision(self) -> int:
         return self.keyspace.compact_revision
-
-    def below_level(self, level: int) -> list[int]:
-        """Ids of the members that do not know all commands of this level. Members that have never started are not
-        counted: if one has an older version, it stops at the first unknown command."""
-        return [
-            member_id
-            for member_id, record in sorted(self.members.items())
-            if record.data_id and record.level < level
-        ]
 
     @property
     def physical_compact_revision(self) -> int:
@@ -389,28 +359,17 @@ class StateMachine:
         return 0 if self._write_buffer.is_partial else self._write_buffer.byte_count
 
     @property
+    def db_size(self) -> int:
+        return self.space.db_size
+
+    @property
+    def db_size_in_use(self) -> int:
+        return self.space.db_size_in_use
+
+    @property
     def reader_count(self) -> int:
         """Open read transactions, including those of other processes."""
         return int(self.storage.reader.env.info()["num_readers"])
-
-    def _measure_file(self) -> None:
-        """Sets the sizes that users compare with the quota. As in etcd, db_size only grows until Defragment."""
-        self.db_size_in_use, self.stored_bytes = self.storage.reader.sizes()
-        self.db_size = max(self.db_size, self.db_size_in_use)
-        self.measure_space()
-
-    def defragmented(self) -> None:
-        self.db_size = self.db_size_in_use
-
-    def measure_space(self) -> None:
-        waiting = self._write_buffer.record_bytes
-        self.space.measured(self.db_size_in_use + waiting, self.stored_bytes + 2 * waiting)
-
-    @property
-    def over_quota(self) -> bool:
-        """Whether writes that take space are refused, because the quota is reached or the alarm NOSPACE is on."""
-        self.measure_space()
-        return self.space.alarmed or self.space.used >= self.space.quota
 
     # Storing
 
@@ -465,7 +424,7 @@ class StateMachine:
     def switch_to(self, snapshot: Replacement, leases: Lessor | None = None) -> Callable[[], None]:
         """Replaces the state by that of an opened snapshot. Watchers continue where they were. Leases have no deadline
         until the next promote(). Returns a function that closes the former database; it blocks, and may be called in a
-        thread. leases: the snapshot's, if the caller has read them in pieces (tables.py)."""
+        thread. leases: the snapshot's, if the caller has loaded them in a job."""
         revision_before, began = self.keyspace.revision, self.meter.clock()
         close_former = self.storage.switch_to(snapshot)
         self._broken = False
@@ -496,15 +455,14 @@ class StateMachine:
             compact_revision=applied.compact_revision,
             key_count=tables.load_key_count(reader),
             meter=self.meter,
+            scheduler=self.scheduler,
         )
         self._compaction = Compaction(target=applied.compact_revision, progress=applied.compacted_to)
         self.freed_revision = applied.compacted_to
         self._batches = tables.load_batches(reader)
         self._apply_seconds = 0.0
-        self.lessor = tables.load_leases(reader) if leases is None else leases
-        self.members = tables.load_members(reader)
-        self.removed = tables.load_removed(reader)
-        self.conf = reader.get(META, tables.CONF_KEY) or b""
+        self.lessor = run_to_end(load_leases(reader, self.scheduler)) if leases is None else leases
+        self.cluster = Cluster(reader)
         self.alarms = tables.load_alarms(reader)
         self.auth.load(reader)
         self.quotas.load(reader)
@@ -515,7 +473,7 @@ class StateMachine:
             self._write_buffer,
             self.lessor,
             self.deletions,
-            self.members,
+            self.cluster.members,
             self.alarms,
             self._compaction,
             self.auth,
@@ -523,10 +481,9 @@ class StateMachine:
             self.space,
             level,
         )
-        for record in self.members.values():  # added by a version that did not record it
-            self._record_level_of(record)
-        self.db_size = 0
-        self._measure_file()
+        self._record_level_of(self.cluster.members.values())  # added by a version that did not record it
+        self.space.db_size = 0
+        self.space.file_measured(*self.storage.reader.sizes())
 
     def _applied(self, index: int, term: int) -> None:
         self.applied_index, self.applied_term = index, term
@@ -569,7 +526,7 @@ class StateMachine:
             self._compared_index = 0
             if self.on_compared is not None:
                 self.on_compared(self.durable_index, tables.comparable_sums(self.storage.reader))
-        self._measure_file()
+        self.space.file_measured(*self.storage.reader.sizes())
         if self.on_durable is not None:
             self.on_durable(self.durable_index)
         if not self._compaction.done or self._write_buffer.memtables[0] is not self._write_buffer.filling:
@@ -602,16 +559,18 @@ class StateMachine:
         self._broken = True
         self._on_failure(problem)
 
+    def _unflushed_bytes(self) -> int:
+        return self._write_buffer.record_bytes
+
     def _wake(self) -> None:
         self.wake()
 
     def _deleted(self, deleted: Deleted) -> None:
         keyspace = self.keyspace
         if self.hub.listening:
-            keyspace.hold(deleted.revision - 1)
-            records, release = keyspace.tombstones(deleted), partial(keyspace.release, deleted.revision - 1)
+            view, records = ReadView(keyspace, deleted.revision - 1), keyspace.tombstones(deleted)
             self.hub.deleted(
-                LargeDeletion(deleted.revision, deleted.keys, records, keyspace.replaced_by, release)
+                LargeDeletion(deleted.revision, deleted.keys, records, keyspace.replaced_by, view.close)
             )
 
     def _listen(self, wanted: bool) -> None:

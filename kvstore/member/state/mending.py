@@ -25,6 +25,7 @@ from kvstore.member.state.checksums import (
     with_check,
 )
 from kvstore.member.state.records import (
+    BATCH_RECORDS,
     CHANGES,
     CHECKS,
     FLAGS_AT,
@@ -43,7 +44,6 @@ from kvstore.member.state.tables import APPLIED, APPLIED_KEY, Applied, attachmen
 from kvstore.pb.mvccpb_pb2 import KeyValue
 
 MAP_BYTES: Final = 1 << 40
-AT_ONCE: Final = 5_000
 MADE_AGAIN: Final = {HISTORY, KEYS, LEASE_KEYS}
 
 
@@ -143,7 +143,7 @@ def _compact(txn: Any, tables: list[Any]) -> tuple[int, int]:
 
 def _newest_of_history(txn: Any, tables: list[Any]) -> int:
     total, items = 0, txn.cursor(tables[HISTORY]).iternext()
-    while some := [own + rest for own, rest in islice(items, AT_ONCE)]:
+    while some := [own + rest for own, rest in islice(items, BATCH_RECORDS)]:
         total += store_latest(txn, tables[KEYS], {key_of(record): with_check(record) for record in some}, {})
     return total
 

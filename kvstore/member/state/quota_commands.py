@@ -10,11 +10,10 @@ from collections.abc import Callable
 
 from kvstore import errors
 from kvstore.member.commands import Kind
-from kvstore.member.state import ranges
 from kvstore.member.state.key_ranges import prefix_range
-from kvstore.member.state.mvcc import CHANGES_AT_ONCE, Keyspace
+from kvstore.member.state.mvcc import Keyspace
 from kvstore.member.state.quotas import PREFIX_BYTES_MAX, QUOTAS_MAX, Quota, Quotas, pair_size
-from kvstore.member.state.ranges import Pieces
+from kvstore.member.state.read_view import ReadView
 from kvstore.member.state.records import QUOTAS, bound, key_of
 from kvstore.member.state.write_buffer import WriteBuffer
 from kvstore.pb.internal_pb2 import QuotaCount
@@ -24,6 +23,7 @@ from kvstore.pb.quota_pb2 import (
     QuotaSetRequest,
     QuotaSetResponse,
 )
+from kvstore.shared.scheduler import Job
 
 
 class QuotaCommands:
@@ -32,10 +32,10 @@ class QuotaCommands:
         self._keyspace = keyspace
         self._write_buffer = write_buffer
 
-    def effects(self) -> dict[int, Callable[[bytes], bytes | Pieces[bytes]]]:
+    def effects(self) -> dict[int, Callable[[bytes], bytes | Job[bytes]]]:
         return {Kind.QUOTA_SET: self._set, Kind.QUOTA_REMOVE: self._remove}
 
-    def _set(self, payload: bytes) -> bytes | Pieces[bytes]:
+    def _set(self, payload: bytes) -> bytes | Job[bytes]:
         request, quotas = QuotaSetRequest.FromString(payload), self._quotas
         check_prefix(request.prefix)
         known = quotas.get(request.prefix)
@@ -52,7 +52,7 @@ class QuotaCommands:
             return self._count_and_set(quota, limits, QuotaCount.FromString(payload))
         return self._set_limits(quota, limits)
 
-    def _count_and_set(self, quota: Quota, limits: list[int], counted: QuotaCount) -> Pieces[bytes]:
+    def _count_and_set(self, quota: Quota, limits: list[int], counted: QuotaCount) -> Job[bytes]:
         keyspace, prefix = self._keyspace, quota.prefix
         if counted.revision and counted.revision >= keyspace.compact_revision:
             yield from _add_changes(keyspace, prefix, counted)
@@ -89,35 +89,28 @@ def check_prefix(prefix: bytes) -> None:
         raise errors.InvalidQuota(f"a quota's prefix has at most {PREFIX_BYTES_MAX} bytes, not {len(prefix)}")
 
 
-def count(keyspace: Keyspace, prefix: bytes) -> Pieces[QuotaCount]:
+def count(keyspace: Keyspace, prefix: bytes) -> Job[QuotaCount]:
     """Visits each key under a prefix."""
-    counted, revision = QuotaCount(revision=keyspace.revision), keyspace.revision
-    at, end = prefix_range(prefix)
-    keyspace.hold(revision)
-    try:
-        while True:
-            now = ranges.past(keyspace, revision)
-            fields, rest = keyspace.first_fields(at, end, 0, now, ranges.PARSED_PIECE)
-            counted.keys += len(fields) // 2
-            counted.bytes += sum(map(pair_size, fields[1::2]))
-            if rest is None:
-                return counted
-            at = rest
-            yield
-    finally:
-        keyspace.release(revision)
+    counted = QuotaCount(revision=keyspace.revision)
+    with ReadView(keyspace, keyspace.revision) as view:
+        for page in view.pages(*prefix_range(prefix)):
+            counted.keys += page.count
+            counted.bytes += sum(map(pair_size, page.encoded_pairs))
+            if page.has_more:
+                yield
+    return counted
 
 
-def _add_changes(keyspace: Keyspace, prefix: bytes, counted: QuotaCount) -> Pieces[None]:
+def _add_changes(keyspace: Keyspace, prefix: bytes, counted: QuotaCount) -> Job[None]:
     """Brings what was counted at an earlier revision up to date."""
     changed: dict[bytes, None] = {}
     revision = counted.revision
     for records, _ in keyspace.changes(bound(revision), keyspace.revision):
         changed |= dict.fromkeys(key for key in map(key_of, records) if key.startswith(prefix))
         yield
-    for number, key in enumerate(changed, 1):
+    for key in changed:
         before, after = keyspace.get(key, revision), keyspace.get(key)
         counted.keys += (after is not None) - (before is not None)
         counted.bytes += pair_size(after) - pair_size(before)
-        if not number % CHANGES_AT_ONCE or keyspace.has_read_much():
+        if keyspace.budget.should_yield():
             yield

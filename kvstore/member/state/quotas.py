@@ -26,13 +26,12 @@ from kvstore.pb.quota_pb2 import PrefixQuota
 
 if TYPE_CHECKING:
     from kvstore.member.state.mvcc import Keyspace
-    from kvstore.member.state.ranges import Pieces
     from kvstore.member.state.tables import Tables
+    from kvstore.shared.scheduler import Job
 
 PREFIX_BYTES_MAX: Final = 500
 """Just below LMDB's limit. Keys themselves may be longer."""
 QUOTAS_MAX: Final = 10_000
-VISITED_AT_ONCE: Final = 300
 LIMITS: Final = ("bytes", "keys", "qps")
 
 
@@ -189,7 +188,7 @@ class Quotas:
             _refuse(quota, quota.exceeded(keys, size))
             quota = quota.outer
 
-    def admit_txn(self, keyspace: Keyspace, steps: Sequence[tuple[str, Any]]) -> Pieces[None]:
+    def admit_txn(self, keyspace: Keyspace, steps: Sequence[tuple[str, Any]]) -> Job[None]:
         """steps: (name, request) of each operation. Only the result of the transaction counts, so it may free space
         for its own puts. No two operations write the same key, except deletes (checks.py). Raises
         PrefixQuotaExceeded."""
@@ -197,7 +196,7 @@ class Quotas:
         for kind, put in steps:
             if kind == "request_put" and not put.ignore_value and self.innermost(put.key):
                 self._grow(grown, put.key, *growth(put.key, len(put.value), keyspace.current(put.key)))
-                if keyspace.has_read_much():
+                if keyspace.budget.should_yield():
                     yield
         if not any(self._by_prefix[prefix].exceeded(*grown[prefix]) for prefix in grown):
             return
@@ -227,7 +226,7 @@ def _doomed(
     for start, end in sorted(deleted, key=lambda each: each[0]):
         at: bytes | None = max(start, visited_to)
         while at is not None and (end is None or at < end):
-            keys, records, at = keyspace.existing(at, end, VISITED_AT_ONCE)
+            keys, records, at = keyspace.existing(at, end)
             yield keys, records
         if end is None:
             return

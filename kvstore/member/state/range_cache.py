@@ -47,7 +47,7 @@ class _Kept:
             rest = self.keys[high - 1] + b"\0"
         elif not is_complete:
             return None
-        if self.kv_bytes > bounds.bytes_max or (bounds.keys_max and high - low > bounds.keys_max):
+        if self.kv_bytes > bounds.bytes_max or high - low > bounds.keys_max:
             return None
         return Pairs(self.keys[low:high], self.fields[2 * low : 2 * high], rest)
 

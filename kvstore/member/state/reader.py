@@ -9,7 +9,6 @@ Keys and their versions are checked when they are read (checksums.py). Reads of 
 from __future__ import annotations
 
 import struct
-import sys
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from functools import cache
@@ -242,7 +241,7 @@ class Reader:
         cursor = self._copying.cursor(self._keys)
         if not cursor.set_range(start):
             return pairs
-        visits, bytes_left = bounds.keys_max or sys.maxsize, bounds.bytes_max
+        visits, bytes_left = bounds.keys_max, bounds.bytes_max
         stored, batch = cursor.iternext(), _FIRST_BATCH
         while visits and (not limit or len(pairs.keys) < limit):
             wanted = min(batch, visits, limit - len(pairs.keys) if limit else batch)

@@ -43,6 +43,8 @@ SUB_MAX = 0xFFFF_FFFF
 PREVIOUS_AT, ANCHOR_AT, DEPTH_AT, FLAGS_AT, KV_AT = 12, 24, 36, 37, 38
 TOMBSTONE = 1
 ANCHOR_EVERY = 64
+BATCH_RECORDS = 500
+"""Records that a child process stores or checks with one call of LMDB. More would only take more memory."""
 DEPTH_AND_FLAGS = [[bytes((depth, flags)) for flags in (0, TOMBSTONE)] for depth in range(ANCHOR_EVERY)]
 _KEY_TAG = 0x0A
 

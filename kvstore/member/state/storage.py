@@ -20,7 +20,8 @@ from kvstore.member.state.meters import StateMeter
 from kvstore.member.state.records import LEASE_KEYS
 from kvstore.member.state.storage_process import COMMITS_A_MAP, encode_frame
 from kvstore.member.state.tables import attachment
-from kvstore.member.state.write_buffer import MemTable, WriteBuffer
+from kvstore.member.state.write_buffer import FLUSH_SIZE, MemTable, WriteBuffer
+from kvstore.shared.scheduler import Scheduler
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +43,7 @@ class Storage:
         opener: OpenBackend,
         call_soon: CallSoon,
         meter: StateMeter,
+        scheduler: Scheduler,
         on_seal: Callable[[MemTable], None],
         on_committed: Callable[[MemTable], None],
         on_failure: Failed,
@@ -55,6 +57,7 @@ class Storage:
         self._opener = opener
         self._call_soon = call_soon
         self._meter = meter
+        self._scheduler = scheduler
         self._on_seal = on_seal
         self._on_committed = on_committed
         self._on_failure = on_failure
@@ -120,7 +123,6 @@ class Storage:
         self.change_log = ChangeLog(self.reader, self.write_buffer, self._change_log_limits)
         self.is_committing = False
         self._committing_since = 0.0
-        self.spent: list[MemTable] = []  # committed memtables whose memory is not freed yet
 
     def close(self) -> None:
         """Drops what is in the write buffer. A commit that has begun is finished."""
@@ -133,15 +135,6 @@ class Storage:
         write_buffer = self.write_buffer
         is_last = write_buffer.memtables[0] is write_buffer.filling
         return is_last and write_buffer.filling.empty and not self.is_committing
-
-    @property
-    def has_much_to_free(self) -> bool:
-        return len(self.spent) > 1 or (bool(self.spent) and self.spent[0].tombstones is not None)
-
-    def free_some(self) -> None:
-        """Frees memory of committed memtables."""
-        if self.spent[0].free_some():
-            del self.spent[0]
 
     def flush(self) -> None:
         """Starts to commit the first memtable, unless a commit is under way."""
@@ -157,7 +150,8 @@ class Storage:
 
     def seal(self) -> None:
         """Closes the current memtable and starts another."""
-        self.change_log.remove_old(self.write_buffer.filling)
+        # Twice as many changes may expire as a memtable adds, so that the change log can shrink.
+        self.change_log.remove_old(self.write_buffer.filling, 2 * FLUSH_SIZE)
         self._on_seal(self.write_buffer.filling)
         self.write_buffer.seal()
 
@@ -166,8 +160,8 @@ class Storage:
         self._meter.commit_seconds.observe(self._meter.clock() - self._committing_since)
         self._renew_reader(number)
         spent = self.write_buffer.drop_first(number)
-        self.spent += spent
         self._on_committed(spent[-1])
+        self._scheduler.free([container for memtable in spent for container in memtable.containers()])
 
     def _renew_reader(self, number: int) -> None:
         """Now and then releases the memory of the pages that were read."""

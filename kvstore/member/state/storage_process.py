@@ -34,6 +34,7 @@ from kvstore.member.state.checksums import (
     sum_of_newest,
 )
 from kvstore.member.state.records import (
+    BATCH_RECORDS,
     CHECKS,
     HISTORY,
     KEYS,
@@ -60,8 +61,6 @@ OPERATION = struct.Struct(">BII")
 ABSENT = 0xFFFF_FFFF
 REPLY = struct.Struct(">BQI")
 SIZE = struct.Struct(">Q")
-STORED_AT_ONCE = 500
-"""Records: few, because each takes memory."""
 META_BYTES = 2 * 4096  # at least: LMDB's first two pages, which hold no data
 COMMITS_A_MAP = 8
 """After this many commits the database file is mapped again, which takes 0.1 ms. Otherwise all pages that were ever
@@ -276,8 +275,8 @@ def _store_history(
     at, total = HEAD.size + 4 * count, 0
     history, checks = txn.cursor(tables[HISTORY]), txn.cursor(tables[CHECKS])
     sizes = struct.unpack_from(f">{count}I", frame, HEAD.size)
-    for first in range(0, count, STORED_AT_ONCE):
-        some = sizes[first : first + STORED_AT_ONCE]
+    for first in range(0, count, BATCH_RECORDS):
+        some = sizes[first : first + BATCH_RECORDS]
         # One call for all of them takes a fraction of the time of slices.
         parts = struct.Struct("".join([f"12s{size - 12}s" for size in some])).unpack_from(frame, at)
         at += sum(some)
@@ -307,8 +306,8 @@ def store_latest(txn: Any, table: Any, latest: dict[bytes, bytes], gone: dict[by
             total += sum_of_newest([(place_of(key), latest[key])])
             buckets.setdefault(place_of(key), {})[key] = latest[key]
     cursor = txn.cursor(table)
-    for at in range(0, len(short), STORED_AT_ONCE):
-        keys = short[at : at + STORED_AT_ONCE]
+    for at in range(0, len(short), BATCH_RECORDS):
+        keys = short[at : at + BATCH_RECORDS]
         items = [(key, latest[key]) for key in keys]
         total += sum_of_newest(items) - sum_of_newest(cursor.getmulti(keys))
         cursor.putmulti(items)

@@ -30,21 +30,17 @@ from typing import Final, NamedTuple, Protocol
 from kvstore.member.commands import LEVEL, UnknownState
 from kvstore.member.state.checksums import APPLIED_KEY as APPLIED_KEY
 from kvstore.member.state.checksums import SUMS_KEY
-from kvstore.member.state.lessor import Lessor
-from kvstore.member.state.ranges import Pieces, finish
 from kvstore.member.state.records import (
     ALARMS,
     KEYS,
     LEASE_KEYS,
     LEASES,
-    MEMBERS,
     META,
     QUOTAS,
     SHORT_MAX,
     place_of_name,
 )
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember
-from kvstore.pb.internal_pb2 import LeaseRecord, MemberRecord
 
 BATCHES_PREFIX: Final = b"batches"
 batch_key = partial(struct.Struct(">7sQ").pack, BATCHES_PREFIX)
@@ -58,8 +54,6 @@ BATCH_MARK: Final = struct.Struct(">QQ")
 ALARM: Final = struct.Struct(">IQ")
 ID: Final = struct.Struct(">Q")
 _MASK: Final = (1 << 64) - 1
-LOADED_AT_ONCE: Final = 500
-"""Leases, or keys of them: 1 ms."""
 
 
 class Applied(NamedTuple):
@@ -115,36 +109,8 @@ def comparable_sums(store: Tables) -> bytes:
     return b"".join(stored[1 + 8 * number : 9 + 8 * number] for number in (KEYS, LEASES, LEASE_KEYS, QUOTAS))
 
 
-def load_removed(store: Tables) -> set[int]:
-    """Ids of removed members. They are never used again."""
-    keys = (key for key, _ in store.table(META) if key.startswith(REMOVED_PREFIX))
-    return {ID.unpack(key[len(REMOVED_PREFIX) :])[0] for key in keys}
-
-
 def removed_key(member_id: int) -> bytes:
     return REMOVED_PREFIX + ID.pack(member_id)
-
-
-def load_leases(store: Tables) -> Lessor:
-    return finish(leases_in_pieces(store))
-
-
-def leases_in_pieces(store: Tables) -> Pieces[Lessor]:
-    """The store must not change in between."""
-    lessor = Lessor()
-    for number, (_, value) in enumerate(store.table(LEASES), 1):
-        record = LeaseRecord.FromString(value)
-        lease = lessor.grant(record.ID, record.ttl_ms)
-        lease.session, lease.grace_ms = record.session, record.grace_ms
-        lease.remaining_ms, lease.grant_index = record.remaining_ms, record.grant_index
-        if not number % LOADED_AT_ONCE:
-            yield
-    for number, (place, long_key) in enumerate(store.table(LEASE_KEYS), 1):
-        lease_id = _signed(ID.unpack_from(place)[0])
-        lessor.attach(lease_id, long_key or place[ID.size :])
-        if not number % LOADED_AT_ONCE:
-            yield
-    return lessor
 
 
 def lease_place(lease_id: int) -> bytes:
@@ -156,10 +122,6 @@ def attachment(lease_id: int, key: bytes) -> tuple[bytes, bytes]:
     return place_of_name(lease_place(lease_id), key, SHORT_MAX), key if len(key) > SHORT_MAX else b""
 
 
-def load_members(store: Tables) -> dict[int, MemberRecord]:
-    return {ID.unpack(key)[0]: MemberRecord.FromString(value) for key, value in store.table(MEMBERS)}
-
-
 def load_alarms(store: Tables) -> list[AlarmMember]:
     """All alarms, ordered by type and member."""
     alarms = []
@@ -167,7 +129,3 @@ def load_alarms(store: Tables) -> list[AlarmMember]:
         kind, member_id = ALARM.unpack(key)
         alarms.append(AlarmMember(memberID=member_id, alarm=kind))
     return alarms
-
-
-def _signed(value: int) -> int:
-    return value - (1 << 64) if value >> 63 else value

@@ -21,12 +21,10 @@ from kvstore.member.state.records import (
     TOMBSTONE,
 )
 from kvstore.pb.mvccpb_pb2 import KeyValue
+from kvstore.shared.scheduler import Container
 
-BLOCK_KEYS: Final = 5_000
-"""A longer list would grow, and be freed, in too long a step."""
 KEY_OVERHEAD_BYTES: Final = 160
 """Memory for a key, besides its own bytes."""
-FREED_AT_ONCE: Final = 2_500
 _KEY, _MOD_REVISION = b"\x0a", b"\x18"
 _AFTER: Final = [DEPTH_AND_FLAGS[(depth + 1) % ANCHOR_EVERY][TOMBSTONE] for depth in range(ANCHOR_EVERY)]
 """The depth and flags of a tombstone, by the depth of the version before."""
@@ -64,7 +62,9 @@ class Block:
 class Tombstones:
     """append(), add() and discard() come before place(), reading after it. Then another thread may read too."""
 
-    def __init__(self) -> None:
+    def __init__(self, block_keys: int) -> None:
+        """Keys are kept in blocks of about `block_keys`, because a longer list could not grow within one step."""
+        self._block_keys = block_keys
         self.blocks = [Block()]
         self._fences = [b""]  # no key of a block is below its fence
         self._starts: list[int] = []  # how many keys are before each block
@@ -73,11 +73,10 @@ class Tombstones:
         self.lease_counts: dict[int, int] = {}  # lease -> how many of the keys it has
         self.revision = 0
         self.first = 0  # sub-revision
-        self.garbage: list[dict[bytes, None]] = []  # to be freed together with the keys
 
     def append(self, keys: list[bytes], records: list[bytes]) -> None:
         """keys: in order, and above all others. records: the newest of each, which are no tombstones."""
-        if keys and len(self.blocks[-1].keys) >= BLOCK_KEYS:
+        if keys and len(self.blocks[-1].keys) >= self._block_keys:
             self.blocks.append(Block())
             self._fences.append(keys[0])
         block = self.blocks[-1]
@@ -180,14 +179,14 @@ class Tombstones:
                 leases.update([(key, block.leases[key]) for key in some if key in block.leases])
         return keys, tombstones_of(keys, links, self.revision, self.first + start), leases
 
-    def free_some(self) -> bool:
-        """Frees some memory, because all at once would take too long. Returns whether none is left."""
-        if not self.garbage:
-            del self.blocks[-1:]
-            return not self.blocks
-        for _ in range(FREED_AT_ONCE):
-            if self.garbage and self.garbage[-1]:
-                self.garbage[-1].popitem()
-            else:
-                del self.garbage[-1:]
-        return False
+    def records(self, start: int) -> Iterator[bytes]:
+        """Yields the records from the tombstone with this index on."""
+        for block, before in zip(self.blocks, self._starts):
+            for at in range(max(0, start - before), len(block.keys)):
+                yield tombstones_of(
+                    [block.keys[at]], [block.links[at]], self.revision, self.first + before + at
+                )[0]
+
+    def containers(self) -> list[Container]:
+        """Returns what Scheduler.free() should empty."""
+        return [each for block in self.blocks for each in (block.keys, block.links, block.leases)]

@@ -4,20 +4,19 @@ All compares, including those of nested transactions, see the state before the t
 write, so a failing operation aborts the whole transaction without any effect. Ranges see the puts before them, at
 revision + 1. (etcd server/etcdserver/txn/txn.go)
 
-A transaction of a few single keys, which is the usual case, runs at once, and mostly without protobuf (protobuf.py).
-All others run in pieces.
+There are two executors. The fast path runs a transaction on a few single keys in one step, without protobuf. The
+general one is a job.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore import errors
 from kvstore.member.state import ranges
-from kvstore.member.state.compares import all_true, is_plain_true, is_true
+from kvstore.member.state.compares import all_true, is_plain_true
 from kvstore.member.state.key_ranges import key_range, overlap
 from kvstore.member.state.mvcc import Deleted, Keyspace
 from kvstore.member.state.protobuf import (
@@ -34,22 +33,22 @@ from kvstore.member.state.protobuf import (
     plain_operation,
     varint,
 )
-from kvstore.member.state.ranges import Parts, Pieces
+from kvstore.member.state.ranges import Parts
+from kvstore.member.state.read_view import ReadView
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, TxnRequest
+from kvstore.shared.scheduler import Job
 
 if TYPE_CHECKING:
-    from kvstore.member.state.apply import KeyCommands
+    from kvstore.member.state.key_commands import KeyCommands
 
 _HEADER, _EMPTY_HEADER = b"\x0a", b"\x0a\x00"
 _SUCCEEDED, _RESPONSES = b"\x10\x01", b"\x1a"
 _RANGE, _PUT, _DELETE, _TXN = b"\x0a", b"\x12", b"\x1a", b"\x22"
 _DELETED, _PREV_KVS = b"\x10", b"\x1a"
-RANGE_COST: Final = 16 << 10
-"""Counted for each range on top of the bytes of its reply, to limit how many are read in one event-loop iteration."""
-AT_ONCE_MAX: Final = 200
-"""Most operations that run in one iteration of the event loop: 2 ms."""
+JOINED_BYTES_MAX: Final = 2 << 20
+"""A larger response stays in parts, because only the member that answers needs a copy of it."""
 FEW: Final = 4
-"""Operations that may each meet a large value: gets, and puts under a quota."""
+"""The number of operations that may each read a large value within one step."""
 
 
 class LateRange(NamedTuple):
@@ -60,9 +59,9 @@ class LateRange(NamedTuple):
     """The revision that counts as the newest; None: that of the transaction."""
     header_revision: int
 
-    def in_pieces(self, keyspace: Keyspace, revision: int) -> Pieces[Parts]:
+    def read(self, keyspace: Keyspace, revision: int) -> Job[Parts]:
         now = revision if self.now is None else self.now
-        _, body = yield from ranges.in_pieces(keyspace, self.request, now)
+        body = yield from ranges.read(keyspace, self.request, now)
         return _response_in_parts(_RANGE, self.header_revision, body)
 
 
@@ -72,15 +71,14 @@ class LateDelete(NamedTuple):
     deleted: Deleted
     is_operation: bool  # of a transaction
 
-    def in_pieces(self, keyspace: Keyspace, revision: int) -> Pieces[Parts]:
-        body, size = [delete_response(self.deleted.size)], 0
+    def read(self, keyspace: Keyspace, revision: int) -> Job[Parts]:
+        body = [delete_response(self.deleted.size)]
         previous: list[bytes] = []
         for tombstone in keyspace.tombstones(self.deleted):
             previous.append(keyspace.replaced_by(tombstone))
-            size += len(previous[-1])
-            if len(previous) >= AT_ONCE_MAX or size >= ranges.PIECE.bytes_max:
+            if keyspace.budget.should_yield(1, len(previous[-1])):
                 body.append(delete_response(0, previous))
-                previous, size = [], 0
+                previous = []
                 yield
         body.append(delete_response(0, previous))
         return _response_in_parts(_DELETE, self.deleted.revision, body) if self.is_operation else body
@@ -101,10 +99,10 @@ class LateReply:
     def __init__(self) -> None:
         self.parts: list[bytes | LateRange | LateDelete | LateReply] = []
 
-    def body(self) -> bytes | LateReply:
-        """The encoded response if it is complete and small, else itself."""
+    def body(self, bytes_max: int) -> bytes | LateReply:
+        """The encoded response if it is complete and at most this large, else itself."""
         done = [part for part in self.parts if isinstance(part, bytes)]
-        is_small = len(done) == len(self.parts) and sum(map(len, done)) <= ranges.AT_ONCE_BYTES
+        is_small = len(done) == len(self.parts) and sum(map(len, done)) <= bytes_max
         return b"".join(done) if is_small else self
 
     def oldest(self, revision: int) -> int:
@@ -120,24 +118,21 @@ class LateReply:
                 oldest = min(oldest, asked if asked > 0 else revision if part.now is None else part.now)
         return oldest
 
-    def in_pieces(self, keyspace: Keyspace, revision: int) -> Pieces[Parts]:
-        """The encoded response. revision: that of the transaction. The oldest that is read must be held."""
+    def read(self, keyspace: Keyspace, revision: int) -> Job[Parts]:
+        """The encoded response. revision: that of the transaction. The oldest that is read must be pinned."""
         reply: Parts = []
-        size = 0  # of what was read in this iteration
         for part in self.parts:
             if isinstance(part, bytes):
                 reply.append(part)
                 continue
-            body = yield from part.in_pieces(keyspace, revision)
+            body = yield from part.read(keyspace, revision)
             reply += (
                 nested(_RESPONSES, nested(_TXN, [_EMPTY_HEADER, *body]))
                 if isinstance(part, LateReply)
                 else body
             )
-            size += sum(map(len, body)) + RANGE_COST
-            if size > ranges.PIECE.bytes_max:
+            if keyspace.budget.should_yield(1, sum(map(len, body))):
                 yield
-                size = 0
         return reply
 
 
@@ -158,16 +153,16 @@ class Path:
                 yield step
 
 
-def run(writer: KeyCommands, payload: bytes) -> bytes | Pieces[bytes | LateReply]:
+def run(writer: KeyCommands, payload: bytes) -> bytes | Job[bytes | LateReply]:
     """Runs an encoded TxnRequest. The result is the TxnResponse without its header. If it raises a StoreError, nothing
     was written."""
     try:
         return _run_plain(writer, payload)
     except NotPlain:
-        return _run(writer, TxnRequest.FromString(payload))
+        return _run_general(writer, TxnRequest.FromString(payload))
 
 
-def _run_plain(writer: KeyCommands, payload: bytes) -> bytes | Pieces[bytes | LateReply]:
+def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
     """run() without protobuf. Raises NotPlain before anything is written."""
     keyspace = writer.keyspace
     at, size = 0, len(payload)
@@ -177,7 +172,7 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes | Pieces[bytes | La
     while at < size and payload[at] == COMPARE:
         key, target, result, wanted, at = plain_compare(payload, at)
         if succeeded:
-            if compared and keyspace.bytes_left <= 0:
+            if compared and keyspace.budget.bytes_left <= 0:
                 raise NotPlain
             compared, latest = key, keyspace.current(key)
             succeeded = is_plain_true(latest, target, result, wanted)
@@ -193,99 +188,41 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes | Pieces[bytes | La
             leases.append(lease)
     if at < size:
         at = end_of_branch(payload, at, FAILURE)
-    if at != size or len(steps) > AT_ONCE_MAX:
+    if at != size or len(steps) > keyspace.budget.items:
         raise NotPlain
-    if len(steps) > FEW and keyspace.has_large_values() and [step[0] for step in steps].count(GET) > FEW:
+    if len(steps) > FEW and (
+        keyspace.store.has_large_values() or [step[0] for step in steps].count(GET) > FEW
+    ):
         raise NotPlain
     for lease in leases:
         if not writer.lease_exists(lease):
             raise errors.LeaseNotFound
     parts = [_SUCCEEDED] if succeeded else []
-    for number, (kind, key, value, lease) in enumerate(steps):
-        if number and keyspace.bytes_left <= 0:
-            return _rest(
-                keyspace, parts, [partial(_run_plain_step, writer, *each) for each in steps[number:]]
-            )
-        if kind == PUT:  # without a further call
+    keyspace.budget.charge(len(steps))
+    for kind, key, value, lease in steps:
+        if kind == PUT:
             writer.write_pair(key, value, lease, latest if key == compared else keyspace.current(key))
             parts.append(_response(_PUT, keyspace.read_revision, b""))
+        elif kind == GET:
+            keyspace.meter.ranges += 1
+            parts.append(_response(_RANGE, keyspace.read_revision, ranges.answer_get(keyspace, key)))
         else:
-            parts.append(_run_plain_step(writer, kind, key, value, lease))
+            body = writer.write_delete(key, False)
+            parts.append(_response(_DELETE, keyspace.read_revision, body))
     return b"".join(parts)
 
 
-def _run_plain_step(writer: KeyCommands, kind: int, key: bytes, value: bytes, lease: int) -> bytes:
-    keyspace = writer.keyspace
-    if kind == GET:
-        keyspace.meter.ranges += 1
-        return _response(_RANGE, keyspace.read_revision, ranges.answer_get(keyspace, key))
-    if kind == PUT:
-        writer.write_pair(key, value, lease, keyspace.current(key))
-        return _response(_PUT, keyspace.read_revision, b"")
-    body = writer.write_delete(key, False)
-    return _response(_DELETE, keyspace.read_revision, body)
-
-
-def _rest(keyspace: Keyspace, parts: Parts, steps: list[Callable[[], bytes]]) -> Pieces[bytes | LateReply]:
-    """Goes on with a transaction whose keys have turned out to have large values. parts: the response so far."""
-    reply = LateReply()
-    reply.parts += parts
-    for step in steps:
-        if keyspace.has_read_much():
-            yield
-        reply.parts.append(step())
-    return reply.body()
-
-
-def _run(writer: KeyCommands, request: TxnRequest) -> bytes | Pieces[bytes | LateReply]:
-    keyspace = writer.keyspace
-    succeeded = True
-    for number, compare in enumerate(request.compare):
-        if compare.range_end or (number and keyspace.bytes_left <= 0):
-            return _in_pieces(writer, request)
-        if succeeded and not is_true(keyspace, compare):
-            succeeded = False
-    ops = request.success if succeeded else request.failure
-    if len(ops) > (AT_ONCE_MAX if keyspace.quotas is None else FEW):
-        return _in_pieces(writer, request)
-    steps: list[tuple[str, Any]] = []
-    for op in ops:
-        kind = op.WhichOneof("request")
-        if kind is None:
-            continue
-        step = getattr(op, kind)
-        if kind == "request_txn" or (kind != "request_put" and step.range_end):
-            return _in_pieces(writer, request)
-        steps.append((kind, step))
-    if len(steps) > FEW and _gets_later(keyspace, steps):
-        return _in_pieces(writer, request)
-    _check(writer, steps)
-    if keyspace.quotas is not None:
-        ranges.finish(keyspace.quotas.admit_txn(keyspace, steps))
-    parts = [_SUCCEEDED] if succeeded else []
-    for number, (kind, step) in enumerate(steps):
-        if number and keyspace.bytes_left <= 0:
-            return _rest(keyspace, parts, [partial(_run_step, writer, *each) for each in steps[number:]])
-        parts.append(_run_step(writer, kind, step))
-    return b"".join(parts)
-
-
-def _gets_later(keyspace: Keyspace, steps: Iterable[tuple[str, Any]]) -> bool:
-    """Whether single keys are left to the member that answers, as ranges are."""
-    return keyspace.has_large_values() and [kind for kind, _ in steps].count("request_range") > FEW
-
-
-def _in_pieces(writer: KeyCommands, request: TxnRequest) -> Pieces[bytes | LateReply]:
+def _run_general(writer: KeyCommands, request: TxnRequest) -> Job[bytes | LateReply]:
     keyspace = writer.keyspace
     path = yield from decide(keyspace, request, keyspace.revision)
     steps = list(path.operations())
     _check(writer, steps)
     if keyspace.quotas is not None:
         yield from keyspace.quotas.admit_txn(keyspace, steps)
-    return (yield from _PathRunner(writer, path).run(path)).body()
+    return (yield from _PathRunner(writer, path).run(path)).body(JOINED_BYTES_MAX)
 
 
-def decide(keyspace: Keyspace, request: TxnRequest, now: int, *, marks: bool = False) -> Pieces[Path]:
+def decide(keyspace: Keyspace, request: TxnRequest, now: int, *, marks: bool = False) -> Job[Path]:
     """What runs at a revision. marks: see compares.py."""
     succeeded = yield from all_true(keyspace, request.compare, now, marks=marks)
     steps: list[tuple[str, Any]] = []
@@ -294,18 +231,17 @@ def decide(keyspace: Keyspace, request: TxnRequest, now: int, *, marks: bool = F
         if kind == "request_txn":
             nested = yield from decide(keyspace, op.request_txn, now, marks=marks)
             steps.append((kind, nested))
-            yield
+            if keyspace.budget.should_yield():
+                yield
         elif kind is not None:
             steps.append((kind, getattr(op, kind)))
     return Path(succeeded, steps)
 
 
-def read_only(keyspace: Keyspace, request: TxnRequest) -> Pieces[tuple[int, Parts]]:
-    """Runs a transaction with ranges only, which needs no log entry. The result is (revision, response). All ranges
-    are read at that revision, which was current at the start."""
-    now = held = keyspace.revision
-    keyspace.hold(held)
-    try:
+def read_only(keyspace: Keyspace, request: TxnRequest) -> Job[Parts]:
+    """Runs a transaction that has only ranges, and so needs no log entry, at the current revision."""
+    now = keyspace.revision
+    with ReadView(keyspace, now):
         succeeded = yield from all_true(keyspace, request.compare, now)
         ops = request.success if succeeded else request.failure
         _check_ranges(keyspace, (op.request_range.revision for op in ops))
@@ -313,13 +249,8 @@ def read_only(keyspace: Keyspace, request: TxnRequest) -> Pieces[tuple[int, Part
         reply = LateReply()
         reply.parts += [_SUCCEEDED] if succeeded else []
         reply.parts += [LateRange(op.request_range, now, now) for op in ops]
-        oldest = reply.oldest(now)
-        keyspace.hold(oldest)
-        keyspace.release(held)
-        held = oldest
-        return now, (yield from reply.in_pieces(keyspace, now))
-    finally:
-        keyspace.release(held)
+        with ReadView(keyspace, reply.oldest(now)):
+            return (yield from reply.read(keyspace, now))
 
 
 def _check(writer: KeyCommands, steps: Sequence[tuple[str, Any]]) -> None:
@@ -357,12 +288,14 @@ class _PathRunner:
             if kind != "request_range"
         ]
         self._written = 0  # how many of them
-        self._gets_later = _gets_later(writer.keyspace, path.operations())
+        gets = [kind for kind, _ in path.operations()].count("request_range")
+        self._gets_later = gets > FEW and writer.keyspace.store.has_large_values()
+        """Whether single keys are left to the member that answers, as ranges are."""
 
-    def run(self, path: Path) -> Pieces[LateReply]:
+    def run(self, path: Path) -> Job[LateReply]:
         keyspace, reply = self._writer.keyspace, LateReply()
         reply.parts += [_SUCCEEDED] if path.succeeded else []
-        for number, (kind, step) in enumerate(path.steps, 1):
+        for kind, step in path.steps:
             if kind == "request_txn":
                 reply.parts.append((yield from self.run(step)))
             elif kind == "request_range" and (step.range_end or self._gets_later):
@@ -377,20 +310,19 @@ class _PathRunner:
                         reply.parts.append(LateDelete(body, is_operation=True))
                 else:
                     reply.parts.append(_run_step(self._writer, kind, step))
-            is_long = kind != "request_put" and (kind == "request_txn" or step.range_end)
-            is_long = is_long or keyspace.has_read_much()
-            if (is_long and number < len(path.steps)) or not number % AT_ONCE_MAX:
+            if keyspace.budget.should_yield():
                 yield
         return reply
 
-    def _range(self, request: RangeRequest) -> Pieces[Sequence[bytes | LateRange]]:
+    def _range(self, request: RangeRequest) -> Job[Sequence[bytes | LateRange]]:
         keyspace, keys = self._writer.keyspace, key_range(request.key, request.range_end)
         keyspace.meter.ranges += 1
+        keyspace.budget.charge(len(self._writes) // 8)  # an overlap costs less than a write
         if not any(overlap(keys, write) for write in self._writes[: self._written]):
             return [LateRange(request, self._now, keyspace.read_revision)]
         if not any(overlap(keys, write) for write in self._writes[self._written :]):
             return [LateRange(request, None, keyspace.read_revision)]
-        _, body = yield from ranges.in_pieces(keyspace, request)
+        body = yield from ranges.read(keyspace, request)
         return _response_in_parts(_RANGE, keyspace.read_revision, body)
 
 

@@ -1,15 +1,15 @@
 """Delivers events to watchers: each event once, in order, and as fast as the watcher reads.
 
-    live     has received everything up to `revision`; its group collects writes, and the next turn() delivers them,
-             or the one after it if they are for many watchers. It takes several for thousands of them
-    behind   starts in the past, or its sink was full: reads history in slices, one each turn, the first a small one
+    live     has received everything up to `revision`; its group collects writes, and the next turn() delivers them.
+             Thousands of watchers take several turns
+    behind   starts in the past, or its sink was full: reads the history in slices, which watchers share
     parked   behind with a full sink: waits for resume(), and needs no memory except its next revision
 
 Pure. Sinks are called only from turn(), never from watch(), cancel() or resume(). Invariants:
   1. A watcher has received all its events below next_revision, and none at or above it.
   2. All events of one revision are delivered in one call.
   3. The group of a live watcher has all its undelivered events. Other watchers are in no group that collects events.
-  4. A revision that is written in pieces (Keyspace.suspend) is delivered when it is complete. A watcher that is created
+  4. A partially applied revision (Keyspace.suspend) is delivered when it is complete. A watcher that is created
      meanwhile and starts at it reads it from history.
   5. The memory for a slow watcher does not grow: its undelivered live events are dropped, and read again from history.
   6. The events of a large deletion are collected in later turns. Until then, groups that may get some get nothing.
@@ -27,28 +27,10 @@ from kvstore.member.state.key_ranges import KeyRange, overlap
 from kvstore.member.state.protobuf import varint
 from kvstore.member.state.records import FLAGS_AT, KV_AT, REVISION, key_of, main_of
 from kvstore.member.state.watch_index import Events, Group, WatchIndex
+from kvstore.shared.scheduler import Budget, Job
 
-SLICE_REVISIONS: Final = 1000
-# The first slice after a watcher fell behind is small, so that its first events are delivered at once.
-FIRST_SLICE_REVISIONS: Final = 20
-SLICE_BYTES: Final = 1 << 20
-DELIVERED_AT_ONCE: Final = 1 << 20
-"""Bytes in one turn: 1 to 4 ms, since most watchers have a connection of their own."""
-WATCHER_COST: Final = 4 << 10
-"""In bytes, besides its events."""
-_BEHIND_COST: Final = 256
-"""In bytes, of a watcher for which there are no events."""
-_GO_LIVE_COST: Final = 2 << 10
-"""In bytes, of a watcher that has caught up and moves to the live ones."""
-POSTPONED_ABOVE: Final = 100
-"""More watchers than this get their events one turn later: after the client has its reply, and the other members know
-that they may tell theirs."""
-READ_AT_ONCE: Final = 150
-"""Records of a slice that are read in one turn: 2 ms. A slice may have many more, because it has whole revisions."""
 MERGED_BYTES_MAX: Final = 16 << 10
 """Events of one revision are kept together up to this size: it may have a million."""
-JOINED_BYTES_MAX: Final = 512 << 10
-"""More than this is delivered in parts, without a copy."""
 _EVENTS, _KV, _PREV_KV, _DELETE = b"\x5a", b"\x12", b"\x1a", b"\x08\x01"
 
 
@@ -58,7 +40,7 @@ class Sink(Protocol):
 
     def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
         """Delivers complete revisions up to `revision`, in order. parts: each has whole `events` fields of a
-        WatchResponse, and at most JOINED_BYTES_MAX unless it has only one. They are shared, and must not be changed."""
+        WatchResponse, and at most one step's bytes unless it has only one. They are shared, and must not be changed."""
 
     def compacted(self, watcher: Watcher, compact_revision: int) -> None:
         """The history that the watcher needs is compacted. The watcher has been cancelled."""
@@ -112,22 +94,28 @@ class LargeDeletion:
 
 
 class WatchHub:
+    """Matches writes to watchers, and lets watchers that are behind catch up from the history."""
+
     def __init__(
-        self, history: History, *, listening: Callable[[bool], None], wake: Callable[[], None]
+        self,
+        history: History,
+        *,
+        listening: Callable[[bool], None],
+        wake: Callable[[], None],
+        budget: Budget | None = None,
     ) -> None:
         """listening(True): written() must be called for writes from now on. wake(): turn() has something to do."""
         self._history = history
         self._listening = listening
         self._wake = wake
+        self._budget = budget or Budget()
         self._live = WatchIndex()
         self._touched: dict[Group, None] = {}
-        self._is_postponed = False  # until the next turn: the delivery of what has been collected
         self._deletions: deque[LargeDeletion] = deque()  # whose events are not all collected
         self._deliveries: deque[_Delivery] = deque()  # of live events, the oldest first
         self._behind: dict[Watcher, None] = {}  # those behind and not parked, the next one to serve first
         self._behind_index = WatchIndex()
-        self._slice_revisions = FIRST_SLICE_REVISIONS
-        self._reading: _Slice | None = None  # the slice that is being read, or delivered
+        self._catching_up: Job[None] | None = None
         self._joined: _Encoded | None = None
         """The last events from history, and encoded."""
         self.event_count = 0
@@ -238,26 +226,24 @@ class WatchHub:
         """Delivers collected events, then some history. True: there is more to deliver, so call it again soon."""
         if self._deletions:
             self._collect_deleted(self._deletions[0])
-        if self._touched:
-            many = sum([len(group.watchers) for group in self._touched]) > POSTPONED_ABOVE
-            self._is_postponed = many and not self._is_postponed
-            if not self._is_postponed:
-                touched, self._touched = self._touched, {}
-                for group in touched:
-                    awaited = self._awaited(group) if self._deletions else None
-                    if awaited is not None:
-                        awaited.waiting.setdefault(group, [])
-                    elif group.pending:
-                        self._deliveries.append(_Delivery(group))
-        left = DELIVERED_AT_ONCE
-        while self._deliveries and left > 0:
-            left = self._hand_over(self._deliveries[0], left)
+        touched, self._touched = self._touched, {}
+        for group in touched:
+            awaited = self._awaited(group) if self._deletions else None
+            if awaited is not None:
+                awaited.waiting.setdefault(group, [])
+            elif group.pending:
+                self._deliveries.append(_Delivery(group, self._budget.bytes_max))
+        self._budget.renew()
+        while self._deliveries and not self._budget.is_exhausted:
+            self._hand_over(self._deliveries[0])
             if not self._deliveries[0].watchers:
                 self._deliveries.popleft()
-        if self._behind and left > 0:
-            self._slice(left)
+        if self._behind and not self._budget.is_exhausted:
+            self._catching_up = self._catching_up or self._catch_up()
+            if next(self._catching_up, True):
+                self._catching_up = None
         if not self._behind:
-            self._reading = self._joined = None
+            self._catching_up = self._joined = None
         self.is_idle = not (self._touched or self._deletions or self._deliveries or self._behind)
         return not self.is_idle
 
@@ -266,7 +252,7 @@ class WatchHub:
         the new history, or learns that this is compacted. No event is delivered twice, and none from before a
         watcher's start (etcd 15271, 20221)."""
         self._history = history
-        self._reading = None
+        self._catching_up = None
         undelivered: dict[Watcher, int] = {}
         for delivery in reversed(self._deliveries):
             undelivered.update(dict.fromkeys(delivery.watchers, delivery.first))
@@ -301,18 +287,18 @@ class WatchHub:
     def _collect_deleted(self, deletion: LargeDeletion) -> None:
         """Collects some of its events. After the last, its groups go on."""
         if deletion.is_begun or any(overlap(deletion.keys, group.keys) for group in self._live.groups()):
-            deletion.is_begun, size = True, 0
-            for read, record in enumerate(deletion.tombstones, 1):
+            deletion.is_begun = True
+            self._budget.renew()
+            for record in deletion.tombstones:
                 encoded: dict[bool, bytes] = {}
                 prev: bytes | None = None
                 for group in self._live.groups_of(key_of(record)):
                     if group.prev_kv and prev is None:
                         prev = deletion.replaced_by(record)
-                        size += len(prev)
                     wanted = prev if group.prev_kv else None
                     _collect(group, group.pending, deletion.revision, record[KV_AT:], wanted, True, encoded)
                     deletion.waiting.setdefault(group, [])
-                if read >= READ_AT_ONCE or size >= SLICE_BYTES:
+                if self._budget.should_yield(1, len(prev or b"")):
                     return
         self._deletions.popleft().on_end()
         for group, later in deletion.waiting.items():
@@ -321,16 +307,15 @@ class WatchHub:
 
     # Delivery
 
-    def _hand_over(self, delivery: _Delivery, left: int) -> int:
-        """Delivers a live group's events to its watchers, as long as `left` is positive; returns the rest of it. Those
-        without room fall behind."""
+    def _hand_over(self, delivery: _Delivery) -> None:
+        """Delivers a live group's events until the budget is exhausted. Watchers without room fall behind."""
         first, last, encoded, watchers = delivery.first, delivery.last, delivery.encoded, delivery.watchers
-        parts, count, cost = encoded.parts, encoded.count, encoded.size + WATCHER_COST
-        while watchers and left > 0:
+        parts, count, budget = encoded.parts, encoded.count, self._budget
+        while watchers and not budget.is_exhausted:
             watcher = watchers.popleft()
             if watcher.group is not delivery.group or watcher.next_revision > last:
                 continue
-            left -= cost
+            budget.charge(1, encoded.size)
             sink = watcher.sink
             if not sink.ready(watcher):
                 self._leave(watcher)
@@ -342,7 +327,6 @@ class WatchHub:
                 watcher.next_revision = last + 1
                 self.event_count += count
                 sink.events(watcher, last, parts, count)
-        return left
 
     def _deliver(self, watcher: Watcher, events: Events, last: int) -> int:
         """Delivers the events from the watcher's next revision on, in one call. It has then received everything up to
@@ -354,7 +338,7 @@ class WatchHub:
             if not events:
                 return 0
         if self._joined is None or self._joined.events != events:
-            self._joined = _Encoded(events)
+            self._joined = _Encoded(events, self._budget.bytes_max)
         encoded = self._joined
         self.event_count += encoded.count
         watcher.sink.events(watcher, events[-1][0], encoded.parts, encoded.count)
@@ -362,77 +346,59 @@ class WatchHub:
 
     # History
 
-    def _slice(self, left: int) -> None:
-        """Reads one slice of history, for the watcher whose turn it is and for all others that need the same slice. A
-        large one takes several turns, and so does its delivery to many watchers. left: as for _hand_over()."""
-        history, reading = self._history, self._reading
-        if reading is None or (reading.served is None and reading.first < history.compact_revision):
-            lead = next(iter(self._behind))
-            if lead.next_revision < history.compact_revision:
-                self._reading = None
-                self._refuse(lead, history.compact_revision)
+    def _catch_up(self) -> Job[None]:
+        """Reads one slice of history for the next watcher in the queue, and delivers it to all that need it."""
+        history, watchers = self._history, list(self._behind)
+        first = watchers[0].next_revision
+        if first < history.compact_revision:
+            self._refuse(watchers[0], history.compact_revision)
+            return
+        reading = _Slice(first)
+        while not self._read(reading):
+            yield
+            if first < history.compact_revision:
                 return
-            first = lead.next_revision
-            reading = self._reading = _Slice(first, list(self._behind), REVISION.pack(first, 0), first - 1)
-        if reading.served is None:
-            if not self._read(reading):
-                return
-            self._slice_revisions = min(4 * self._slice_revisions, SLICE_REVISIONS)
-            first, last = reading.first, reading.last
-            reading.served = deque([each for each in reading.watchers if first <= each.next_revision <= last])
-        while reading.served and left > 0:
-            watcher = reading.served.popleft()
-            if watcher in self._behind:  # neither cancelled nor parked meanwhile
-                left -= self._serve(watcher, reading)
-        if not reading.served:
-            self._reading = None
+        for watcher in watchers:
+            # A watcher may have been cancelled or parked since.
+            if watcher in self._behind and first <= watcher.next_revision <= reading.last:
+                self._serve(watcher, reading)
+                if self._budget.is_exhausted:
+                    yield
 
-    def _serve(self, watcher: Watcher, reading: _Slice) -> int:
-        """Delivers what a slice has for a watcher. Returns what it costs."""
+    def _serve(self, watcher: Watcher, reading: _Slice) -> None:
         if not watcher.sink.ready(watcher):
             self._park(watcher)
-            return 0
+            return
         del self._behind[watcher]
         self._behind[watcher] = None  # moves it to the end of the queue
-        events = reading.found.get(watcher.group) if watcher.group is not None else None
-        size = _BEHIND_COST
-        if events:
-            size = WATCHER_COST + self._deliver(watcher, events, reading.last)
-        else:
-            watcher.next_revision = reading.last + 1
+        events = reading.events.get(watcher.group) if watcher.group is not None else None
+        self._budget.charge(1, self._deliver(watcher, events, reading.last) if events else 0)
+        watcher.next_revision = reading.last + 1
         if watcher.alive and watcher.next_revision > self._history.revision:
             self._leave(watcher)
             self._go_live(watcher)
-            size += _GO_LIVE_COST
-        return size
 
     def _read(self, reading: _Slice) -> bool:
-        """Reads up to READ_AT_ONCE records or SLICE_BYTES of a slice. Returns whether it is complete. It ends before
-        the next revision after enough revisions or SLICE_BYTES."""
-        history, index, found = self._history, self._behind_index, reading.found
-        size_max = reading.size + SLICE_BYTES
-        for read, record in enumerate(history.history(*REVISION.unpack(reading.position))):
+        """Reads one step's worth of records, and returns whether the slice is complete."""
+        history, budget = self._history, self._budget
+        for record in history.history(*REVISION.unpack(reading.position)):
             main = main_of(record)
-            if main != reading.last:
-                enough = min(self._slice_revisions, SLICE_REVISIONS)
-                if reading.revisions >= enough or reading.size >= SLICE_BYTES:
-                    return True
-                reading.last, reading.revisions = main, reading.revisions + 1
-            if read == READ_AT_ONCE or reading.size >= size_max:
+            if main != reading.last and (
+                reading.records >= budget.bulk_items or reading.size >= budget.bytes_max
+            ):
+                return True
+            if budget.is_exhausted:
                 reading.position = record[:12]
                 return False
-            reading.size += len(record)
+            size = len(record)
             encoded: dict[bool, bytes] = {}
-            kv: bytes | None = None
-            for group in index.groups_of(key_of(record)):
-                if kv is None:
-                    kv = record[KV_AT:]
+            for group in self._behind_index.groups_of(key_of(record)):
                 prev = history.before(record) if group.prev_kv else None
-                reading.size += len(prev or b"")
-                events = found.get(group)
-                if events is None:
-                    events = found[group] = []
-                _collect(group, events, main, kv, prev, bool(record[FLAGS_AT]), encoded)
+                size += len(prev or b"")
+                events = reading.events.setdefault(group, [])
+                _collect(group, events, main, record[KV_AT:], prev, bool(record[FLAGS_AT]), encoded)
+            reading.last, reading.records, reading.size = main, reading.records + 1, reading.size + size
+            budget.charge(1, size)
         reading.last = history.revision
         return True
 
@@ -453,7 +419,6 @@ class WatchHub:
     def _fall_behind(self, watcher: Watcher, next_revision: int) -> None:
         watcher.behind = True
         watcher.next_revision = next_revision
-        self._slice_revisions = FIRST_SLICE_REVISIONS
         self._behind_index.add(watcher)
         self._behind[watcher] = None
         self.is_idle = False
@@ -477,12 +442,12 @@ class _Encoded:
 
     __slots__ = ("count", "events", "parts", "size")
 
-    def __init__(self, events: Events) -> None:
+    def __init__(self, events: Events, joined_max: int) -> None:
         self.events = events
         self.count = _count(events)
         parts = [part for _, part, _ in events]
         self.size = sum(map(len, parts))
-        self.parts = [b"".join(parts)] if self.size <= JOINED_BYTES_MAX else parts
+        self.parts = [b"".join(parts)] if self.size <= joined_max else parts
 
 
 class _Delivery:
@@ -490,28 +455,23 @@ class _Delivery:
 
     __slots__ = ("encoded", "first", "group", "last", "watchers")
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: Group, joined_max: int) -> None:
         self.group = group
         events, group.pending = group.pending, []
         self.first, self.last = events[0][0], events[-1][0]
-        self.encoded = _Encoded(events)
+        self.encoded = _Encoded(events, joined_max)
         self.watchers = deque(group.watchers)
         group.handed_over = self.last
 
 
-@dataclass(slots=True, eq=False)
 class _Slice:
-    """A part of history that is being read for the watchers that were behind at the start."""
+    """Whole revisions of the history, with the events of each group that is behind."""
 
-    first: int
-    watchers: list[Watcher]
-    position: bytes  # of the next record to read
-    last: int  # the last revision that was begun
-    revisions: int = 0
-    size: int = 0  # bytes read
-    found: dict[Group, Events] = field(default_factory=dict)
-    served: deque[Watcher] | None = None
-    """Once it is read: those of the watchers that are still to get their events."""
+    def __init__(self, first: int) -> None:
+        self.position = REVISION.pack(first, 0)  # of the next record to read
+        self.last = first - 1  # the last revision that was begun
+        self.records = self.size = 0
+        self.events: dict[Group, Events] = {}
 
 
 def _collect(

@@ -1,4 +1,4 @@
-"""Applied changes that are not in LMDB yet, as a queue of memtables, the newest last; and how much space is left. Pure.
+"""Applied changes that are not in LMDB yet, as a queue of memtables, the newest last. Pure.
 
 A memtable (MemTable) has the changes that are stored in one transaction. The first may be being stored, the last is
 being filled, and those in between are full and wait. After the commit, and after the read transaction is renewed, a
@@ -18,15 +18,11 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvstore import errors
 from kvstore.member.state.tombstones import Tombstones
+from kvstore.shared.scheduler import Container
 
 RECORD_OVERHEAD_BYTES: Final = 256  # memory for one record in dictionaries and lists, besides its bytes
 INSERT_ONE_BY_ONE_MAX: Final = 64
-KEYS_MAX: Final = 20_000  # changes, after which a long entry goes on in another memtable
-READ_AT_ONCE: Final = 50  # tombstones of a large deletion
-FREED_AT_ONCE: Final = 1_000
-"""Records: half a millisecond."""
 FLUSH_SIZE: Final = 5_000
 """Changes that are stored without waiting. Encoding them takes 2 ms."""
 FLUSH_BYTES: Final = 16 << 20
@@ -38,11 +34,6 @@ URGENT_FLUSH_AFTER_S: Final = 0.1
 change of members. After a restart the member table is consulted before the log is replayed, to refuse a peer that lost
 its data directory."""
 JITTER_MIN: Final = 0.6
-PUT_COST_BYTES: Final = 256
-LEASE_COST_BYTES: Final = 64
-"""What etcd counts for a put, besides its key and value, and for a lease."""
-ROOM_SHARE: Final = 0.9
-"""Below this share of the quota there is room again, and the alarm may be disarmed."""
 
 
 NO_AUTHORS: Final = b""
@@ -154,20 +145,17 @@ class MemTable:
             return self.records[at]
         return None
 
-    def free_some(self) -> bool:
-        """Frees the memory of some records, because all at once would take too long. Returns whether none is left."""
-        if self.tombstones is not None and not self.tombstones.free_some():
-            return False
-        del self.records[-FREED_AT_ONCE:]
-        del self.changed[-FREED_AT_ONCE:]
-        del self._sorted[-FREED_AT_ONCE:]
-        del self._unsorted[-FREED_AT_ONCE:]
-        latest = self.latest
-        for _ in range(min(FREED_AT_ONCE, len(latest))):
-            latest.popitem()
-        for _ in range(min(FREED_AT_ONCE, len(self.operations))):
-            self.operations.popitem()
-        return not (self.records or latest or self.operations)
+    def containers(self) -> list[Container]:
+        """Returns what Scheduler.free() should empty after the commit."""
+        own: list[Container] = [
+            self.records,
+            self.changed,
+            self._sorted,
+            self._unsorted,
+            self.latest,
+            self.operations,
+        ]
+        return own if self.tombstones is None else own + self.tombstones.containers()
 
     @property
     def size(self) -> int:
@@ -221,10 +209,10 @@ class WriteBuffer:
         self.filling = MemTable(self._last_number)
         self.memtables.append(self.filling)
 
-    def split(self) -> None:
-        """Makes room for more of a log entry."""
+    def split(self, records_max: int) -> None:
+        """Continues a long log entry in another memtable, if the current one has this many records."""
         full = self.filling
-        if len(full.records) >= KEYS_MAX:
+        if len(full.records) >= records_max:
             full.keys(b"", b"")  # sorts them
             self.filling = MemTable(full.number)
             self.memtables.append(self.filling)
@@ -288,8 +276,7 @@ class WriteBuffer:
         for memtable in self.memtables:
             tombstones, records = memtable.tombstones, memtable.records
             if tombstones is not None:
-                for at in range(tombstones.below(position), tombstones.count, READ_AT_ONCE):
-                    yield from tombstones.between(at, at + READ_AT_ONCE)[1]
+                yield from tombstones.records(tombstones.below(position))
             if records and records[-1][:12] >= position:
                 for at in range(bisect.bisect_left(records, position), len(records)):
                     yield records[at]
@@ -316,50 +303,3 @@ class WriteBuffer:
             if each.tombstones is not None:
                 size += each.tombstones.memory_bytes
         return size
-
-
-class Space:
-    """How much space there is, in bytes: the quota, what is used of it, and whether the NOSPACE alarm is active.
-
-        used = what etcd's database would have in use (Reader.sizes) + what is applied and not stored yet
-
-    Every write that takes space asks admit() before it is enqueued. Between two measurements admit() subtracts what
-    each write costs at most (etcd's estimate), so that a burst cannot run far over the quota. Deletes, compactions and
-    revocations do not ask: they may go above the quota.
-    """
-
-    def __init__(self, quota_bytes: int, ceiling_bytes: int) -> None:
-        """quota_bytes: 0 or less for none. ceiling_bytes: of the file, because LMDB's map must never be full."""
-        self._ceiling = ceiling_bytes
-        self.quota = quota_bytes if 0 < quota_bytes < ceiling_bytes else ceiling_bytes
-        self.used = 0
-        self.alarmed = False  # some member has raised NOSPACE: replicated, so it is the same everywhere
-        self._left = self.quota
-        self._refused = False  # since forget_refusal()
-
-    def measured(self, used: int, stored: int = 0) -> None:
-        """used: counts for the quota. stored: in the file."""
-        self._left = min(self.quota - used, self._ceiling - stored)
-        self.used = self.quota - self._left
-
-    def admit(self, cost: int) -> None:
-        """Reserves cost bytes for a write, until the next measurement. Raises NoSpace."""
-        left = self._left - cost
-        if left < 0 or self.alarmed:
-            self._refused = True
-            raise errors.NoSpace
-        self._left = left
-
-    @property
-    def is_full(self) -> bool:
-        """Whether this member should raise the alarm. One large write that does not fit is refused alone: while there
-        is room for others, it is no reason to refuse theirs."""
-        return self.used >= self.quota or (self._refused and not self.has_room)
-
-    @property
-    def has_room(self) -> bool:
-        return self.used < ROOM_SHARE * self.quota
-
-    def forget_refusal(self) -> None:
-        """To be called after is_full was read: the next is_full then counts only newer refusals."""
-        self._refused = False

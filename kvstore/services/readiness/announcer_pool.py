@@ -16,6 +16,7 @@ from kvstore.services.readiness.process import Children, CommandNotStarted
 from kvstore.services.readiness.service_manager import ServiceManager
 from kvstore.services.readiness.shutdown import Shutdown
 from kvstore.services.readiness.terminal import Terminal
+from kvstore.shared.backoff import Backoff
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -146,7 +147,7 @@ class _Service:
             raise
 
     async def _keep_running(self) -> None:
-        pause_s = FIRST_RESTART_S
+        backoff = Backoff(FIRST_RESTART_S, MAX_RESTART_S)
         clock = asyncio.get_running_loop().time
         while not self._is_stopped.is_set():
             started_at = clock()
@@ -159,10 +160,10 @@ class _Service:
             if self._is_stopped.is_set():
                 return
             if clock() - started_at >= MAX_RESTART_S:
-                pause_s = FIRST_RESTART_S
-            log.warning("the command is started again in %g s", pause_s)
+                backoff.reset()
+            pause_s = backoff.next_s()
+            log.warning("the command is started again in %.2g s", pause_s)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._is_stopped.wait()
-            pause_s = min(2 * pause_s, MAX_RESTART_S)
             self._begin()

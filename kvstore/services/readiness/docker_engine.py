@@ -10,7 +10,6 @@ import asyncio
 import json
 import logging
 import os
-import random
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime
@@ -23,6 +22,7 @@ from aiodocker import Docker, DockerError
 from kvstore.services.readiness.docker import Containers, network_container
 from kvstore.services.readiness.docker_labels import SERVICE
 from kvstore.services.readiness.own_address import is_own_address, resolve
+from kvstore.shared.backoff import Backoff
 from kvstore.transport.tls.verification import https_context, with_rules_of_go
 
 RETRY_S, MAX_RETRY_S = 0.1, 2.0
@@ -55,7 +55,7 @@ class Engine:
 
     async def run(self) -> None:
         clock = asyncio.get_running_loop().time
-        pause_s, logged_at = RETRY_S, -LOG_INTERVAL_S
+        backoff, logged_at = Backoff(RETRY_S, MAX_RETRY_S), -LOG_INTERVAL_S
         while True:
             started_at = clock()
             try:
@@ -66,12 +66,12 @@ class Engine:
             if not problem:
                 continue
             if clock() - started_at >= STABLE_S:
-                pause_s, logged_at = RETRY_S, -LOG_INTERVAL_S
+                backoff.reset()
+                logged_at = -LOG_INTERVAL_S
             if clock() - logged_at >= LOG_INTERVAL_S:
                 logged_at = clock()
                 log.warning("the Docker engine cannot be followed: %s; trying again", problem)
-            await asyncio.sleep(pause_s * random.uniform(0.7, 1.0))
-            pause_s = min(pause_s * 2, MAX_RETRY_S)
+            await asyncio.sleep(backoff.next_s())
 
     def _connect(self) -> Docker:
         try:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
-from collections.abc import Iterator
 
 from kvstore.client import ClientError
 from kvstore.client.errors import ConnectionLost, InstanceTaken, RequestTimeout, Unreachable
+from kvstore.shared.backoff import Backoff
 
 FIRST_PAUSE_S = 0.05
 MAX_PAUSE_S = 0.5
@@ -18,18 +17,13 @@ LOG_INTERVAL_S = 10.0
 log = logging.getLogger(__name__)
 
 
-def pauses_s(ttl_s: float = 0.0) -> Iterator[float]:
-    """The pauses between attempts, in seconds: each longer than the one before, and none the same in two processes.
+def store_backoff(ttl_s: float = 0.0) -> Backoff:
+    """Returns the backoff for requests to the store, given the TTL of what would expire meanwhile.
 
-    ttl_s: of what would expire meanwhile. The store makes it long if very many hosts depend on it
-    (kvstore/member/api/readiness.py). They then have time to spread their attempts, and do not flood a store
-    that returns.
+    The store grants long TTLs if very many hosts depend on it (kvstore/member/api/readiness.py). Those hosts then have
+    time to spread their attempts, and do not flood a store that has just recovered.
     """
-    longest_s = max(MAX_PAUSE_S, min(ttl_s / 10, MAX_PAUSE_OF_MANY_S))
-    pause_s = FIRST_PAUSE_S
-    while True:
-        yield pause_s * random.uniform(0.7, 1.0)
-        pause_s = min(pause_s * 2, longest_s)
+    return Backoff(FIRST_PAUSE_S, max(MAX_PAUSE_S, min(ttl_s / 10, MAX_PAUSE_OF_MANY_S)))
 
 
 class RetryBackoff:
@@ -41,8 +35,8 @@ class RetryBackoff:
         self._failing_since: float | None = None
         self._is_name_taken = False
         self._logged_at = 0.0
-        self.ttl_s = 0.0  # for pauses_s()
-        self._pauses = pauses_s()
+        self.ttl_s = 0.0  # for store_backoff()
+        self._pauses = store_backoff()
 
     async def failed(self, problem: Exception) -> None:
         """Logs the problem, at most every LOG_INTERVAL_S, and pauses, for longer each time. One that is no ClientError
@@ -51,7 +45,7 @@ class RetryBackoff:
         is_name_taken = isinstance(problem, InstanceTaken)
         if self._failing_since is None or is_name_taken != self._is_name_taken:
             self._failing_since, self._is_name_taken = now, is_name_taken
-            self._logged_at, self._pauses = 0.0, pauses_s(self.ttl_s)
+            self._logged_at, self._pauses = 0.0, store_backoff(self.ttl_s)
         if self._logged_at == 0.0 or now - self._logged_at >= LOG_INTERVAL_S:
             self._logged_at = now
             is_away = isinstance(problem, Unreachable | ConnectionLost | RequestTimeout)
@@ -61,7 +55,7 @@ class RetryBackoff:
                 log.warning("%s; %s", text if is_name_taken else f"{what}: {text}", self._meanwhile)
             else:
                 log.error("internal error; %s", self._meanwhile, exc_info=problem)
-        await asyncio.sleep(next(self._pauses))
+        await asyncio.sleep(self._pauses.next_s())
 
     def reached(self) -> None:
         """The store can be reached, but has not said yet whether the name is free."""

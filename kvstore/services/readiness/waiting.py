@@ -9,7 +9,7 @@ from collections.abc import Callable
 from kvstore.client import Client, ClientError
 from kvstore.client.errors import Compacted, ConnectionLost, RequestTimeout, Unreachable
 from kvstore.client.watch import Watch
-from kvstore.services.readiness.retry_backoff import pauses_s
+from kvstore.services.readiness.retry_backoff import store_backoff
 from kvstore.services.readiness.stability import Stability
 from kvstore.shared.instance_table import InstanceTable, Item
 
@@ -41,7 +41,7 @@ class Waiter:
 
     async def wait(self, client: Client, count: int) -> None:
         """Returns when count instances are stable. Raises ClientError for permanent errors."""
-        pauses = pauses_s()
+        pauses = store_backoff()
         while True:
             try:
                 return await self._observe(client, count)
@@ -59,7 +59,7 @@ class Waiter:
             if not self.outage:
                 self._on_outage(cause)
             self.outage = cause
-            await asyncio.sleep(next(pauses))
+            await asyncio.sleep(pauses.next_s())
 
     async def _observe(self, client: Client, count: int) -> None:
         """Lists and watches the instances until count are stable. Raises TimeoutError when contact is lost."""

@@ -18,6 +18,8 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from kvstore.shared.backoff import delay_s
+
 
 @dataclass(frozen=True, slots=True)
 class EjectionPolicy:
@@ -73,7 +75,7 @@ class OutlierDetector:
             return None
         if is_connected and not self._may_eject(record, now):
             return None
-        seconds = min(self._policy.base_s * 2.0 ** min(record.ejection_count, 60), self._policy.max_s)
+        seconds = delay_s(self._policy.base_s, self._policy.max_s, record.ejection_count)
         record.ejection_count += 1
         record.ejected_at, record.ejected_until = now, now + seconds
         record.accepts_connections = is_connected

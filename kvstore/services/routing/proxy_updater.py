@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
+from kvstore.shared.backoff import delay_s
 from kvstore.shared.instance import Instance
 
 Update = Callable[[Sequence[Instance]], None]
@@ -82,7 +83,7 @@ class ProxyUpdater:
                 try:
                     pause_s = await self.converge(self.instances)
                 except ProxyError as problem:
-                    pause_s = min(FIRST_RETRY_S * 2**self.failures, self.retry_max_s)
+                    pause_s = delay_s(FIRST_RETRY_S, self.retry_max_s, self.failures)
                     self.failures += 1
                     if self.failures > self.usual_failures:
                         failing_since = failing_since or loop.time()

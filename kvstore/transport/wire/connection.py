@@ -48,8 +48,6 @@ _RESET_COST: Final = 20
 _DECODED_BYTES_PER_COST: Final = 20  # a Huffman-coded byte takes 0.2 us, a small frame 4
 _MESSAGES_PER_COST: Final = 2
 """Messages that are handed over together cost less than a frame each."""
-_CANCELLED_AT_ONCE: Final = 20
-"""Calls of a lost connection. That many take half a millisecond, with watches among them."""
 # A client above one of these is throttled: its many small reads, or its unfinished messages, could take a whole core.
 _THROTTLE_ABOVE_STREAMS: Final = 1_000  # open when another one is opened
 _THROTTLE_ABOVE_BYTES: Final = 4 << 20  # of unfinished messages
@@ -597,7 +595,7 @@ class Connection:
     def lost(self) -> bool:
         """The socket is closed: cancels the calls. True if some are left, because cancelling all would block the loop:
         to be called again in a later iteration."""
-        self.abandon(_CANCELLED_AT_ONCE)
+        self.abandon(self._limits.slice_frames // _CALL_COST + 1)
         if self.is_idle:
             self.sender.close()
         return not self.is_idle

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvstore.shared.scheduler import STEP_ITEMS
+
 
 @dataclass(frozen=True)
 class Limits:
@@ -13,7 +15,7 @@ class Limits:
     max_concurrent_streams: int = 10_000  # etcd's is unlimited; this is above what its clients open
     stream_window_bytes: int = 4 << 20  # above any message, so that a unary call never waits for an update
     connection_window_bytes: int = 1 << 30
-    slice_frames: int = 200  # work done at once, in small DATA frames: under a millisecond
+    slice_frames: int = STEP_ITEMS  # the work of one step, in small DATA frames
     header_block_bytes: int = 16 << 10  # CONTINUATION flood; Huffman-coded, it takes 3 ms to decode
     header_list_bytes: int = 64 << 10  # HPACK bomb
     partial_bytes: int = 40 << 20  # of unfinished messages, over all streams

@@ -9,12 +9,11 @@ import socket
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
 from time import perf_counter
 from typing import Final, cast
 
 from kvstore.rpc import Methods, StreamHandler
-from kvstore.shared.time_slice import TimeSlice, after_pause
+from kvstore.shared.scheduler import Scheduler, TimeSlice
 from kvstore.transport.wire.address_penalties import AddressPenalties
 from kvstore.transport.wire.call_metrics import CallMetrics
 from kvstore.transport.wire.connection import Connection
@@ -42,7 +41,6 @@ READ_YIELD_BYTES: Final = 128 << 10
 THROTTLE_DELAY_S: Final = 0.002
 """Delay before reading more from a throttled client, producing more replies for a slow reader, or cancelling more calls
 of a closed connection. Longer than one put, so that other clients get a turn."""
-READ_SLICE_S: Final = 0.003
 BEHIND_ITERATIONS: Final = 4
 """While the server is behind, a busy connection is read in only one of so many iterations (ReadQueue)."""
 CLOSE_S: Final = 0.00003
@@ -199,8 +197,6 @@ class WireProtocol(asyncio.Protocol):
         has_others = self._last_received - queue.switched_at < THROTTLE_ONLY_IF_OTHERS_WITHIN_S
         if connection.is_throttled and has_others:
             self._loop.call_later(THROTTLE_DELAY_S * connection.throttle_factor, self._resume_reading)
-        elif connection.has_more and has_others and not new_bytes:  # its second slice has not been enough
-            after_pause(partial(queue.add, self._resume_reading), queue.clock, self._loop.call_soon)
         elif connection.has_more or new_bytes >= READ_YIELD_BYTES:
             queue.add(self._resume_reading)
         else:
@@ -430,14 +426,13 @@ class ReadQueue:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        clock: Callable[[], float] = perf_counter,
+        time: TimeSlice | None = None,
         is_behind: Callable[[], bool] = lambda: False,
     ) -> None:
         """is_behind: whether the server has accepted more than it has done."""
         self._loop = loop
         self._is_behind = is_behind
-        self.clock = clock
-        self.time = TimeSlice(READ_SLICE_S, clock, loop.call_soon)
+        self.time = time or Scheduler(loop.call_soon).time_slice()
         self._new: deque[Callable[[], None]] = deque()
         self._old: deque[Callable[[], None]] = deque()
         self._is_scheduled = False

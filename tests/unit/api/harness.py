@@ -1,6 +1,5 @@
 """The services of api/ behind authentication, without a network or a log. Tests call them as clients do."""
 
-from collections import deque
 from itertools import count
 from types import SimpleNamespace
 from typing import Literal
@@ -72,7 +71,7 @@ class Serving:
         self.now = 0.0
         self.replica = replica
         replica.machine.meter.clock = count(0.0, self.step_s).__next__
-        self.due = deque()
+        replica.step_s, self.due = self.step_s, replica.due
         self.read_fails = None  # the error of the next reads
         node = SimpleNamespace(term=1, leader_id=1)
         driver = SimpleNamespace(node=node, leader_id=1, read=self._read, enqueue=self._propose)
@@ -108,7 +107,7 @@ class ApiHarness(Serving):
 
     step_s = 0.0  # each call is answered at once
 
-    def __init__(self, directory, random, *, enabled=True, certificates=False):
+    def __init__(self, directory, random, *, budget=None, enabled=True, certificates=False):
         """enabled: authentication is on. certificates: the common name of a client certificate names its user."""
         self.reads = []
         self.answers_reads = True  # at once; else they are kept in `reads`
@@ -116,7 +115,7 @@ class ApiHarness(Serving):
         self.waiting = []  # the callbacks of `proposed`
         self.graces = []  # (lease, session, when its stream broke)
         self.timers = []
-        replica, config = Replica(directory), load([], {})
+        replica, config = Replica(directory, budget=budget), load([], {})
         machine, tokens = replica.machine, simple_tokens(config, replica.machine, lambda: self.now, random)
         super().__init__(replica, tokens=tokens, certificates=certificates)
         self._create_users()

@@ -73,7 +73,7 @@ def test_filters(api, stored):
 
 def test_long_search_is_cut(api, monkeypatch):
     """So that a rare key in a long log takes no member's time for long."""
-    monkeypatch.setattr(changes, "PIECES_MAX", 2)
+    monkeypatch.setattr(changes, "SEARCHED_PIECES_MAX", 2)
     for number in range(5):
         api.replica.machine.flush()
         put(api, b"other", ANN, 20_000 + number)

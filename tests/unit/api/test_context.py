@@ -26,7 +26,7 @@ def test_header_equals_protobufs(serving, asked):
             header = ResponseHeader(
                 cluster_id=made.cluster_id, member_id=made.member_id, revision=each, raft_term=term
             )
-            assert made.header(each) == PutResponse(header=header).SerializeToString()
+            assert made.headers.encode(each) == PutResponse(header=header).SerializeToString()
 
 
 def test_a_caller_is_told_of_an_exception_in_what_is_done_later(serving):

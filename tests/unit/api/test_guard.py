@@ -226,7 +226,7 @@ def test_announced_instance_when_its_user_changes(api):
 
 def test_no_takeover_while_a_member_is_too_old(api):
     """It would ignore the field, and keep the instance that the other members have dropped."""
-    older = api.replica.machine.members[0xAB] = MemberRecord(member=pb.Member(ID=0xAB), data_id=1)
+    older = api.replica.machine.cluster.members[0xAB] = MemberRecord(member=pb.Member(ID=0xAB), data_id=1)
     text = "kvstore: upgrade all members first: ab runs a version that does not know this"
     for level, take_over, ended in (
         (0, True, (Status.FAILED_PRECONDITION, text)),
@@ -250,10 +250,10 @@ def test_request_limit_applies_to_every_service(tmp_path, enabled):
     most = api.context.config.max_request_bytes
     outcomes = []
     call = FakeCall(api.metadata("root") if enabled else {})
-    api.context.write(call, Kind.TXN, b"x" * most, outcomes.append)
+    api.context.writes.submit(call, Kind.TXN, b"x" * most, outcomes.append)
     assert outcomes == [] and len(api.proposed) == 1
-    api.context.write(call, Kind.TXN, b"x" * (most + 1), outcomes.append)
+    api.context.writes.submit(call, Kind.TXN, b"x" * (most + 1), outcomes.append)
     assert isinstance(outcomes[0], errors.RequestTooLarge) and len(api.proposed) == 1
     if enabled:
-        api.context.write(FakeCall({}), Kind.TXN, b"", outcomes.append)
+        api.context.writes.submit(FakeCall({}), Kind.TXN, b"", outcomes.append)
         assert isinstance(outcomes[1], errors.NoUserName) and len(api.proposed) == 1

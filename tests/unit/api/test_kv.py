@@ -3,14 +3,14 @@
 import pytest
 
 from kvstore.member.api.kv import KvService
-from kvstore.member.state.ranges import LEARNED_KEYS, PIECE
+from kvstore.member.state.key_counts import PastCounts
 from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.shared.scheduler import STEP_BULK_ITEMS
 from tests.fakes import FakeCall
 from tests.unit.api.harness import Serving
 from tests.unit.state.harness import Replica
 
-PIECE_KEYS = PIECE.keys_max or 0
-KEYS = 6 * LEARNED_KEYS
+KEYS = 3 * STEP_BULK_ITEMS
 WHOLE = {"key": b"k", "range_end": b"l"}
 PAGE = WHOLE | {"limit": 10}
 
@@ -66,7 +66,7 @@ def test_count_at_a_revision_that_is_compacted_meanwhile(store):
     before = store.replica.range(b"k", b"l", count_only=True).count
     keyspace = store.replica.machine.keyspace
     keyspace._counts = None
-    keyspace._past_counts.clear()
+    keyspace._past_counts = PastCounts()
     store.replica.put(b"k", b"")
     then = store.replica.put(b"k", b"")
     store.replica.put(b"k", b"")
@@ -104,6 +104,7 @@ def test_a_transaction_of_long_ranges_is_read_at_one_revision_while_others_write
     there = pb.Compare(target=pb.Compare.VERSION, result=pb.Compare.GREATER, version=0, **WHOLE)
     asked = [WHOLE, {"key": b"k000001"}, WHOLE | {"limit": 3}, WHOLE | {"count_only": True}]
     ranges = [pb.RequestOp(request_range=pb.RangeRequest(**fields)) for fields in asked]
+    store.run()
     call = store.transact(pb.TxnRequest(compare=[there], success=ranges))
     turns = 0
     while store.due:
@@ -111,7 +112,7 @@ def test_a_transaction_of_long_ranges_is_read_at_one_revision_while_others_write
         store.replica.put(b"k000001", b"in turn %d" % turns)
         store.replica.put(b"kz%d" % turns, b"")
         store.due.popleft()()
-    assert turns >= 2 * (before.count // PIECE_KEYS) - 1
+    assert turns >= 2 * (before.count // STEP_BULK_ITEMS) - 1
     answer = pb.TxnResponse.FromString(call.sent[0])
     assert (answer.header.revision, answer.succeeded) == (then, True)
     whole, single, few, count = (each.response_range for each in answer.responses)

@@ -8,12 +8,9 @@ import pytest
 from kvstore.member.api.lease import KeepAliveStream, LeaseService
 from kvstore.member.commands import Kind
 from kvstore.member.replication.lease_manager import WAITING
-from kvstore.member.state import lessor as lessor_module
-from kvstore.member.state import sorting
 from kvstore.member.state.lessor import NO_LEASE
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.fakes import FakeCall
-from tests.pieces import PIECES
 from tests.unit.api.harness import ask, renewing
 
 
@@ -49,7 +46,7 @@ def test_replies_keep_the_order_of_the_requests(api):
     assert call.ended == (0, "")
 
 
-def test_leases_are_listed_by_expiry(api, monkeypatch):
+def test_leases_are_listed_by_expiry(api):
     lessor = api.context.machine.lessor
     for lease_id in lessor.leases():
         lessor.revoke(lease_id)
@@ -67,8 +64,7 @@ def test_leases_are_listed_by_expiry(api, monkeypatch):
     lessor.promote(0.0)
     lessor.grant(4, 1500)
     assert listed() == [2, 4, 3, 1]
-    monkeypatch.setattr(lessor_module, "SORTED_AT_ONCE", 2)
-    monkeypatch.setattr(sorting, "MERGED_AT_ONCE", 1)
+    api.replica.machine.scheduler.budget.items = 1
     assert listed() == [2, 4, 3, 1]
 
 
@@ -81,9 +77,8 @@ def test_a_new_lease_has_less_than_its_ttl_left(api):
     assert (answer.TTL, answer.grantedTTL, list(answer.keys)) == (59, 60, [b"a"])
 
 
-def test_a_lease_has_all_its_keys_or_has_ended(api, monkeypatch):
-    for module, name in PIECES:
-        monkeypatch.setattr(module, name, 1)
+def test_a_lease_has_all_its_keys_or_has_ended(api):
+    api.replica.machine.scheduler.budget.items = 1
     api.replica.grant(9)
     for key in (b"x", b"y", b"z"):
         api.replica.put(key, lease=9)

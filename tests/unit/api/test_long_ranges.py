@@ -7,11 +7,11 @@ import pytest
 from kvstore.member.api import long_ranges
 from kvstore.member.api.kv import KvService
 from kvstore.member.api.lease import LeaseService
-from kvstore.member.state import deletions, mvcc, ranges
 from kvstore.member.state.deletions import Selection
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import ComparedRange
 from kvstore.rpc import Status
+from kvstore.shared.scheduler import Budget
 from tests.unit.api.harness import Serving, ask
 from tests.unit.state.harness import Replica, delete, nested, put
 
@@ -22,11 +22,9 @@ ALL_ARE_V = pb.Compare(**RANGE, target="VALUE", value=b"v")
 
 
 @pytest.fixture
-def member(tmp_path, monkeypatch):
+def member(tmp_path):
     """Has 30 keys, which take ten steps."""
-    monkeypatch.setattr(ranges, "PARSED_PIECE", ranges.PIECE._replace(keys_max=3))
-    monkeypatch.setattr(mvcc, "CHANGES_AT_ONCE", 3)
-    member = Serving(Replica(str(tmp_path)))
+    member = Serving(Replica(str(tmp_path), budget=Budget(3, 10)))
     member.replica.txn(pb.TxnRequest(success=[put(b"k%02d" % number, b"v") for number in range(30)]))
     member.replica.machine.flush()
     return member
@@ -78,7 +76,7 @@ def test_a_mark_never_changes_the_result(member, seed):
     for _ in range(10):
         compare = random.choice((ALL_ARE_V, pb.Compare(**RANGE, target="VERSION", result="LESS", version=3)))
         request = pb.TxnRequest(compare=[compare])
-        for _ in long_ranges.prepare(replica.machine, request):
+        for _ in long_ranges.prepare(replica.machine, request, 1 << 20):
             if random.random() < 0.2:
                 change()
         for _ in range(random.randrange(4)):
@@ -124,25 +122,24 @@ def test_a_deletion_that_does_not_fit_into_memory_is_refused(member, monkeypatch
         (leases, REVOKE, pb.LeaseRevokeRequest(ID=0), []),
     ],
 )
-def test_a_large_deletion_is_proposed_when_it_is_prepared(member, monkeypatch, service, path, asked, large):
-    monkeypatch.setattr(deletions, "LARGE", deletions.LARGE._replace(keys_max=10))
+def test_a_large_deletion_is_proposed_when_it_is_prepared(member, service, path, asked, large):
     member.replica.grant(7)
     member.replica.txn(pb.TxnRequest(success=[put(b"m%02d" % number, lease=7) for number in range(11)]))
     preparing = []
-    member.context.prepare_deletions = lambda *arguments: preparing.append(arguments)
+    member.context.writes._prepare_deletions = lambda *arguments: preparing.append(arguments)
     call = ask(service(member.context), path, asked)
     member.run()
     assert [selection for selections, _ in preparing for selection in selections] == large
     for _, propose in preparing:
         assert call.ended is None
         propose()
+    member.run()
     assert call.ended is not None
 
 
-def test_a_deletion_that_is_given_up_while_it_is_prepared_deletes_nothing(member, monkeypatch):
-    monkeypatch.setattr(deletions, "LARGE", deletions.LARGE._replace(keys_max=10))
+def test_a_deletion_that_is_given_up_while_it_is_prepared_deletes_nothing(member):
     preparing = []
-    member.context.prepare_deletions = lambda _, propose: preparing.append(propose)
+    member.context.writes._prepare_deletions = lambda _, propose: preparing.append(propose)
     call = answered(member, DELETE, pb.DeleteRangeRequest(**RANGE))
     call.cancelled = True
     (propose,) = preparing

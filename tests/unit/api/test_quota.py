@@ -40,7 +40,7 @@ def test_list_has_only_readable_prefixes(api):
 
 def test_refusals(api):
     """Some of them while a member is too old."""
-    older = api.replica.machine.members[0xAB] = MemberRecord(member=Member(ID=0xAB), data_id=1)
+    older = api.replica.machine.cluster.members[0xAB] = MemberRecord(member=Member(ID=0xAB), data_id=1)
     text = "kvstore: upgrade all members first: ab runs a version that does not know this"
     for name, request, ended in (
         ("Set", pb.QuotaSetRequest(prefix=b"c", keys_max=5), (Status.FAILED_PRECONDITION, text)),

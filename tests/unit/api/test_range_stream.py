@@ -5,6 +5,7 @@ import pytest
 from kvstore import errors
 from kvstore.member.api.range_stream import BUFFER_BYTES_MAX, FIRST_KEYS, RangeStream
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, RangeResponse, RangeStreamResponse
+from kvstore.rpc import Status
 from tests.fakes import FakeCall
 from tests.unit.api.harness import Serving
 from tests.unit.state.harness import Replica
@@ -33,7 +34,7 @@ class Store(Serving):
 
     def whole(self, **fields):
         revision, body = self.replica.machine.range(RangeRequest(**fields))
-        return RangeResponse.FromString(self.context.header(revision) + body)
+        return RangeResponse.FromString(self.context.headers.encode(revision) + body)
 
 
 @pytest.fixture
@@ -96,7 +97,7 @@ def test_chunks_have_one_revision_or_the_stream_ends(store, is_compacted):
         store.replica.compact(store.replica.machine.revision)
     store.run()
     if is_compacted:
-        assert call.ended == (11, "etcdserver: mvcc: required revision has been compacted")
+        assert call.ended == (Status.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
     else:
         assert joined(call.responses) == expected
 
@@ -125,14 +126,15 @@ def test_cancelled_stream_reads_nothing_more(store):
 
 def test_refused_requests(store):
     for fields, status in (
-        ({"key": b""}, 3),
-        ({**ALL, "revision": 1000}, 11),
-        ({**ALL, "revision": 1000, "sort_order": RangeRequest.DESCEND}, 11),
+        ({"key": b""}, Status.INVALID_ARGUMENT),
+        ({**ALL, "revision": 1000}, Status.OUT_OF_RANGE),
+        ({**ALL, "revision": 1000, "sort_order": RangeRequest.DESCEND}, Status.OUT_OF_RANGE),
     ):
         call = Call()
         store.ask(call, **fields)
+        store.run()
         assert call.ended is not None and call.ended[0] == status, fields
     store.read_fails = errors.NoLeader()
     call = Call()
     store.ask(call, **ALL)
-    assert call.ended == (14, "etcdserver: no leader")
+    assert call.ended == (Status.UNAVAILABLE, "etcdserver: no leader")

@@ -8,11 +8,23 @@ from kvstore.member.state.quotas import Quota, Quotas
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 
+class Limits:
+    """RateLimits with a clock that each request sets."""
+
+    def __init__(self, quotas, members):
+        self.now = 0.0
+        self.rates = RateLimits(quotas, lambda: members, lambda: self.now)
+
+    def admit(self, keys, now):
+        self.now = now
+        self.rates.admit(keys)
+
+
 def limits(members=1, **rates):
     quotas = Quotas()
     for prefix, rate in rates.items():
         quotas.put_in(Quota(prefix.encode(), qps_max=rate))
-    return RateLimits(quotas, lambda: members), quotas
+    return Limits(quotas, members), quotas
 
 
 def admitted(rates, key, now, tries):

@@ -96,7 +96,7 @@ def service(exports):
         store_soon=lambda: hurried.append(1),
     )
     machine.auth, machine.quotas, machine.meter = AuthStore(), Quotas(), StateMeter()
-    return SnapshotService(Serving(SimpleNamespace(machine=machine)).context, exports), machine
+    return SnapshotService(Serving(SimpleNamespace(machine=machine, due=[])).context, exports), machine
 
 
 def begin(made, *, reads=True):

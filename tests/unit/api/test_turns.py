@@ -9,12 +9,11 @@ from kvstore.member.api.kv import KvService
 from kvstore.member.api.lease import LeaseService
 from kvstore.member.api.maintenance import MaintenanceService
 from kvstore.member.api.quota import QuotaService
-from kvstore.member.state import lessor, mvcc, ranges, sorting
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tests.fakes import FakeCall
 from tests.unit.api.harness import Serving
-from tests.unit.state.harness import Replica
+from tests.unit.state.harness import Replica, tiny
 
 AMOUNT, AT_ONCE = 300, 10
 """Keys and leases, and how many of them are handled at once."""
@@ -43,7 +42,7 @@ CALLS = {
 
 @pytest.fixture(scope="module")
 def replica(tmp_path_factory):
-    made = Replica(str(tmp_path_factory.mktemp("turns")))
+    made = Replica(str(tmp_path_factory.mktemp("turns")), budget=tiny(AT_ONCE))
     for number in range(1, AMOUNT + 1):
         made.grant(number)
         made.put(b"k%03d" % number, b"%d" % (number % 7), lease=1)
@@ -55,16 +54,7 @@ def replica(tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_long_calls_take_many_turns(replica, name, monkeypatch):
-    for bounds in ("PIECE", "PARSED_PIECE"):
-        monkeypatch.setattr(ranges, bounds, ranges.PIECE._replace(keys_max=AT_ONCE))
-    for module, limit in (
-        (ranges, "LEARNED_KEYS"),
-        (lessor, "SORTED_AT_ONCE"),
-        (sorting, "MERGED_AT_ONCE"),
-        (mvcc, "CHANGES_AT_ONCE"),
-    ):
-        monkeypatch.setattr(module, limit, AT_ONCE)
+def test_long_calls_take_many_turns(replica, name):
     replica.machine.keyspace._counts = None
     serving = Serving(replica)
     context = serving.context

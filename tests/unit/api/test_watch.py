@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 
-from kvstore.member.api.context import EACH_AT_ONCE
 from kvstore.member.commands import Kind
 from kvstore.pb.etcdserverpb_pb2 import (
     AuthUserRevokeRoleRequest,
@@ -16,6 +15,7 @@ from kvstore.pb.etcdserverpb_pb2 import (
     WatchResponse,
 )
 from kvstore.pb.internal_pb2 import AuthorizedCommand
+from kvstore.shared.scheduler import STEP_ITEMS
 from tests.unit.api.harness import ApiHarness
 
 WATCH = "/etcdserverpb.Watch/Watch"
@@ -102,7 +102,7 @@ def test_a_stream_that_is_not_checked_yet_gets_no_forbidden_event(tmp_path):
     """After a change of permissions only some streams are checked at once."""
     api = ApiHarness(str(tmp_path), Random(1))
     create = WatchRequest(create_request=WatchCreateRequest(key=b"a"))
-    calls = [api.begin(api.metadata("reader"), WATCH, create) for _ in range(3 * EACH_AT_ONCE)]
+    calls = [api.begin(api.metadata("reader"), WATCH, create) for _ in range(3 * STEP_ITEMS)]
     revoke = AuthUserRevokeRoleRequest(name="reader", role="reads")
     as_member = [(Kind.USER_REVOKE_ROLE, revoke), (Kind.PUT, PutRequest(key=b"a"))]
     api.replica.apply(

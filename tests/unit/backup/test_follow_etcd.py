@@ -45,7 +45,9 @@ class Follower:
             random=Random(1),
         )
         members = {each: MemberRecord(member=Member(ID=each)) for each in MEMBERS}
-        self.machine = SimpleNamespace(applied_index=3, revision=1, members=members, removed=set())
+        self.machine = SimpleNamespace(
+            applied_index=3, revision=1, cluster=SimpleNamespace(members=members, removed=set())
+        )
         self.committed = []
 
     def received(self, messages):

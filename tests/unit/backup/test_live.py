@@ -101,8 +101,8 @@ async def test_a_target_that_reorders_requests_gets_few_in_vain(seed, reordered)
     migration = Migration(None, target, None, Journal("", 1, 2), print)
     await migration._continue([(number, [Change(b"k", b"v")]) for number in range(2, 502)])
     assert applied == list(range(1, 502))
-    assert sent <= 1.5 * 500 + live.REVISIONS_AT_ONCE
-    assert reordered or (sent, most_in_flight) == (500, live.REVISIONS_AT_ONCE)
+    assert sent <= 1.5 * 500 + live.IN_FLIGHT_REVISIONS_MAX
+    assert reordered or (sent, most_in_flight) == (500, live.IN_FLIGHT_REVISIONS_MAX)
 
 
 def test_users_without_a_password_are_mentioned_only_if_there_are_some():

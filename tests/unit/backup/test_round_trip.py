@@ -7,7 +7,7 @@ import pytest
 from kvstore.etcd_db import schema
 from kvstore.etcd_db.reader import Database
 from kvstore.member.commands import Kind
-from kvstore.member.snapshot.export_etcd import RUN_BYTES, VERSIONS_AT_ONCE, History
+from kvstore.member.snapshot.export_etcd import RUN_BYTES, RUN_SLACK_VERSIONS, History
 from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, AlarmType, Member, RangeRequest, RangeResponse
 from kvstore.pb.internal_pb2 import Announce, MemberRecord
 from kvstore.pb.leasepb_pb2 import Lease
@@ -16,7 +16,7 @@ from raft import ConfState, membership
 from tests.depth import scaled
 from tests.unit.archive.life_cycle import random_commands
 from tests.unit.backup.round_trip import database_hash, export, restore_file
-from tests.unit.state.harness import Replica
+from tests.unit.state.harness import Replica, hash_kv
 
 
 def readable(machine):
@@ -66,7 +66,7 @@ def test_any_history_round_trip(replica, tmp_path, seed):
     assert machine.compact_revision == replica.machine.compact_revision
     assert readable(machine) == readable(replica.machine)
     assert leases(machine) == leases(replica.machine)
-    assert machine.hash_kv() == replica.machine.hash_kv()
+    assert hash_kv(machine) == hash_kv(replica.machine)
     assert made.loaded.keys == len(readable(machine)[-1].kvs)
     machine.flush_and_close()
     again = Replica(str(folder / "to" / "member" / "db"))
@@ -104,11 +104,11 @@ def test_snapshots_do_not_depend_on_the_progress_of_compaction(tmp_path):
 
 def test_few_large_values_are_in_memory_at_once(replica):
     """A run stops after some versions, however large they are."""
-    for number in range(3 * VERSIONS_AT_ONCE):
+    for number in range(3 * RUN_SLACK_VERSIONS):
         replica.put(b"k%d" % number, bytes(RUN_BYTES))
     replica.machine.flush()
     history = History(replica.machine.storage.reader)
-    assert [len(values) for _, values in history.runs()] == [VERSIONS_AT_ONCE] * 3
+    assert [len(values) for _, values in history.runs()] == [RUN_SLACK_VERSIONS] * 3
 
 
 def test_long_version_chains_round_trip(replica, tmp_path):

@@ -183,12 +183,12 @@ async def test_a_failed_connection_is_not_tried_again_at_once():
     for _ in range(3):
         with pytest.raises(Unreachable, match="Connection refused"):
             await channel.connect(5.0)
-    assert channel._backoff_s == 0.1, "one failure: the others were told of it"
+    assert channel._backoff.failures == 1, "one failure: the others were told of it"
     port = int(endpoint.target.rpartition(":")[2])
     async with tcp_server(lambda reader, writer: answers(Peer(reader, writer)), port=port):
         channel._backoff_until = 0.0
         await channel.connect(5.0)
-        assert channel._backoff_s == 0.05
+        assert channel._backoff.failures == 0
         await channel.close()
     with pytest.raises(ClientClosed):
         await channel.connect(5.0)

@@ -10,7 +10,7 @@ from kvstore.member.console.console import console_routes, policy
 
 def context(*urls, gateway=True):
     member = SimpleNamespace(clientURLs=urls)
-    machine = SimpleNamespace(members={1: SimpleNamespace(member=member)})
+    machine = SimpleNamespace(cluster=SimpleNamespace(members={1: SimpleNamespace(member=member)}))
     return cast(Any, SimpleNamespace(config=SimpleNamespace(enable_grpc_gateway=gateway), machine=machine))
 
 

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.member.console.history import History
-from kvstore.member.console.overview import INTERVAL_S, MARK, OVERVIEW, SILENT_S, UNREAD_BYTES_MAX, Overview
+from kvstore.member.console.overview import INTERVAL_S, MARK, SILENT_S, UNREAD_BYTES_MAX, Overview
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.settings.config import load
 from kvstore.pb import overview_pb2 as pb
 from kvstore.pb.etcdserverpb_pb2 import Member
@@ -44,7 +45,7 @@ class Running:
         self.api, self.peers, self.history = api, Peers(), History()
         machine = api.context.machine
         for number, name in ((1, "n1"), (2, "n2")):
-            machine.members[number] = MemberRecord(member=Member(ID=number, name=name))
+            machine.cluster.members[number] = MemberRecord(member=Member(ID=number, name=name))
         api.context.driver.node.commit = 5
         api.context.config = load([f"--data-dir={data_dir}"], {})
         self.overview = Overview(api.context, self.peers, self.history)
@@ -83,7 +84,7 @@ def test_members_are_polled_only_while_a_console_is_open(running):
     assert list(first.members[0].samples.at) == [100] and first.members[0].round_trips[0].ms == pytest.approx(
         2
     )
-    assert running.peers.asked == [(OVERVIEW, b"\0\0\0\0")]
+    assert running.peers.asked == [(PeerMessage.OVERVIEW, b"\0\0\0\0")]
 
     figures = pb.MemberOverview(applied=4, samples=pb.Samples(at=[90], writes=[7]))
     running.peers.answer(MARK + pb.OverviewResponse(members=[figures]).SerializeToString())
@@ -91,7 +92,7 @@ def test_members_are_polled_only_while_a_console_is_open(running):
     news = last(call)
     assert not news.members[0].samples.at, "it has been sent"
     assert news.members[1].applied == 4 and list(news.members[1].samples.at) == [90]
-    assert running.peers.asked[-1] == (OVERVIEW, b"\0\0\0\x5a")
+    assert running.peers.asked[-1] == (PeerMessage.OVERVIEW, b"\0\0\0\x5a")
     running.history.add(105, 1, (1, 2, 3, 4, 5, 6))
     assert list(last(running.watch()).members[1].samples.at) == [90], "who comes later gets everything"
     running.pass_time(INTERVAL_S)

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 from kvstore.member.http.server import HttpServer
 from kvstore.shared.meters import HealthMeter, Usages
+from kvstore.shared.scheduler import blocking_scheduler
 from kvstore.transport.wire.server import serve
 
 CONFIG = {"max_request_bytes": 3 << 19, "enable_grpc_gateway": True, "cors": ("*",), "host_whitelist": ("*",)}
@@ -14,7 +15,13 @@ CONFIG = {"max_request_bytes": 3 << 19, "enable_grpc_gateway": True, "cors": ("*
 @asynccontextmanager
 async def http_server(methods, *routes, **settings):
     """Serves these methods and pages on a port of its own, which is its attribute `port`."""
-    machine = SimpleNamespace(alarms=[], applied_index=5, range=lambda request: (1, b""), members={})
+    machine = SimpleNamespace(
+        alarms=[],
+        applied_index=5,
+        range=lambda request: (1, b""),
+        cluster=SimpleNamespace(members={}),
+        scheduler=blocking_scheduler(),
+    )
     driver = SimpleNamespace(node=SimpleNamespace(term=2, commit=6, leader_id=9), leader_id=9)
     context = SimpleNamespace(config=SimpleNamespace(**CONFIG | settings), driver=driver, machine=machine)
     context.member_id, context.certificates = 9, False

@@ -45,8 +45,13 @@ class Member:
     @property
     def checks(self):
         (self.folder / "member").mkdir(exist_ok=True)
-        machine = SimpleNamespace(alarms=self.alarms, over_quota=self.over_quota, range=self.range, db_size=9)
-        machine.members = {1: MemberRecord(read_only=self.read_only)}
+        machine = SimpleNamespace(
+            alarms=self.alarms,
+            space=SimpleNamespace(is_over_quota=self.over_quota),
+            range=self.range,
+            db_size=9,
+        )
+        machine.cluster = SimpleNamespace(members={1: MemberRecord(read_only=self.read_only)})
         self.node = SimpleNamespace(conf=SimpleNamespace(learners=self.learners, learners_next=()))
         config = SimpleNamespace(data_dir=str(self.folder), quota_backend_bytes=8)
         context = SimpleNamespace(config=config, driver=self, machine=machine, member_id=1)

@@ -1,18 +1,18 @@
 """The LeaseManager and its LeaseExpiry, on a real state machine."""
 
+import math
 from types import SimpleNamespace
 
 import pytest
 
 from kvstore import errors
 from kvstore.member.commands import Kind
-from kvstore.member.replication import lease_expiry
-from kvstore.member.replication.lease_expiry import EXPIRE_AT_ONCE, EXPIRE_SHARE
 from kvstore.member.replication.lease_manager import WAITING, LeaseManager, Renewals
-from kvstore.member.state import deletions, lessor
+from kvstore.member.state import deletions
 from kvstore.member.state.lessor import CHECKPOINTS_BESIDE_RENEWALS, CHECKPOINTS_MAX, HAS_CHECKPOINT, NO_LEASE
 from kvstore.pb.etcdserverpb_pb2 import LeaseGrantRequest, LeaseRevokeRequest, Member, PutRequest
 from kvstore.pb.internal_pb2 import Announce, LeaseCheckpoint, LeaseExpire, MemberRecord
+from kvstore.shared.scheduler import STEP_ITEMS, Budget
 from raft import Role
 from tests.unit.state.harness import Replica
 
@@ -21,7 +21,8 @@ class LeaderHarness:
     """A LeaseManager that leads in term 1, and a driver that records proposals."""
 
     def __init__(self, directory):
-        self.replica = Replica(directory)
+        self.replica = Replica(directory, budget=Budget())
+        self.budget = self.replica.machine.scheduler.budget
         self.now = 100.0
         self.later = []
         self.next_turn = []
@@ -66,6 +67,11 @@ class LeaderHarness:
         for now in times:
             self.now = now
             self.lease_manager.tick()
+            lessor = self.replica.machine.lessor
+            while (
+                lessor.leading and (lessor.next_deadline() or math.inf) <= now
+            ):  # as the manager's timer would
+                self.lease_manager.tick()
 
     def grant(self, ids, ttl_s=3):
         self.replica.apply(*((Kind.LEASE_GRANT, LeaseGrantRequest(ID=each, TTL=ttl_s)) for each in ids))
@@ -118,10 +124,9 @@ def harness(tmp_path):
     made.replica.machine.abandon()
 
 
-def test_leases_with_many_keys_expire_apart_from_others(harness, monkeypatch):
+def test_leases_with_many_keys_expire_apart_from_others(harness):
     """Lease 1 is large, and expires when it is prepared. Of the others an entry has only some keys."""
-    monkeypatch.setattr(deletions, "LARGE", deletions.LARGE._replace(keys_max=3))
-    monkeypatch.setattr(lease_expiry, "KEYS_AT_ONCE", 4)
+    harness.budget.bulk_items = 3
     replica, preparing = harness.replica, []
     harness.lease_manager.expiry.prepare_deletions = lambda *arguments: preparing.append(arguments)
     harness.grant((1, 2, 3, 4))
@@ -141,7 +146,7 @@ def test_leases_with_many_keys_expire_apart_from_others(harness, monkeypatch):
 
 def test_many_leases_expire_in_several_entries(harness):
     """Other writes can come in between."""
-    replica, ids = harness.replica, range(1, 2 * EXPIRE_AT_ONCE + 2)
+    replica, ids = harness.replica, range(1, 2 * STEP_ITEMS + 2)
     harness.grant(ids)
     replica.apply(*((Kind.PUT, PutRequest(key=b"l/%d" % each, lease=each)) for each in ids))
     before = replica.machine.revision
@@ -149,12 +154,10 @@ def test_many_leases_expire_in_several_entries(harness):
     harness.apply()
     assert len(replica.machine.lessor.leases()) == len(ids)
     harness.tick(103.0)
-    for left in (EXPIRE_AT_ONCE + 1, 1, 0):
+    for left in (STEP_ITEMS + 1, 1, 0):
         assert [kind for kind, _, _ in harness.proposed] == [Kind.LEASE_EXPIRE]
         harness.apply()
         assert len(replica.machine.lessor.leases()) == left
-        assert harness.proposed == [], "others have their time"
-        harness.run_timers()
     assert replica.values() == {}
     assert replica.machine.revision == before + len(ids), "each in a revision of its own, as etcd's are"
     assert harness.lease_manager.expiry.expired == len(ids)
@@ -162,26 +165,17 @@ def test_many_leases_expire_in_several_entries(harness):
     assert harness.proposed == []
 
 
-def test_very_many_leases_expire_in_larger_entries(harness, monkeypatch):
-    monkeypatch.setattr(lessor, "LEASES_AT_ONCE", 1 << 20)
-    replica, ids = harness.replica, range(1, 2 * EXPIRE_SHARE * EXPIRE_AT_ONCE + 1)
-    harness.grant(ids)
-    harness.tick(100.0, 103.0)
-    harness.apply()
-    assert len(replica.machine.lessor.leases()) == len(ids) - 2 * EXPIRE_AT_ONCE
-
-
-def test_the_time_of_many_leases_begins_and_ends_in_steps(harness, monkeypatch):
+def test_the_time_of_many_leases_begins_and_ends_in_steps(harness):
     """The event loop goes on in between."""
-    monkeypatch.setattr(lessor, "LEASES_AT_ONCE", 2)
+    harness.budget.items, harness.replica.step_s = 2, 1.0
     replica, ids = harness.replica, range(1, 10)
     harness.grant(ids)
     harness.follow(2)
     harness.driver.term, harness.driver.is_leader = 2, True
     harness.lead()
     assert not replica.machine.lessor.leading
-    for _ in range(len(ids) // 2):
-        harness.next_turn_of_loop()
+    while replica.due:
+        replica.due.popleft()()
     assert replica.machine.lessor.leading
     assert [replica.machine.lessor.remaining_ms(each, 101.0) for each in ids] == [2000] * len(ids)
     harness.tick(102.9)
@@ -213,15 +207,14 @@ def test_renewal_does_not_wait_for_a_leader_that_has_been_replaced(harness):
 
 
 def test_instances_expire_first_and_in_one_entry(harness):
-    replica, ids = harness.replica, range(1, 2 * EXPIRE_AT_ONCE + 1)
+    replica, ids = harness.replica, range(1, STEP_ITEMS + 1)
     harness.grant(ids)
-    harness.announce(range(1_000, 1_000 + 2 * EXPIRE_AT_ONCE))
+    harness.announce(range(1_000, 1_000 + 2 * STEP_ITEMS))
+    harness.grant(range(2_000, 2_000 + STEP_ITEMS))
     harness.tick(100.0, 103.0)
+    harness.apply()  # the entry that was proposed before any instance came up
     harness.apply()
-    assert set(replica.machine.lessor.leases()) == set(ids)
-    harness.run_timers()
-    harness.apply()
-    assert len(replica.machine.lessor.leases()) == EXPIRE_AT_ONCE
+    assert replica.machine.lessor.leases() == list(range(2_000, 2_000 + STEP_ITEMS))
 
 
 @pytest.mark.parametrize("count, alone", [(1, [1_000]), (2, [])])
@@ -245,7 +238,7 @@ def test_end_instance_is_called_for_a_single_instance_only(harness, count, alone
 
 
 def test_lease_granted_again_while_queued_does_not_expire(harness):
-    replica, ids = harness.replica, range(1, EXPIRE_AT_ONCE + 3)
+    replica, ids = harness.replica, range(1, STEP_ITEMS + 3)
     harness.grant(ids)
     harness.tick(100.0, 103.0)
     proposed = {each for _, payload, _ in harness.proposed for each in LeaseExpire.FromString(payload).IDs}
@@ -273,7 +266,7 @@ def test_lost_or_failed_expiry_is_proposed_again(harness, how):
 
 
 def test_queue_is_dropped_in_a_new_term(harness):
-    ids = range(1, EXPIRE_AT_ONCE + 3)
+    ids = range(1, STEP_ITEMS + 3)
     harness.grant(ids)
     harness.tick(100.0, 103.0)
     harness.proposed = []
@@ -304,7 +297,7 @@ def test_deadlines_start_when_the_whole_log_is_applied(harness):
 def test_no_checkpoints_while_a_member_is_too_old_for_them(harness):
     """It would stop at the entry. Members that have not started yet do not count."""
     harness.replica.grant(1, 100)
-    members = harness.replica.machine.members
+    members = harness.replica.machine.cluster.members
     members[7] = MemberRecord(member=Member(ID=7), data_id=70, level=1)
     members[8] = MemberRecord(member=Member(ID=8))
     members[9] = MemberRecord(member=Member(ID=9), data_id=90)
@@ -317,7 +310,7 @@ def test_no_checkpoints_while_a_member_is_too_old_for_them(harness):
     assert [kind for kind, _, _ in harness.proposed] == [Kind.LEASE_CHECKPOINT]
     older = MemberRecord(member=Member(ID=9), data_id=90)  # it went back to an older version
     harness.replica.do(Kind.MEMBER_PUBLISH, older)
-    assert harness.replica.machine.below_level(1) == [9]
+    assert harness.replica.machine.cluster.below_level(1) == [9]
 
 
 @pytest.mark.parametrize("level", [1, 2])
@@ -325,7 +318,7 @@ def test_lease_granted_again_before_the_expiry_entry_is_kept(harness, level):
     """While a member does not know the field that tells the two leases apart, no such entry is proposed: that member
     alone would revoke the new lease."""
     replica = harness.replica
-    replica.machine.members[7] = MemberRecord(member=Member(ID=7), data_id=70, level=level)
+    replica.machine.cluster.members[7] = MemberRecord(member=Member(ID=7), data_id=70, level=level)
     replica.grant(1, 3)
     replica.grant(2, 3)
     harness.tick(100.0, 103.0)
@@ -343,7 +336,7 @@ def test_renewal_waits_until_the_checkpoint_is_cleared(harness, is_older_member)
     renewal."""
     harness.checkpoint()
     if is_older_member:
-        harness.replica.machine.members[9] = MemberRecord(member=Member(ID=9), data_id=90)
+        harness.replica.machine.cluster.members[9] = MemberRecord(member=Member(ID=9), data_id=90)
     lease = harness.replica.machine.lessor.get(1)
     assert lease is not None and lease.remaining_ms == 90_000
     harness.now = 120.0

@@ -42,6 +42,7 @@ class LeaderHarness:
             for each in everybody
         }
         self.removed = set()
+        self.cluster = self
         self.down = set()
         self.proposed = []
         self.asked = []

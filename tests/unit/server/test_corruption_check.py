@@ -4,11 +4,10 @@ import pytest
 
 from kvstore import errors
 from kvstore.member.server import corruption_check
-from kvstore.member.server.corruption_check import UNKNOWN_MEMBER, corrupt_members, hash_in_slices
-from kvstore.member.state import mvcc
-from kvstore.member.state.kv_hash import KvHash, hash_in_pieces
-from kvstore.member.state.ranges import finish
-from tests.unit.state.harness import Replica
+from kvstore.member.server.corruption_check import UNKNOWN_MEMBER, compute_hash, corrupt_members
+from kvstore.member.state.kv_hash import KvHash, hash_versions
+from kvstore.shared.scheduler import run_to_end
+from tests.unit.state.harness import Replica, hash_kv
 
 
 @pytest.fixture
@@ -51,19 +50,19 @@ def test_only_voters_are_witnesses():
 def test_a_checksum_is_complete_though_its_revision_is_compacted_meanwhile(replica, monkeypatch):
     for number in range(20):
         replica.put(b"k", b"v%d" % number)
-    before, early = replica.machine.hash_kv(), replica.machine.hash_kv(5)
-    monkeypatch.setattr(mvcc, "CHANGES_AT_ONCE", 3)
-    whole, late = (hash_in_pieces(replica.machine.keyspace, revision) for revision in (0, 5))
+    before, early = hash_kv(replica.machine), hash_kv(replica.machine, 5)
+    replica.machine.scheduler.budget.items = 3
+    whole, late = (hash_versions(replica.machine.keyspace, revision) for revision in (0, 5))
     next(whole)
     next(late)
     replica.compact(10)
     replica.machine.flush()
     replica.turns()
-    assert (finish(whole), finish(late)) == (before, early)
+    assert (run_to_end(whole), run_to_end(late)) == (before, early)
     with pytest.raises(errors.Compacted):
-        finish(hash_in_pieces(replica.machine.keyspace, 5))
+        run_to_end(hash_versions(replica.machine.keyspace, 5))
     with pytest.raises(errors.FutureRevision):
-        finish(hash_in_pieces(replica.machine.keyspace, 1000))
+        run_to_end(hash_versions(replica.machine.keyspace, 1000))
 
 
 def test_a_checksum_that_cannot_be_computed_is_none(replica, monkeypatch):
@@ -73,10 +72,7 @@ def test_a_checksum_that_cannot_be_computed_is_none(replica, monkeypatch):
         yield
         raise KeyError("nobody expects it")
 
-    monkeypatch.setattr(corruption_check, "hash_in_pieces", broken)
-    due = []
+    monkeypatch.setattr(corruption_check, "hash_versions", broken)
     found = []
-    hash_in_slices(replica.machine, 0, due.append, found.append)
-    while due:
-        due.pop()()
+    compute_hash(replica.machine, 0, found.append)
     assert found == [None]

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore import log
 from kvstore.member.commands import LEVEL
-from kvstore.member.replication.repair import BAD_COPY
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.replication.snapshots import SnapshotExchange
 from kvstore.member.server import fatal
 from kvstore.member.server.member import THAW_EVERY_S, spare_survivors
@@ -78,7 +78,7 @@ async def test_a_member_ends_if_a_snapshot_cannot_be_installed(tmp_path, databas
 async def test_a_corrupt_snapshot_is_not_installed_and_its_sender_is_told(tmp_path, database):
     exchange, problems, sent = received(tmp_path, database.replace(b"good value", b"evil value"))
     await exchange.close()
-    assert (problems, sent, os.listdir(tmp_path / "snap")) == ([], [(2, BAD_COPY, b"")], [])
+    assert (problems, sent, os.listdir(tmp_path / "snap")) == ([], [(2, PeerMessage.BAD_COPY, b"")], [])
 
 
 async def test_a_database_that_cannot_be_copied_stops_the_member():
@@ -97,7 +97,7 @@ async def test_a_database_that_cannot_be_copied_stops_the_member():
 def test_handshake():
     """The cluster may have state that only newer versions know. The record with a peer's data id, which tells that it
     has lost its data directory, may be applied only after the handshake."""
-    machine = SimpleNamespace(removed=set(), members={})
+    machine = SimpleNamespace(cluster=SimpleNamespace(removed=set(), members={}))
     restarts = []
     handshake = PeerHandshake(machine, on_restart=lambda: restarts.append(1))
     with pytest.raises(Stopped, match=r"^the cluster holds .* Start this member with the version"):
@@ -105,7 +105,7 @@ def test_handshake():
     wiped = PeerHello(from_id=2, channel="raft", data_id=77, incarnation=1, level=LEVEL)
     assert not handshake.check(wiped).refusal
     assert handshake.mismatched() == []
-    machine.members[2] = MemberRecord(data_id=5)
+    machine.cluster.members[2] = MemberRecord(data_id=5)
     assert handshake.mismatched() == [2]
     assert handshake.check(wiped).code == "already-bootstrapped"
     assert len(restarts) == 1

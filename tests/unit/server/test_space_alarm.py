@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.errors import NoLeader, NoSpace
+from kvstore.errors import NoLeader
 from kvstore.member.commands import Kind
 from kvstore.member.server.space_alarm import SpaceAlarm
-from kvstore.member.state.write_buffer import Space
+from kvstore.member.state.space import Space
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember, AlarmRequest, AlarmType
 from kvstore.pb.internal_pb2 import AuthorizedCommand
 
@@ -23,12 +23,11 @@ class Member:
         self.proposed = []
         self.driver = SimpleNamespace(member_id=OWN, is_leader=False, enqueue=self._propose)
         self.machine = SimpleNamespace(
-            space=Space(1000, 10**9), alarms=[], members={OWN: None, 6: None}, measure_space=self._measure
+            space=Space(1000, 10**9, lambda: self.used),
+            alarms=[],
+            cluster=SimpleNamespace(members={OWN: None, 6: None}),
         )
         self.alarm = SpaceAlarm(self.driver, self.machine, auto_disarm=auto_disarm)
-
-    def _measure(self):
-        self.machine.space.measured(self.used)
 
     def _propose(self, kind, payload, done, author=b""):
         assert kind == Kind.AUTHORIZED
@@ -99,8 +98,7 @@ def test_refused_write_is_answered_when_the_alarm_is_raised():
     member, answered = Member(), []
     for used, number in ((0, 0), (950, 1), (950, 2)):
         member.used = used
-        with pytest.raises(NoSpace):
-            member.machine.space.admit(1001)
+        assert not member.machine.space.admit(1001)
         member.alarm.raise_if_full(lambda number=number: answered.append(number))
     assert (len(member.proposed), answered) == (1, [0])
     member.apply()

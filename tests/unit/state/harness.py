@@ -1,20 +1,45 @@
 """A state machine that tests drive entry by entry, the log it applied, and a naive model to compare with."""
 
 import os
+from collections import deque
 from dataclasses import dataclass, field
 
 from kvstore.errors import StoreError
 from kvstore.member.commands import Kind, encode_batch
+from kvstore.member.state.kv_hash import hash_versions
 from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.ranges import finish
+from kvstore.member.state.read_view import ReadView
+from kvstore.member.state.records import FLAGS_AT, bound
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.mvccpb_pb2 import Event, KeyValue
+from kvstore.shared.scheduler import Budget, Scheduler, run_to_end
 
 MAP_BYTES = 1 << 30
 
 
 def open_machine(directory, backend="sync", **options):
     return StateMachine(str(directory), backend=backend, map_bytes=MAP_BYTES, sync=False, **options)
+
+
+def tiny(items, bytes_max=1 << 20):
+    """Returns a budget with which every job yields after a few items."""
+    return Budget(items, items, bytes_max)
+
+
+def hash_kv(machine, revision=0):
+    return run_to_end(hash_versions(machine.keyspace, revision))
+
+
+def read_page(keyspace, start, end, revision=None, **options):
+    with ReadView(keyspace, revision or keyspace.revision) as view:
+        return view.page(start, end, **{"bulk": True, **options})
+
+
+def scan(keyspace, start, end, revision=None):
+    """Returns (key, record) of each existing key, without the fast path of a ReadView."""
+    highest = bound(revision or keyspace.revision)
+    versions = [(key, keyspace.as_of(record, highest)) for key, record in keyspace.newest_in(start, end)]
+    return [(key, record) for key, record in versions if not record[FLAGS_AT]]
 
 
 # Operations of a transaction
@@ -41,13 +66,16 @@ def whole(machine, outcome):
     if isinstance(outcome, StoreError) or isinstance(outcome[1], bytes):
         return outcome
     revision, reply = outcome
-    return revision, b"".join(finish(reply.in_pieces(machine.keyspace, revision)))
+    return revision, b"".join(run_to_end(reply.read(machine.keyspace, revision)))
 
 
 class Replica:
     """A state machine and the log that it applied. Reopening replays the log, as a member does."""
 
-    def __init__(self, directory, backend="sync", **options):
+    def __init__(self, directory, backend="sync", budget=None, **options):
+        """Jobs run to their end immediately, unless a test sets `step_s`. Their later slices then wait in `due`."""
+        self.due, self.step_s, self._time_s = deque(), 0.0, 0.0
+        options.setdefault("scheduler", Scheduler(lambda call: self.due.append(call), budget, self._clock))
         os.makedirs(directory, exist_ok=True)
         self.directory = str(directory)
         self.backend = backend
@@ -55,6 +83,10 @@ class Replica:
         self.log = []
         self.options = options
         self.machine = open_machine(directory, backend, **options)
+
+    def _clock(self):
+        self._time_s += self.step_s
+        return self._time_s
 
     def apply(self, *commands, **options):
         """Applies one entry with these commands, and returns their outcomes. options: of apply_only()."""

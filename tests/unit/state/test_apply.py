@@ -85,7 +85,7 @@ def test_alarms_that_refuse_all_changes(replica, alarm, refusal):
 
 def test_members_are_added_published_and_removed(replica):
     nine, ten = (MemberRecord(member=pb.Member(ID=each, peerURLs=[f"http://h:{each}"])) for each in (9, 10))
-    members = replica.machine.members
+    members = replica.machine.cluster.members
 
     def configure(conf, members, *added):
         replica.log.append(b"")
@@ -106,8 +106,12 @@ def test_members_are_added_published_and_removed(replica):
     configure(b"of nine", (9, 10), ten)  # its id is spent
     replica.reopen(crash=False)
     machine = replica.machine
-    assert (set(machine.members), machine.removed, machine.conf) == ({9}, {10}, b"of nine")
-    assert machine.members[9].member.peerURLs == ["http://h:99"]
+    assert (set(machine.cluster.members), machine.cluster.removed, machine.cluster.conf) == (
+        {9},
+        {10},
+        b"of nine",
+    )
+    assert machine.cluster.members[9].member.peerURLs == ["http://h:99"]
 
 
 def test_batch_is_applied_once_even_if_the_log_has_it_twice(replica):

@@ -22,8 +22,8 @@ EVERYTHING = (b"", None)
 class Log(Replica):
     """A state machine whose entries say who sent their commands."""
 
-    def __init__(self, directory, **limits):
-        super().__init__(directory, change_log=ChangeLogLimits(**limits))
+    def __init__(self, directory, budget=None, **limits):
+        super().__init__(directory, budget=budget, change_log=ChangeLogLimits(**limits))
 
     def apply(self, *commands, at_ms=1_000, named=True):
         """commands: (author, kind, request)."""

@@ -31,7 +31,7 @@ from kvstore.member.state.snapshot import install
 from kvstore.member.state.storage_process import open_environment, open_tables
 from kvstore.member.state.tables import APPLIED, APPLIED_KEY, attachment, lease_place
 from kvstore.member.state.write_buffer import WriteBuffer
-from tests.unit.state.harness import MAP_BYTES, Replica
+from tests.unit.state.harness import MAP_BYTES, Replica, hash_kv, read_page, scan
 
 LONG = b"k" * 600
 VALUES = {b"k%d" % number: b"value %d" % number for number in range(200)} | {LONG: b"1", LONG + b"x": b"2"}
@@ -101,7 +101,7 @@ def mended(replica, *, may_lose=False):
 def test_tables_are_made_from_one_another(replica):
     """The result is exactly what was written."""
     replica.reopen(crash=True)
-    wanted, newest = replica.machine.hash_kv(), replica.range(b"k7").kvs[0].mod_revision
+    wanted, newest = hash_kv(replica.machine), replica.range(b"k7").kvs[0].mod_revision
     replica.machine.abandon()
     for number, key in (
         (KEYS, b"k7"),
@@ -112,7 +112,7 @@ def test_tables_are_made_from_one_another(replica):
         with opened(replica) as (txn, tables):
             spoil(txn, tables[number], key)
         assert not mended(replica)
-        assert replica.machine.hash_kv() == wanted
+        assert hash_kv(replica.machine) == wanted
         assert len(list(replica.machine.lessor.keys(7))) == len(VALUES)
         replica.machine.abandon()
 
@@ -167,9 +167,9 @@ def test_damaged_size_of_a_record_is_noticed(replica, place, size):
         txn.put(place, txn.get(place, db=tables[KEYS])[:size], db=tables[KEYS])
     with read_unchecked(replica) as keyspace:
         for read in (
-            lambda: keyspace.first_fields(b"k", b"l", 0),
-            lambda: keyspace.first_fields(b"k", b"l", 0, 500),
-            lambda: list(keyspace.scan(b"k", b"l")),
+            lambda: read_page(keyspace, b"k", b"l").fields,
+            lambda: read_page(keyspace, b"k", b"l", 500).fields,
+            lambda: list(scan(keyspace, b"k", b"l")),
             lambda: keyspace.get(b"k7" if place == b"k7" else LONG),
         ):
             with pytest.raises(Damaged):
@@ -223,16 +223,16 @@ def test_damaged_record_is_not_served(replica):
         for read in (
             lambda: keyspace.get(b"k7"),
             lambda: keyspace.get(b"k7", 500),
-            lambda: keyspace.first_fields(b"k", b"l", 0),
-            lambda: keyspace.first_fields(b"k", b"l", 0, 450),
-            lambda: list(keyspace.scan(b"k", b"l")),
+            lambda: read_page(keyspace, b"k", b"l").fields,
+            lambda: read_page(keyspace, b"k", b"l", 450).fields,
+            lambda: list(scan(keyspace, b"k", b"l")),
             lambda: keyspace.current(b"k7"),
         ):
             with pytest.raises(Damaged, match="newest version of b'k7'"):
                 read()
         assert keyspace.get(b"k8") is not None
         assert keyspace.get(LONG) is not None
-        assert len(keyspace.first_fields(b"k8", b"k9", 0)[0]) == 22
+        assert len(read_page(keyspace, b"k8", b"k9").fields) == 22
 
 
 @pytest.mark.parametrize("damage", ["value", "link", "missing", "check", "missing check"])
@@ -250,7 +250,7 @@ def test_damaged_older_version_is_not_served(replica, damage):
     with read_unchecked(replica) as keyspace:
         for read in (
             lambda: keyspace.get(b"k7", newest - 1),
-            lambda: keyspace.first_fields(b"k", b"l", 0, newest - 1),
+            lambda: read_page(keyspace, b"k", b"l", newest - 1).fields,
             lambda: list(keyspace.history(2)),
             lambda: list(keyspace.history(newest - 1)),
         ):
@@ -276,7 +276,7 @@ def killed_after(count, function):
 
 def test_database_of_a_version_without_checks(replica, monkeypatch):
     """It is given checks, as a whole, where that version has written since, or where an earlier start was killed."""
-    monkeypatch.setattr(checksums, "_BYTES_AT_ONCE", 1_000)
+    monkeypatch.setattr(checksums, "_COMMIT_BYTES_MAX", 1_000)
     with opened(replica) as (txn, tables):
         for place, stored in list(txn.cursor(tables[KEYS])):
             txn.put(place, without_checks(place, stored), db=tables[KEYS])

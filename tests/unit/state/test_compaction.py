@@ -3,11 +3,11 @@
 import pytest
 
 from kvstore.member.commands import Kind
-from kvstore.member.state.compaction import SLICE_EVERY_S, SLICE_RECORDS, SLICES_AT_ONCE, CompactionRate
-from kvstore.member.state.ranges import finish
+from kvstore.member.state.compaction import RATE_FACTOR_MAX, SLICE_EVERY_S, CompactionRate
 from kvstore.member.state.records import REVISION
 from kvstore.pb.etcdserverpb_pb2 import PutRequest
-from tests.unit.state.harness import Replica
+from kvstore.shared.scheduler import STEP_ITEMS, run_to_end
+from tests.unit.state.harness import Replica, hash_kv
 
 
 def stored(replica):
@@ -37,7 +37,7 @@ def test_current_versions_and_a_tombstone_at_the_compaction_revision_stay(replic
 
 
 def test_compaction_in_slices_continues_after_a_crash(replica):
-    count = SLICE_RECORDS * 5
+    count = STEP_ITEMS * 5
     for number in range(count):
         replica.put(b"k%d" % (number % 3), b"%d" % number)
     replica.machine.flush()
@@ -46,27 +46,27 @@ def test_compaction_in_slices_continues_after_a_crash(replica):
     assert replica.machine.turn(), "there is more to do"
     replica.machine.turn()
     assert replica.machine.physical_compact_revision < replica.machine.compact_revision
-    before = replica.machine.hash_kv()
+    before = hash_kv(replica.machine)
     replica.reopen(crash=True)
-    assert replica.machine.hash_kv() == before, "a hash does not depend on how far the removal is"
+    assert hash_kv(replica.machine) == before, "a hash does not depend on how far the removal is"
     assert replica.values(count) == wanted
     replica.turns()
     assert replica.machine.physical_compact_revision == count
     assert stored(replica) == [count - 2, count - 1, count, count + 1]
-    assert (replica.machine.hash_kv(), replica.values(count)) == (before, wanted)
+    assert (hash_kv(replica.machine), replica.values(count)) == (before, wanted)
 
 
 def test_rate_limit():
-    rate = CompactionRate()
-    assert rate.due(100.0, 1000, 0) == SLICE_RECORDS, "the first slice"
+    rate = CompactionRate(STEP_ITEMS)
+    assert rate.due(100.0, 1000, 0) == STEP_ITEMS, "the first slice"
     assert rate.due(100.0 + SLICE_EVERY_S / 2, 1000, 0) == 0, "a turn that came for something else"
-    assert rate.due(100.0 + 0.95 * SLICE_EVERY_S, 1000, 0) == SLICE_RECORDS
-    assert rate.due(100.1, 1000, 0) == SLICE_RECORDS, "a late slice is no larger"
-    assert rate.due(100.2, 1000, 70) == SLICE_RECORDS + 70, "it gains on the writes"
-    assert rate.due(100.3, 1000, 70) == SLICE_RECORDS
-    assert rate.due(100.3 + SLICE_EVERY_S, 1_000_000, 70) > 2 * SLICE_RECORDS, "a long one has a higher rate"
-    assert rate.due(100.5, 1_000_000, 70) == SLICE_RECORDS * SLICES_AT_ONCE
-    assert rate.due(400.0, 1_000_000, 90_000) == SLICE_RECORDS, "the first of the next compaction"
+    assert rate.due(100.0 + 0.95 * SLICE_EVERY_S, 1000, 0) == STEP_ITEMS
+    assert rate.due(100.1, 1000, 0) == STEP_ITEMS, "a late slice is no larger"
+    assert rate.due(100.2, 1000, 70) == STEP_ITEMS + 70, "it gains on the writes"
+    assert rate.due(100.3, 1000, 70) == STEP_ITEMS
+    assert rate.due(100.3 + SLICE_EVERY_S, 1_000_000, 70) > 1.5 * STEP_ITEMS, "a long one has a higher rate"
+    assert rate.due(100.5, 1_000_000, 70) == STEP_ITEMS * RATE_FACTOR_MAX
+    assert rate.due(400.0, 1_000_000, 90_000) == STEP_ITEMS, "the first of the next compaction"
 
 
 def test_compaction_is_spread_over_time(tmp_path):
@@ -78,7 +78,7 @@ def test_compaction_is_spread_over_time(tmp_path):
         wake=lambda: woken.append(1),
         call_later=lambda delay, call: timers.append(call),
     )
-    machine, count, steps = replica.machine, SLICE_RECORDS * 10, 0
+    machine, count, steps = replica.machine, STEP_ITEMS * 10, 0
     replica.apply(*((Kind.PUT, PutRequest(key=b"k%d" % (number % 3))) for number in range(count)))
     machine.flush()
     replica.compact(count)
@@ -104,7 +104,7 @@ def test_space_counts_as_freed_even_if_the_last_slice_removes_nothing(replica):
     """A physical compaction is answered then. It must not wait for the next write."""
     replica.put(b"k")
     replica.put(b"k")
-    for number in range(2 * SLICE_RECORDS):
+    for number in range(2 * STEP_ITEMS):
         replica.put(b"new%d" % number)
     replica.machine.flush()
     replica.compact(replica.machine.revision)
@@ -117,9 +117,9 @@ def test_a_client_gets_the_same_hash_before_and_after_a_compaction(replica, last
     """Also while versions are being removed, and when the last one compacted to is a deletion."""
     machine = replica.machine
     points = []
-    for number in range(3 * SLICE_RECORDS):
+    for number in range(3 * STEP_ITEMS):
         replica.put(b"k%d" % (number % 3), b"%d" % number)
-        if number % SLICE_RECORDS == SLICE_RECORDS - 1:
+        if number % STEP_ITEMS == STEP_ITEMS - 1:
             replica.put(last)
             replica.delete(last)
             points.append(machine.revision)
@@ -127,11 +127,11 @@ def test_a_client_gets_the_same_hash_before_and_after_a_compaction(replica, last
     machine.flush()
     hashes = {}
     for point in points:
-        before = hashes[point] = finish(machine.hash_for_client(point))
+        before = hashes[point] = run_to_end(machine.hash_for_client(point))
         replica.compact(point)
-        assert finish(machine.hash_for_client(point)) == before
+        assert run_to_end(machine.hash_for_client(point)) == before
         machine.turn()
-        assert {each: finish(machine.hash_for_client(each)) for each in hashes} == hashes
+        assert {each: run_to_end(machine.hash_for_client(each)) for each in hashes} == hashes
     replica.turns()
     assert machine.physical_compact_revision == points[-1]
-    assert {each: finish(machine.hash_for_client(each)) for each in points} == hashes
+    assert {each: run_to_end(machine.hash_for_client(each)) for each in points} == hashes

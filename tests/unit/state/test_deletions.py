@@ -5,13 +5,12 @@ from random import Random
 import pytest
 
 from kvstore.member.commands import Kind, authors_command
-from kvstore.member.state import deletions, mvcc
+from kvstore.member.state import deletions
 from kvstore.member.state.deletions import Selection, selected_by
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tests.checkers.replica_state import database_state, memory_state
-from tests.pieces import PIECES
-from tests.unit.state.harness import RecordingSink, Replica, delete, get, nested, put
+from tests.unit.state.harness import RecordingSink, Replica, delete, get, nested, put, tiny
 from tests.unit.state.test_change_log import ANN
 
 RANGES = [(b"a", b"b"), (b"b", b"c"), (b"a05", b"b05"), (b"b", b"\0"), (b"\0", b"\0")]
@@ -22,11 +21,6 @@ SELECTIONS = [
     *(Selection(lease=lease) for lease in LEASES),
 ]
 K = Selection(b"k", b"l")
-
-
-def lower(monkeypatch, limit):
-    for module, name in PIECES:
-        monkeypatch.setattr(module, name, limit)
 
 
 def any_command(random):
@@ -55,9 +49,9 @@ def any_command(random):
     return Kind.QUOTA_SET, QuotaSetRequest(prefix=random.choice((b"a", b"a0", b"b03")), keys_max=20)
 
 
-def run(folder, seed, between):
+def run(folder, seed, between, budget=None):
     """All that can be seen of a random log. between(machine): called before each entry."""
-    replica, random, seen = Replica(str(folder), now=lambda: 0.0), Random(seed), []
+    replica, random, seen = Replica(str(folder), budget=budget, now=lambda: 0.0), Random(seed), []
     machine, sinks = replica.machine, []
     for number in range(200):
         between(machine)
@@ -87,11 +81,10 @@ def run(folder, seed, between):
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_preparing_never_changes_the_result(tmp_path, monkeypatch, seed):
+def test_preparing_never_changes_the_result(tmp_path, seed):
     at_once = run(tmp_path / "at-once", seed, lambda machine: machine.turn())
     random = Random(seed)
-    lower(monkeypatch, random.choice((1, 2, 3)))
-    monkeypatch.setattr(mvcc, "READ_BYTES_MAX", (1, 100, 1 << 20)[seed % 3])
+    budget = tiny(random.choice((1, 2, 3)), (1, 100, 1 << 20)[seed % 3])
 
     def between(machine):
         if random.random() < 0.3:
@@ -101,15 +94,14 @@ def test_preparing_never_changes_the_result(tmp_path, monkeypatch, seed):
         if random.random() < 0.1:
             machine.flush()
 
-    for found, expected in zip(run(tmp_path / "prepared", seed, between), at_once, strict=True):
+    for found, expected in zip(run(tmp_path / "prepared", seed, between, budget), at_once, strict=True):
         assert found == expected
 
 
 @pytest.fixture
-def replica(tmp_path, monkeypatch):
+def replica(tmp_path):
     """Has 30 keys on lease 7, which take ten steps."""
-    lower(monkeypatch, 3)
-    replica = Replica(str(tmp_path), now=lambda: replica.now)
+    replica = Replica(str(tmp_path), budget=tiny(3), now=lambda: replica.now)
     replica.now = 0.0
     replica.grant(7)
     for number in range(30):

@@ -57,7 +57,7 @@ class Counting(RuleBasedStateMachine):
 
     @rule(start=KEY, end=st.none() | KEY)
     def count(self, start, end):
-        assert self.counts.count(start, end, self.model.keys_in) == self.model.count(start, end)
+        assert self.counts.count(start, end, self.model.look) == self.model.count(start, end)
 
     @rule(start=KEY, end=st.none() | KEY, keys_max=st.integers(1, 9))
     def learn(self, start, end, keys_max):

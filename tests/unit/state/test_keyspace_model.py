@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from kvstore.errors import Compacted, FutureRevision
 from kvstore.pb.etcdserverpb_pb2 import Compare, TxnRequest
 from tests.depth import scaled
-from tests.unit.state.harness import Model, Replica, delete, get, put
+from tests.unit.state.harness import Model, Replica, delete, get, hash_kv, put
 
 PREFIX = b"p" * 499
 KEYS = [
@@ -116,9 +116,9 @@ class KeyspaceAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.model.revision > 1)
     @rule(crash=st.booleans())
     def reopen(self, crash):
-        before = self.replica.machine.hash_kv()
+        before = hash_kv(self.replica.machine)
         self.replica.reopen(crash=crash)
-        assert self.replica.machine.hash_kv() == before
+        assert hash_kv(self.replica.machine) == before
 
     @invariant()
     def agrees(self):

@@ -8,11 +8,12 @@ import pytest
 from kvstore.member.commands import Kind
 from kvstore.member.state import ranges
 from kvstore.member.state.deletions import Selection
-from kvstore.member.state.kv_hash import hash_in_pieces
+from kvstore.member.state.kv_hash import hash_versions
 from kvstore.member.state.txn import LateReply
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import LeaseExpire
-from tests.unit.state.harness import Replica, delete, get, put, whole
+from kvstore.shared.scheduler import run_to_end
+from tests.unit.state.harness import Replica, delete, get, hash_kv, put, read_page, whole
 
 COUNT, VALUE_BYTES = 40, 300_000
 KEYS = [b"k%02d" % number for number in range(COUNT)]
@@ -60,22 +61,24 @@ def with_peak(work):
 
 def test_a_piece_of_a_range_copies_little_more_than_it_returns(replica):
     keyspace = replica.machine.keyspace
-    (fields, _), peak = with_peak(lambda: keyspace.first_fields(b"k", b"l", 0, None, ranges.PARSED_PIECE))
-    assert len(fields) == 2 * 2
+    keyspace.budget.bytes_max = 128 << 10
+    page, peak = with_peak(lambda: read_page(keyspace, b"k", b"l", bulk=False))
+    assert page.count == 2
     assert peak < 8
 
 
 @pytest.mark.parametrize("order", ["ASCEND", "DESCEND"])
 def test_a_sorted_reply_is_made_in_parts(replica, order):
+    replica.machine.scheduler.budget.bytes_max = 128 << 10
     request = pb.RangeRequest(**ALL, sort_order=order, sort_target="VALUE")
-    _, parts = ranges.finish(ranges.in_pieces(replica.machine.keyspace, request))
+    parts = run_to_end(ranges.read(replica.machine.keyspace, request))
     assert max(map(len, parts)) < 2 * VALUE_BYTES
     values = [kv.value for kv in pb.RangeResponse.FromString(b"".join(parts)).kvs]
     assert values == sorted([b"", *map(value_of, KEYS)], reverse=order == "DESCEND")
 
 
 def test_hash(replica):
-    assert len(list(hash_in_pieces(replica.machine.keyspace))) >= STEPS_MIN
+    assert len(list(hash_versions(replica.machine.keyspace))) >= STEPS_MIN
 
 
 def test_compaction(replica):
@@ -127,7 +130,7 @@ def test_the_end_of_their_lease(replica, tmp_path):
     other = Replica(tmp_path / "other")
     other.log = replica.log
     other.replay()
-    assert other.machine.hash_kv() == replica.machine.hash_kv()
+    assert hash_kv(other.machine) == hash_kv(replica.machine)
     other.machine.abandon()
 
 

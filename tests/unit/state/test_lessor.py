@@ -1,13 +1,12 @@
 """Leases with explicit times: deadlines, renewals, grace periods and checkpoints."""
 
-import sys
 from random import Random
 
 import pytest
 
 from kvstore.errors import LeaseExists, LeaseNotFound, NotLeader
-from kvstore.member.state.lessor import EXPIRED, HAS_CHECKPOINT, NO_LEASE, Lease, LeaseTable, Lessor
-from kvstore.member.state.ranges import finish
+from kvstore.member.state.lessor import EXPIRED, HAS_CHECKPOINT, NO_LEASE, Lessor
+from kvstore.shared.scheduler import run_to_end
 
 
 def leading(*leases):
@@ -214,18 +213,5 @@ def test_all_are_listed_after_grants_and_revocations():
         else:
             lessor.grant(lease_id, 1000)
         assert [
-            lease.id for piece in finish(lessor.by_expiry(0.0)).pieces() for lease in piece
+            lease.id for lease in run_to_end(lessor.by_expiry(0.0))
         ] == lessor.leases()
-
-
-@pytest.mark.parametrize("step", [1, 256, 1 << 40])
-def test_few_leases_are_moved_when_their_table_grows(step):
-    """A dictionary that grows moves all its entries."""
-    table, moved = LeaseTable(), []
-    shards = list({id(shard): shard for shard in table._shards}.values())
-    for first in range(1, 50_000, 100):
-        sizes = list(map(sys.getsizeof, shards))
-        for number in range(first, first + 100):
-            table.add(Lease(number * step, 1000))
-        moved.append(sum(len(each) for each, size in zip(shards, sizes) if sys.getsizeof(each) > size))
-    assert 0 < max(moved) < len(table.ids) / 4

@@ -16,7 +16,7 @@ from kvstore.member.state.storage_process import lock_folder, open_environment
 from kvstore.member.state.tables import ID, LEVEL_KEY
 from kvstore.member.state.write_buffer import FLUSH_AFTER_S, URGENT_FLUSH_AFTER_S
 from kvstore.pb.quota_pb2 import QuotaSetRequest
-from tests.unit.state.harness import Replica
+from tests.unit.state.harness import Replica, hash_kv
 
 
 @pytest.mark.parametrize("wanted_by", ["nobody", "a listing of much that is not stored", "a compaction"])
@@ -58,18 +58,18 @@ def test_a_large_backlog_is_split(replica):
 def test_hashes(replica):
     for number in range(10):
         replica.put(b"k%d" % (number % 3), b"%d" % number)
-    at_five = replica.machine.hash_kv(5)
+    at_five = hash_kv(replica.machine, 5)
     assert at_five[1:] == (0, 5)
     replica.put(b"k")
-    assert replica.machine.hash_kv(5) == at_five
-    assert replica.machine.hash_kv(0) == replica.machine.hash_kv(12) != at_five
+    assert hash_kv(replica.machine, 5) == at_five
+    assert hash_kv(replica.machine, 0) == hash_kv(replica.machine, 12) != at_five
     with pytest.raises(FutureRevision):
-        replica.machine.hash_kv(13)
-    assert replica.machine.hash_kv(-1) == replica.machine.hash_kv(0)
+        hash_kv(replica.machine, 13)
+    assert hash_kv(replica.machine, -1) == hash_kv(replica.machine, 0)
     replica.compact(6)
     with pytest.raises(Compacted):
-        replica.machine.hash_kv(5)
-    assert replica.machine.hash_kv(6)[1:] == (6, 6)
+        hash_kv(replica.machine, 5)
+    assert hash_kv(replica.machine, 6)[1:] == (6, 6)
 
 
 @pytest.mark.parametrize("backend", ["sync", "lmdb"])
@@ -79,17 +79,17 @@ def test_snapshot_has_the_state_at_its_index(tmp_path, backend):
     replica.grant(5)
     replica.put(b"k", b"1", lease=5)
     replica.machine.flush()
-    wanted = replica.machine.hash_kv()
+    wanted = hash_kv(replica.machine)
     replica.put(b"later")
     copy = str(tmp_path / "copy")
     assert replica.machine.snapshot_to(copy) == (2, 1, 2)
     install(str(tmp_path / "b"), copy)
     other = Replica(str(tmp_path / "b"), backend)
-    assert (other.machine.applied_index, other.machine.hash_kv()) == (2, wanted)
+    assert (other.machine.applied_index, hash_kv(other.machine)) == (2, wanted)
     assert other.machine.lessor.keys(5) == [b"k"]
     other.log = [b"", b""]
     other.put(b"later")
-    assert other.machine.hash_kv() == replica.machine.hash_kv()
+    assert hash_kv(other.machine) == hash_kv(replica.machine)
     other.machine.flush_and_close()
     replica.machine.flush_and_close()
 

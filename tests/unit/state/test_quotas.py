@@ -11,12 +11,11 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from kvstore.errors import InvalidQuota, PrefixQuotaExceeded, QuotaNotFound
 from kvstore.member.commands import Kind
-from kvstore.member.state import quota_commands
 from kvstore.member.state.quota_commands import count
-from kvstore.member.state.ranges import finish
 from kvstore.pb.etcdserverpb_pb2 import PutRequest, TxnRequest
 from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, LeaseExpire
 from kvstore.pb.quota_pb2 import QuotaRemoveRequest, QuotaSetRequest, QuotaSetResponse
+from kvstore.shared.scheduler import run_to_end
 from tests.depth import scaled
 from tests.unit.state.harness import Replica, delete, matches, nested, put
 
@@ -40,12 +39,12 @@ FAST = settings(max_examples=scaled(15), stateful_step_count=40)
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
-def test_what_was_counted_before_is_brought_up_to_date(replica, monkeypatch, is_compacted):
-    monkeypatch.setattr(quota_commands, "CHANGES_AT_ONCE", 2)
+def test_what_was_counted_before_is_brought_up_to_date(replica, is_compacted):
+    replica.machine.scheduler.budget.items = 2
     for key in (b"a/kept", b"a/longer", b"a/gone", b"a/back", b"b"):
         replica.put(key, b"1")
     keyspace = replica.machine.keyspace
-    counted = finish(count(keyspace, b"a/"))
+    counted = run_to_end(count(keyspace, b"a/"))
     assert (counted.keys, counted.bytes) == (4, 26 + 4)
     for key in (b"a/longer", b"a/new", b"a/passing", b"b/new"):
         replica.put(key, b"123")
@@ -57,7 +56,7 @@ def test_what_was_counted_before_is_brought_up_to_date(replica, monkeypatch, is_
     request = QuotaSetRequest(prefix=b"a/", keys_max=9)
     request.MergeFromString(counted.SerializeToString())
     replica.do(Kind.QUOTA_SET, request)
-    quota, now = replica.machine.quotas.get(b"a/"), finish(count(keyspace, b"a/"))
+    quota, now = replica.machine.quotas.get(b"a/"), run_to_end(count(keyspace, b"a/"))
     assert (quota.used_keys, quota.used_bytes) == (now.keys, now.bytes) == (4, 25 + 9)
 
 

@@ -5,9 +5,11 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore.member.state.key_ranges import UNBOUNDED, Bounds
+from kvstore.member.state.key_ranges import Bounds
 from kvstore.member.state.range_cache import CACHE_BYTES, Pairs, RangeCache
 from tests.unit.state.harness import Model, Replica
+
+UNBOUNDED = Bounds(1 << 40, 1 << 40)
 
 
 def pairs(count, size=1, first=0):
@@ -31,7 +33,7 @@ def cache_with(start, end, read):
         (b"0090", b"9", 11, UNBOUNDED),
         (b"0100", b"0200", 0, UNBOUNDED),
         (b"0000", b"0100", 0, Bounds(99, 1 << 20)),
-        (b"0000", b"0100", 0, Bounds(None, 50)),
+        (b"0000", b"0100", 0, Bounds(1 << 20, 50)),
     ],
 )
 def test_leaves_everything_else(start, end, limit, bounds):
@@ -63,7 +65,7 @@ def test_always_the_newest_state(tmp_path):
     rng = random.Random(7)
     replica, model = Replica(str(tmp_path)), Model()
     keys = [b"k%02d" % number for number in range(99)]
-    store, hits = cast(Any, replica.machine.keyspace)._store, 0
+    store, hits = cast(Any, replica.machine.keyspace).store, 0
     for _ in range(3_000):
         match rng.randrange(10):
             case 0 | 1:

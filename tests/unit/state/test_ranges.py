@@ -2,20 +2,18 @@
 
 import pytest
 
-from kvstore.member.state import ranges
-from kvstore.member.state.key_ranges import Bounds
-from kvstore.member.state.mvcc import UNDONE_MAX
-from tests.unit.state.harness import Replica
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.shared.scheduler import STEP_BULK_ITEMS, run_to_end
+from tests.unit.state.harness import Replica, read_page, tiny
 
 KEY, VERSION, CREATE, MOD, VALUE = range(5)
 NONE, ASCEND, DESCEND = range(3)
 
 
-@pytest.fixture(params=[1, ranges.PIECE.keys_max], ids=["key by key", "in one piece"])
-def replica(tmp_path, request, monkeypatch):
+@pytest.fixture(params=[1, 2_000], ids=["key by key", "in one piece"])
+def replica(tmp_path, request):
     """a=3 b=2 c=1 d=0 at revisions 2 to 5, and b put again at 6. Half of it is in LMDB, half in the write buffer."""
-    monkeypatch.setattr(ranges, "PIECE", ranges.PIECE._replace(keys_max=request.param))
-    replica = Replica(str(tmp_path))
+    replica = Replica(str(tmp_path), budget=tiny(request.param))
     for key, value in ((b"a", b"3"), (b"b", b"2"), (b"c", b"1")):
         replica.put(key, value)
     replica.machine.flush()
@@ -54,7 +52,7 @@ def test_counts_without_keys(replica):
         assert replica.range(*keys, count_only=True).count == count
 
 
-@pytest.mark.parametrize("later", [0, UNDONE_MAX])
+@pytest.mark.parametrize("later", [0, STEP_BULK_ITEMS])
 def test_total_count_at_a_past_revision(tmp_path, later):
     """Keys were created, deleted, created again and changed since. A few changes are undone from the current counts;
     after many, all keys are counted."""
@@ -87,9 +85,24 @@ def test_first_stops_at_the_limit_in_bytes(replica):
     """However many keys follow: a thousand values of a megabyte would be a gigabyte in one turn."""
     for key in (b"a", b"b", b"c"):
         replica.put(key, bytes(300))
-    keyspace, size = replica.machine.keyspace, Bounds(None, 400)
-    for revision in (None, replica.machine.revision):
-        found, rest = keyspace.first_fields(b"a", None, 0, revision, size)
-        assert (len(found), rest) == (4, b"b\0")
+    keyspace = replica.machine.keyspace
+    keyspace.budget.bulk_items, keyspace.budget.bytes_max = 2_000, 400
+    unflushed = read_page(keyspace, b"a", None)
+    assert (unflushed.count, unflushed.next_key) == (2, b"b\0")
     replica.machine.flush()
-    assert keyspace.first_fields(b"a", None, 0, None, size) == (found, b"b\0")
+    stored = read_page(keyspace, b"a", None)
+    assert (stored.fields, stored.next_key) == (unflushed.fields, b"b\0")
+
+
+@pytest.mark.parametrize("options", [{"limit": 2}, {"count_only": True}, {}])
+def test_writes_between_steps_do_not_show_at_the_revision_that_was_current(tmp_path, options):
+    replica = Replica(str(tmp_path), budget=tiny(2))
+    for number in range(20):
+        replica.put(b"k%02d" % number, b"old")
+    request = pb.RangeRequest(key=b"k", range_end=b"l", revision=replica.machine.revision, **options)
+    job = replica.machine.read(request)
+    next(job)
+    replica.put(b"k00", b"new")
+    replica.put(b"k99", b"new")
+    response = pb.RangeResponse.FromString(b"".join(run_to_end(job)[1]))
+    assert response.count == 20 and all(kv.value == b"old" for kv in response.kvs)

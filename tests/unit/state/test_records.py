@@ -4,8 +4,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvstore.member.state.mvcc import Keyspace, lease_of
+from kvstore.member.state.mvcc import Keyspace
 from kvstore.member.state.records import ANCHOR_EVERY, KV_AT, bound, key_of, version_at
+from kvstore.member.state.versions import lease_of
 from kvstore.member.state.write_buffer import WriteBuffer
 
 

@@ -5,34 +5,31 @@ import pytest
 from kvstore import errors
 from kvstore.member.commands import Kind
 from kvstore.member.state.checks import put_cost
-from kvstore.member.state.write_buffer import PUT_COST_BYTES, Space
+from kvstore.member.state.space import PUT_COST_BYTES, Space
 from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, AlarmType, LeaseGrantRequest, PutRequest, TxnRequest
 from tests.unit.state.harness import Replica, delete, get, nested, put
 
 
 def test_large_write_that_does_not_fit_raises_no_alarm():
-    space = Space(1000, 10**9)
-    space.measured(500)
-    with pytest.raises(errors.NoSpace):
-        space.admit(600)
+    space = Space(1000, 10**9, lambda: 0)
+    space.file_measured(500, 0)
+    assert not space.admit(600)
     assert not space.is_full
-    space.measured(950)
-    with pytest.raises(errors.NoSpace):
-        space.admit(60)
+    space.file_measured(950, 0)
+    assert not space.admit(60)
     assert space.is_full
     space.forget_refusal()
     assert not space.is_full, "what was refused before does not count twice"
-    space.measured(1000)
+    space.file_measured(1000, 0)
     assert space.is_full
 
 
 def test_the_file_is_never_full_whatever_the_quota_counts():
-    space = Space(1000, 1800)
-    space.measured(700, 1400)
-    space.admit(300)
-    space.measured(700, 1790)
-    with pytest.raises(errors.NoSpace):
-        space.admit(11)
+    space = Space(1000, 1800, lambda: 0)
+    space.file_measured(700, 1400)
+    assert space.admit(300)
+    space.file_measured(700, 1790)
+    assert not space.admit(11)
     assert space.used == 990 and not space.has_room
 
 
@@ -59,12 +56,12 @@ def test_size_shrinks_when_the_database_is_defragmented(tmp_path):
     replica.turns()
     machine.flush()
     assert machine.db_size > 5 * machine.db_size_in_use
-    machine.defragmented()
+    machine.space.defragmented()
     assert machine.db_size == machine.db_size_in_use < 200_000
-    assert not machine.over_quota
+    assert not machine.space.is_over_quota
     for number in range(500):
         replica.put(b"new%d" % number, bytes(1_000))
-    assert machine.over_quota, "counted before it is stored"
+    assert machine.space.is_over_quota, "counted before it is stored"
     machine.flush()
     assert machine.db_size == machine.db_size_in_use > 500_000
     replica.reopen(crash=False)
@@ -73,11 +70,10 @@ def test_size_shrinks_when_the_database_is_defragmented(tmp_path):
 
 @pytest.mark.parametrize("quota", [0, -1, 10**12])
 def test_map_size_is_the_limit_without_a_quota(quota):
-    space = Space(quota, 10**9)
+    space = Space(quota, 10**9, lambda: 0)
     assert space.quota == 10**9
-    space.measured(10**9)
-    with pytest.raises(errors.NoSpace):
-        space.admit(1)
+    space.file_measured(10**9, 0)
+    assert not space.admit(1)
 
 
 def test_cost_of_a_transaction_is_that_of_its_larger_branch():

@@ -24,7 +24,7 @@ from kvstore.member.state.storage_process import (
 )
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.version import COMPILED
-from tests.unit.state.harness import MAP_BYTES, Replica, open_machine
+from tests.unit.state.harness import MAP_BYTES, Replica, hash_kv, open_machine
 
 
 def frame_of(*values, first=2):
@@ -65,8 +65,8 @@ def test_killed_storage_process_is_reported_and_loses_nothing_durable(tmp_path, 
     replica.machine.flush()
     assert replica.machine.durable_index == 20
     replica.put(b"later", b"y")
-    wanted = replica.machine.hash_kv()
-    os.kill(replica.machine.storage.backend._process.pid, ended_by)
+    wanted = hash_kv(replica.machine)
+    os.kill(replica.machine.storage.backend._process.popen.pid, ended_by)
     with pytest.raises(StorageFailed):
         replica.machine.flush()
     assert [type(each) for each in failures] == [kind]
@@ -74,7 +74,7 @@ def test_killed_storage_process_is_reported_and_loses_nothing_durable(tmp_path, 
         replica.put(b"refused")
     replica.log.pop()
     replica.reopen(crash=True)
-    assert (replica.machine.durable_index, replica.machine.hash_kv()) == (20, wanted)
+    assert (replica.machine.durable_index, hash_kv(replica.machine)) == (20, wanted)
     replica.machine.flush_and_close()
 
 
@@ -86,7 +86,7 @@ def test_storage_process_serves_its_member_alone(tmp_path, monkeypatch, caplog):
     replica = Replica(tmp_path, "lmdb", inherit_fds=[lock])
     assert COMPILED or "waiting for the disk" in caplog.text  # a compiled constant stays as it is
     os.close(lock)
-    process = replica.machine.storage.backend._process
+    process = replica.machine.storage.backend._process.popen
     assert os.sched_getscheduler(process.pid) == os.SCHED_BATCH
     assert str(tmp_path / "lock") in map(os.readlink, Path(f"/proc/{process.pid}/fd").iterdir())
     os.kill(process.pid, signal.SIGTERM)
@@ -121,7 +121,7 @@ def test_read_pages_are_unmapped(tmp_path, monkeypatch, many_bytes):
     for number in range(16):
         replica.put(b"large%d" % number, bytes(1 << 20))
     commits(1)
-    whole = replica.machine.hash_kv()[0]
+    whole = hash_kv(replica.machine)[0]
     assert mapped_kib("self", tmp_path) > 16 << 10
     with replica.machine.storage.map_lock:
         commits(COMMITS_A_MAP)
@@ -130,8 +130,8 @@ def test_read_pages_are_unmapped(tmp_path, monkeypatch, many_bytes):
     with replica.machine.storage.map_lock:
         assert mapped_kib("self", tmp_path) < 4 << 10
     assert replica.range(b"large7").kvs[0].value == bytes(1 << 20)
-    assert replica.machine.hash_kv()[0] != whole
-    assert mapped_kib(replica.machine.storage.backend._process.pid, tmp_path) < 4 << 10
+    assert hash_kv(replica.machine)[0] != whole
+    assert mapped_kib(replica.machine.storage.backend._process.popen.pid, tmp_path) < 4 << 10
     replica.machine.flush_and_close()
 
 
@@ -170,7 +170,7 @@ def test_end_of_an_idle_storage_process_is_noticed(tmp_path):
     heard = queue.SimpleQueue()
     failures = []
     machine = open_machine(tmp_path, "lmdb", on_failure=failures.append, call_soon_threadsafe=heard.put)
-    os.kill(machine.storage.backend._process.pid, signal.SIGKILL)
+    os.kill(machine.storage.backend._process.popen.pid, signal.SIGKILL)
     heard.get(timeout=15)()
     assert len(failures) == 1
     machine.abandon()

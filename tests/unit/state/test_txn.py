@@ -4,9 +4,9 @@ import pytest
 
 from kvstore import errors
 from kvstore.member.commands import Kind, encode_batch
-from kvstore.member.state import ranges
 from kvstore.member.state.txn import LateRange
 from kvstore.pb.etcdserverpb_pb2 import Compare, TxnRequest, TxnResponse
+from kvstore.shared.scheduler import run_to_end
 from tests.unit.state.harness import Replica, delete, get, nested, put, whole
 
 GREATER, LESS, NOT_EQUAL = Compare.GREATER, Compare.LESS, Compare.NOT_EQUAL
@@ -81,12 +81,12 @@ def test_range_below_the_compaction_revision_aborts(replica):
 
 def test_read_only_transaction_equals_a_replicated_one(replica):
     request = TxnRequest(success=[get(b"k"), get(b"\0", b"\0", revision=2)])
-    revision, body = ranges.finish(replica.machine.in_pieces(request))
+    revision, body = run_to_end(replica.machine.read(request))
     replicated = replica.txn(request)
     replicated.ClearField("header")
     assert (revision, TxnResponse.FromString(b"".join(body))) == (3, replicated)
     with pytest.raises(errors.Compacted):
-        ranges.finish(replica.machine.in_pieces(TxnRequest(success=[get(b"k", revision=-2)])))
+        run_to_end(replica.machine.read(TxnRequest(success=[get(b"k", revision=-2)])))
 
 
 def test_negative_revisions(replica):

@@ -6,9 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.member.state import watch_hub
-from kvstore.member.state.watch_hub import DELIVERED_AT_ONCE, POSTPONED_ABOVE, WATCHER_COST
 from kvstore.pb.mvccpb_pb2 import Event
+from kvstore.shared.scheduler import STEP_BULK_ITEMS, STEP_ITEMS
 from tests.depth import scaled
 from tests.unit.state.harness import Model, RecordingSink, Replica, matches
 
@@ -155,10 +154,10 @@ class Run:
 @given(st.lists(STEPS, max_size=60), st.booleans())
 def test_against_the_model(steps, one_by_one):
     """one_by_one: a turn has time for one watcher."""
-    with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patched:
-        if one_by_one:
-            patched.setattr(watch_hub, "DELIVERED_AT_ONCE", 1)
+    with tempfile.TemporaryDirectory() as directory:
         run = Run(directory)
+        if one_by_one:
+            run.replica.machine.scheduler.budget.items = 1
         for name, *arguments in steps:
             run.step(str(name), *arguments)
             run.check(complete=False)
@@ -197,7 +196,7 @@ def test_slow_watcher_takes_no_memory_for_events(replica):
     replica.machine.hub.resume(watcher)
     replica.turns()
     assert slow.keys == fast.keys
-    assert max(len(events) for _, events in slow.batches) <= 1000
+    assert max(len(events) for _, events in slow.batches) <= STEP_BULK_ITEMS
 
 
 def test_sink_may_cancel_and_create_watchers_during_events(replica):
@@ -252,24 +251,10 @@ def test_watchers_continue_after_a_snapshot_is_installed(tmp_path):
     follower.machine.abandon()
 
 
-def test_many_watchers_are_told_after_the_reply_to_the_put(replica):
-    sinks = [watched(replica, b"k")[0] for _ in range(POSTPONED_ABOVE + 1)]
-    few, _ = watched(replica, b"other")
-    replica.put(b"other")
-    replica.machine.turn()
-    assert few.keys == [(2, b"other")]
-    replica.put(b"k")
-    assert replica.machine.turn(), "the next turn tells them"
-    assert not any(sink.batches for sink in sinks)
-    replica.put(b"k")
-    assert not replica.machine.turn(), "they do not wait for a pause between the puts"
-    assert all(sink.keys == [(3, b"k"), (4, b"k")] for sink in sinks)
-
-
 @pytest.mark.parametrize("start", [0, 2])
 def test_thousands_of_watchers_are_told_over_several_turns(replica, start):
     """start 2: they come back, and have missed the same events."""
-    at_once = DELIVERED_AT_ONCE // WATCHER_COST
+    at_once = STEP_ITEMS
     if start:
         replica.put(b"k")
     watches = [watched(replica, b"k", start=start) for _ in range(4 * at_once)]

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from kvstore.rpc import Status
-from kvstore.shared.time_slice import PAUSE_ITERATIONS
+from kvstore.shared.scheduler import SLICE_S, TimeSlice
 from kvstore.transport.wire import frames as h2
 from kvstore.transport.wire.address_penalties import AddressPenalties
 from kvstore.transport.wire.call_metrics import CallMetrics
@@ -53,7 +53,7 @@ class Side:
         self.loop, self.service, self.http1, self.connections = loop, Service(), Http1(), set()
         methods, factory = self.service.methods(), (lambda: self.http1) if http1 else None
         if after is None:
-            queues = WriteScheduler(loop), ReadQueue(loop, clock)
+            queues = WriteScheduler(loop), ReadQueue(loop, TimeSlice(SLICE_S, clock, loop.call_soon))
             parts = CallMetrics(), *queues, AddressPenalties(limits.penalty_s)
             self.shared = Shared(methods, limits, factory, *parts, self.connections)
         else:
@@ -341,21 +341,6 @@ def test_reading_yields_after_a_large_read(side):
     assert side.transport.reading
     side.loop.run()
     assert len(side.service.held) == 10
-
-
-@pytest.mark.parametrize(("is_alone", "pause"), [(True, 0), (False, PAUSE_ITERATIONS + 1)])
-def test_others_get_some_iterations_between_the_slices_of_much_input(side, is_alone, pause):
-    side.loop.run(2 * THROTTLE_ONLY_IF_OTHERS_WITHIN_S)
-    if not is_alone:
-        side.protocol._read_queue.begin(1, side.loop.time())
-    side.receive(b"".join(side.request(number, HOLD) for number in range(1, 601, 2)))
-    counts = [len(side.service.held)]
-    while not side.transport.reading:
-        side.loop.iterate()
-        counts.append(len(side.service.held))
-    assert counts[-1] == 300
-    iterations = [counts.count(each) for each in sorted(set(counts))]
-    assert iterations[0] == 1 and set(iterations[1:-1]) == {1 + pause}
 
 
 def unfinished(client, count=5, first=1):

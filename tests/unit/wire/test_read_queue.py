@@ -5,11 +5,11 @@ from itertools import count
 
 import pytest
 
+from kvstore.shared.scheduler import SLICE_S, TimeSlice
 from kvstore.transport.wire.limits import Limits
 from kvstore.transport.wire.protocol import (
     BEHIND_ITERATIONS,
     CLOSE_S,
-    READ_SLICE_S,
     ReadQueue,
     WriteScheduler,
 )
@@ -23,7 +23,7 @@ __all__ = ["sides"]
 def test_each_iteration_has_a_limit_and_new_connections_go_first():
     """Two pieces take a little longer than there is time."""
     loop, done = FakeLoop(), []
-    queue = ReadQueue(loop, count(0, 0.6 * READ_SLICE_S).__next__)
+    queue = ReadQueue(loop, TimeSlice(SLICE_S, count(0, 0.6 * SLICE_S).__next__, loop.call_soon))
 
     def work(name, times):
         def go_on():
@@ -55,7 +55,7 @@ def test_each_iteration_has_a_limit_and_new_connections_go_first():
 
 
 def test_input_of_many_connections_is_handled_late_and_in_order(sides):
-    first = sides(greet=True, clock=count(0, READ_SLICE_S / 10).__next__)
+    first = sides(greet=True, clock=count(0, SLICE_S / 10).__next__)
     connections = [first, *[sides(greet=True, after=first) for _ in range(30)]]
     messages = [b"%d" % number for number in range(Limits().slice_frames // 2)]
     for side in connections:
@@ -104,7 +104,7 @@ def test_an_exception_of_one_connection_does_not_stop_the_others(shared):
 
 def test_busy_connections_wait_while_the_server_is_behind():
     loop, done, behind = FakeLoop(), [], [True]
-    queue = ReadQueue(loop, lambda: 0.0, is_behind=lambda: behind[0])
+    queue = ReadQueue(loop, TimeSlice(SLICE_S, float, loop.call_soon), is_behind=lambda: behind[0])
     for name in "abcd":
         queue.add(partial(done.append, name))
     for name in "xy":
@@ -121,9 +121,9 @@ def test_busy_connections_wait_while_the_server_is_behind():
 
 def test_connections_that_end_together_are_closed_in_several_iterations(sides):
     first = sides(greet=True, clock=lambda: 0.0)
-    connections = [sides(greet=True, after=first) for _ in range(round(2.5 * READ_SLICE_S / CLOSE_S))]
+    connections = [sides(greet=True, after=first) for _ in range(round(2.5 * SLICE_S / CLOSE_S))]
     late = [side for side in connections if side.protocol.eof_received()]
-    assert len(late) == pytest.approx(1.5 * READ_SLICE_S / CLOSE_S, abs=1)
+    assert len(late) == pytest.approx(1.5 * SLICE_S / CLOSE_S, abs=1)
     first.loop.iterate()
     assert 0 < sum(side.transport.is_closing() for side in late) < len(late)
     first.loop.iterate()

@@ -31,6 +31,7 @@ from envoy.service.discovery.v3 import discovery_pb2
 from google.protobuf import any_pb2
 
 from kvstore.services.routing.xds.kinds import EVERYTHING, MAX_NAMES, Kind, Resource, TooManyNames, version_of
+from kvstore.shared.backoff import delay_s
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 30.0
 ABSENT = ""  # the version of a resource that does not exist
@@ -43,16 +44,16 @@ class PushBackoff:
     updates a second."""
 
     until: float = 0.0  # when the next update may be sent; 0: at once
-    _pause_s: float = 0.0
+    _rejections: int = 0
 
     def rejected(self, now: float) -> float:
         """Starts a pause, and returns its length in seconds."""
-        self._pause_s = min(max(self._pause_s * 2, FIRST_PAUSE_S), MAX_PAUSE_S)
-        self.until = now + self._pause_s
-        return self._pause_s
+        pause_s = delay_s(FIRST_PAUSE_S, MAX_PAUSE_S, self._rejections)
+        self._rejections, self.until = self._rejections + 1, now + pause_s
+        return pause_s
 
     def accepted(self) -> None:
-        self._pause_s = self.until = 0.0
+        self._rejections, self.until = 0, 0.0
 
     def allows(self, now: float) -> bool:
         return now >= self.until

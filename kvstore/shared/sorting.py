@@ -1,5 +1,4 @@
-"""Sorts more than can be sorted at once: a part is sorted when it is added, and the parts are merged a piece at a time.
-Pure."""
+"""Sorts more items than fit into one step: each batch is sorted into a run, and the runs are merged lazily. Pure."""
 
 from __future__ import annotations
 
@@ -11,12 +10,8 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, cast
 
-MERGED_AT_ONCE: Final = 200
-"""Items: a fifth of a millisecond, and about twice as much for a reply with them."""
-RUN_MIN: Final = 2_500
-"""A shorter run takes the next items, too: the first step of a merge visits every run, 5 ms for a thousand."""
 INSERTED_MAX: Final = 32
-"""So few are inserted into their run. Their keys may be large, and a sort compares all of the run again."""
+"""Batches up to this size use binary insertion. Sort keys may be large, and a sort would compare the whole run."""
 _SORT_KEY: Final = itemgetter(0)
 _ITEM: Final = itemgetter(1)
 
@@ -31,8 +26,9 @@ def _taken(items: list[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
 class Sorted:
     """(sort key, item) in order. Those with equal keys stay in the order in which they were added, even descending."""
 
-    def __init__(self, *, descending: bool = False, limit: int = 0) -> None:
-        """limit: how many are wanted; 0: all."""
+    def __init__(self, run_size: int, *, descending: bool = False, limit: int = 0) -> None:
+        """A run takes further batches until it has `run_size` items. A `limit` of 0 keeps all items."""
+        self._run_size = run_size
         self._descending = descending
         self._limit = limit
         self.runs: list[list[tuple[Any, Any]]] = []
@@ -40,7 +36,7 @@ class Sorted:
     def add(self, items: list[tuple[Any, Any]]) -> None:
         """Adds some, at most a few thousand. Takes the list over. With a small limit no more than that are kept."""
         runs, limit = self.runs, self._limit
-        run = runs.pop() if runs and len(runs[-1]) < RUN_MIN else []
+        run = runs.pop() if runs and len(runs[-1]) < self._run_size else []
         if len(items) <= INSERTED_MAX:
             for item in items:
                 run.insert(bisect_left(run, True, key=partial(self._is_after, item[0])), item)
@@ -54,12 +50,6 @@ class Sorted:
 
     def _is_after(self, sort_key: Any, other: tuple[Any, Any]) -> bool:
         return bool(other[0] < sort_key if self._descending else other[0] > sort_key)
-
-    def pieces(self) -> Iterator[list[Any]]:
-        """The items, MERGED_AT_ONCE at a time. To be read once, in as many iterations of the event loop."""
-        items = self.items()
-        while piece := list(islice(items, MERGED_AT_ONCE)):
-            yield piece
 
     def items(self) -> Iterator[Any]:
         """To be read once."""

@@ -1,16 +1,25 @@
-"""Commands that touch many keys run in pieces, and take effect at once: for readers, for watchers, after a crash."""
+"""Commands that touch many keys run in steps, and take effect atomically: for readers, for watchers, after a crash."""
 
 import pytest
 
 from kvstore import errors
 from kvstore.member.commands import Kind
-from kvstore.member.state import ranges
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, LeaseExpire
 from kvstore.pb.mvccpb_pb2 import Event
 from kvstore.pb.quota_pb2 import QuotaSetRequest
-from tests.pieces import PIECES
-from tests.unit.state.harness import RecordingSink, Replica, delete, get, nested, open_machine, put
+from kvstore.shared.scheduler import Budget
+from tests.unit.state.harness import (
+    RecordingSink,
+    Replica,
+    delete,
+    get,
+    hash_kv,
+    nested,
+    open_machine,
+    put,
+    tiny,
+)
 from tests.unit.state.test_change_log import ANN, BOB, Log, everywhere
 
 ALL = (b"\0", b"\0")
@@ -37,15 +46,11 @@ LARGE = {
 
 
 @pytest.fixture
-def filled(tmp_path, monkeypatch):
+def filled(tmp_path):
     """Makes a member's state with 20 keys, some of them stored and some not, half of them on lease 7."""
-    for module, name in PIECES:
-        monkeypatch.setattr(module, name, 3)
-    for bounds in ("PIECE", "PARSED_PIECE"):
-        monkeypatch.setattr(ranges, bounds, ranges.PIECE._replace(keys_max=3))
 
-    def make(name):
-        replica = Replica(str(tmp_path / name))
+    def make(name, items=3):
+        replica = Replica(str(tmp_path / name), budget=tiny(items))
         replica.grant(7)
         for number in range(20):
             replica.put(b"k%02d" % number, b"%d" % number, lease=7 * (number % 2))
@@ -78,7 +83,7 @@ def test_nothing_is_seen_before_all_is(filled, commands):
             assert replica.range(b"k11", revision=asked) == before.range(b"k11")
         with pytest.raises(errors.FutureRevision):
             replica.range(*ALL, revision=revision + 1)
-        assert machine.hash_kv() == before.machine.hash_kv()
+        assert hash_kv(machine) == hash_kv(before.machine)
         assert early.received == late.received == []
 
     outcomes = replica.apply(*commands, between=others)
@@ -90,16 +95,12 @@ def test_nothing_is_seen_before_all_is(filled, commands):
         {each.kv.mod_revision for each in early.received}
     )
 
-    at_once = filled("at-once")
-    with pytest.MonkeyPatch.context() as patched:
-        for module, name in PIECES:
-            patched.setattr(module, name, 1_000)
-        sink = RecordingSink()
-        at_once.machine.hub.watch(*ALL, 0, sink=sink)
-        assert at_once.apply(*commands) == outcomes
-        at_once.turns()
+    at_once, sink = filled("at-once", 1_000), RecordingSink()
+    at_once.machine.hub.watch(*ALL, 0, sink=sink)
+    assert at_once.apply(*commands) == outcomes
+    at_once.turns()
     assert at_once.range(*ALL) == replica.range(*ALL)
-    assert at_once.machine.hash_kv() == machine.hash_kv()
+    assert hash_kv(at_once.machine) == hash_kv(machine)
     assert sink.received == early.received
 
 
@@ -118,7 +119,7 @@ def test_a_crash_within_a_large_command_leaves_nothing_of_it(filled, commands):
                 replica.machine.flush_and_close()
             else:
                 replica.machine.abandon()
-            replica.machine = open_machine(replica.directory)
+            replica.machine = open_machine(replica.directory, **replica.options)
             replica.log, log = replica.log[:-1], replica.log
             assert replica.machine.applied_index <= len(replica.log)
             replica.replay()
@@ -129,7 +130,7 @@ def test_a_crash_within_a_large_command_leaves_nothing_of_it(filled, commands):
     assert crashes == 3
     replica.reopen(crash=False)
     assert replica.range(*ALL) == expected.range(*ALL)
-    assert replica.machine.hash_kv() == expected.machine.hash_kv()
+    assert hash_kv(replica.machine) == hash_kv(expected.machine)
 
 
 @pytest.mark.parametrize(
@@ -191,7 +192,7 @@ def test_leases_that_expire_together_end_one_by_one(filled):
     replica.apply(
         (Kind.LEASE_EXPIRE, expire), between=lambda: revisions.append(replica.machine.revision - first)
     )
-    assert revisions == [3, 6, 9]
+    assert revisions == [2, 4, 6, 8, 10]
     assert replica.machine.revision == first + 10
     assert replica.range(b"l", b"m").count == 0
 
@@ -225,15 +226,13 @@ def test_history_that_is_compacted_while_it_is_read(filled):
     assert sink.compacted_at == 15
 
 
-def test_an_entry_that_fills_several_memtables_is_logged_whole(tmp_path, monkeypatch):
-    log = Log(str(tmp_path))
-    for module, name in PIECES:
-        monkeypatch.setattr(module, name, 2)
-    keys = [b"k%d" % number for number in range(7)]
+def test_an_entry_that_fills_several_memtables_is_logged_whole(tmp_path):
+    log = Log(str(tmp_path), budget=Budget(2, 1))
+    keys = [b"k%02d" % number for number in range(17)]
     log.apply(*[(ANN, Kind.PUT, pb.PutRequest(key=key)) for key in keys])
     log.apply((BOB, Kind.DELETE_RANGE, pb.DeleteRangeRequest(key=b"k", range_end=b"l")))
     assert len(log.machine.storage.write_buffer.memtables) > 2
     assert everywhere(log) == [
         *[(revision, key, "", "ann") for revision, key in enumerate(keys, 2)],
-        *[(9, key, "-", "bob") for key in keys],
+        *[(19, key, "-", "bob") for key in keys],
     ]

@@ -5,28 +5,31 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore import errors
-from kvstore.member.api.large_writes import PROPOSED_COST_MAX, LargeWrites
+from kvstore.member.api.writes import WINDOW_COST, WritePipeline
+from kvstore.member.commands import Kind
+from kvstore.member.state.auth import AuthStore
+from kvstore.member.state.quotas import Quotas
+from kvstore.member.state.space import Space
 from tests.fakes import FakeCall
 
-COST = PROPOSED_COST_MAX // 3
+COST = WINDOW_COST // 3
 
 
 class Bench:
     """refuses: the error of all writes from now on."""
 
-    def __init__(self, round_trip_s=0.05):
+    def __init__(self):
         self.proposed = []
         self.refuses = None
-        context = SimpleNamespace(
-            write=self._write,
-            round_trip_s=lambda: round_trip_s,
-            client_of=lambda call: call.client,
-            header=lambda revision: b"",
-            machine=SimpleNamespace(meter=SimpleNamespace(command_s=0.0), memory_bytes=128 << 20),
+        machine = SimpleNamespace(
+            auth=AuthStore(), quotas=Quotas(), space=Space(0, 1 << 40, int), memory_bytes=128 << 20
         )
-        self.writes = LargeWrites(context)
+        guard = SimpleNamespace(client_of=lambda call: call.client)
+        self.writes = WritePipeline(
+            SimpleNamespace(enqueue=self._enqueue), machine, guard, None, None, None, 1 << 30
+        )
 
-    def _write(self, call, kind, payload, done):
+    def _enqueue(self, kind, payload, done, author):
         if self.refuses is not None:
             done(self.refuses)
         else:
@@ -35,7 +38,7 @@ class Bench:
     def send(self, client, payload, cost=COST):
         call = FakeCall()
         call.client = client
-        self.writes.write(call, payload, cost)
+        self.writes.submit(call, Kind.TXN, payload, lambda outcome: call.finish(), cost=cost)
         return call
 
     def apply(self):
@@ -57,17 +60,9 @@ def test_a_few_are_proposed_at_a_time_and_clients_take_turns():
     assert calls[5].ended is None
 
 
-@pytest.mark.parametrize(("round_trip_s", "count"), [(0.0005, 2), (0.004, 4), (0.1, 6), (float("inf"), 6)])
-def test_fewer_are_proposed_where_disk_and_network_are_fast(round_trip_s, count):
-    bench = Bench(round_trip_s)
-    for _ in range(9):
-        bench.send("greedy", b"large", COST // 2)
-    assert len(bench.apply()) == count
-
-
 def test_others_are_proposed_beside_a_huge_one():
     bench = Bench()
-    bench.send("a", b"huge", 10 * PROPOSED_COST_MAX)
+    bench.send("a", b"huge", 10 * WINDOW_COST)
     bench.send("a", b"next")
     assert bench.apply() == [b"huge", b"next"]
 
@@ -78,7 +73,7 @@ def test_refusals_free_the_way():
     bench.refuses = errors.Stopped()
     bench.apply()
     assert all(call.ended is not None for call in calls)
-    assert bench.writes._proposed_cost == bench.writes._waiting_bytes == 0
+    assert (bench.writes._window_left, bench.writes._waiting_bytes_left) == (WINDOW_COST, 16 << 20)
 
 
 @pytest.mark.parametrize("is_full", [False, True])

@@ -1,0 +1,270 @@
+"""Authenticates and authorizes each call before it reaches its service."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Hashable
+from functools import partial
+from typing import TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from kvstore import errors
+from kvstore.errors import fail
+from kvstore.member.api.access import REQUESTS, RULES, Rule
+from kvstore.member.api.data_gate import DataGate, has_cluster_data
+from kvstore.member.api.stream_wrapper import (
+    NEEDS_NO_LEADER,
+    GuardedStream,
+    OpenStreams,
+    PendingStream,
+    requires_leader,
+)
+from kvstore.member.api.tokens import TokenAhead, Tokens
+from kvstore.member.commands import Kind
+from kvstore.member.replication.driver import Driver
+from kvstore.member.replication.reads import ReadDone
+from kvstore.member.state.auth import Access, Identity
+from kvstore.member.state.authorize import authorize
+from kvstore.member.state.machine import StateMachine
+from kvstore.pb.internal_pb2 import AuthorizedCommand
+from kvstore.rpc import (
+    GATEWAY,
+    Methods,
+    StreamCall,
+    StreamHandler,
+    StreamMethod,
+    StreamOpener,
+    UnaryCall,
+    UnaryHandler,
+    UnaryMethod,
+)
+
+M = TypeVar("M", bound=Message)
+Call = UnaryCall | StreamCall
+BEARER = "Bearer "
+
+
+def read(wait: Callable[[ReadDone], None], call: UnaryCall, answer: Callable[[], None]) -> None:
+    """Calls answer() when wait(), such as Driver.read(), reports that the local state is recent enough. Fails the call
+    if wait() reports an error, or if answer() raises a StoreError."""
+
+    def ready(problem: errors.StoreError | None) -> None:
+        if call.cancelled:
+            return
+        try:
+            if problem is not None:
+                raise problem
+            answer()
+        except errors.StoreError as refusal:
+            fail(call, refusal)
+
+    wait(ready)
+
+
+def decoded(kind: type[M], data: bytes) -> M:
+    """The request. Raises MalformedRequest."""
+    try:
+        return kind.FromString(data)
+    except DecodeError as problem:
+        raise errors.MalformedRequest(problem) from None
+
+
+class Guard:
+    """Whether a call may reach its service: there is a leader if the client requires one, and the user has the
+    permission. Answers the call if the service refuses it, by raising a StoreError.
+
+        call ─► wrap()ped method ─┬─ authentication off: the service itself
+                                  └─ on: identify the user (token or certificate), check access.py, then the service
+        write ─► sign() ─► the log ─► checked again when applied, with the same result on every member (authorize.py)
+
+    The first check uses this member's current state and only refuses early. The binding checks come later: for a write
+    when it is applied, for a linearizable read when it is answered, for an open stream whenever users or permissions
+    change.
+    """
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        driver: Driver,
+        tokens: Tokens,
+        *,
+        certificates: bool = False,
+    ) -> None:
+        """certificates: without a token, the common name of the client's certificate is the user."""
+        self.tokens = tokens
+        self.changed: list[Callable[[], None]] = []
+        """Called when users, roles or permissions have changed, or authentication was turned on or off."""
+        self._machine = machine
+        self._auth = machine.auth
+        self._driver = driver
+        self._certificates = certificates
+        self._open = OpenStreams[GuardedStream]()
+        self._gate: DataGate | None = None
+        machine.on_auth = self._auth_changed
+
+    def hold_until_data_arrives(self, now: Callable[[], float], election_timeout_s: float) -> None:
+        """Makes requests wait if this member does not have the cluster's data yet (data_gate.py)."""
+        if not has_cluster_data(self._driver):
+            self._gate = DataGate(self._driver, now, election_timeout_s, self._gate_opened)
+
+    def _gate_opened(self) -> None:
+        self._gate = None
+
+    @property
+    def enabled(self) -> bool:
+        return self._auth.enabled
+
+    def client_of(self, call: Call) -> Hashable:
+        """Identifies a client for fair scheduling: a user with all their connections, or else one connection."""
+        if self._auth.enabled:
+            with contextlib.suppress(errors.StoreError):
+                return self.identity(call).user
+        return call.client
+
+    # For services, while authentication is on
+
+    def identity(self, call: Call) -> Identity:
+        """The user of the call. Raises NoUserName, InvalidAuthToken, AuthStoreOld, PermissionDenied."""
+        metadata = call.metadata
+        token = metadata.get("token")
+        if token is None:
+            token = metadata.get("authorization")
+        if token is not None:
+            identity = self.tokens.identity(token.removeprefix(BEARER))
+            call.usage = call.usage.of_user(identity.user)
+            return identity
+        name = call.common_name
+        if not name or not self._certificates or GATEWAY in metadata:
+            raise errors.NoUserName
+        identity = Identity(name, self._auth.revision)
+        if not self._auth.holds(identity):
+            raise errors.PermissionDenied
+        call.usage = call.usage.of_user(name)
+        return identity
+
+    def stream_identity(self, call: StreamCall, known: Identity | None) -> Identity:
+        """The user of an open stream. known: as found before. Who showed a token stays the same, even when it expires,
+        and when the user gets another password: so programs go on until they are given the new one. A certificate is
+        proof at any time, so it also outlasts authentication being off for a while. Raises as identity()."""
+        auth = self._auth
+        if (
+            known is not None
+            and ("token" in call.metadata or "authorization" in call.metadata)
+            and known.user in auth.users
+            and known.revision >= auth.ended_revision
+        ):
+            return Identity(known.user, auth.revision)
+        return self.identity(call)
+
+    def check(self, call: Call, request: Message) -> None:
+        """Raises PermissionDenied, and the errors of identity(). Accepts everything while authentication is off."""
+        if self.enabled:
+            self.check_identity(self.identity(call), request)
+
+    def check_identity(self, identity: Identity, request: Message) -> None:
+        """Checks a request on a stream, whose user was identified when it was opened. Raises PermissionDenied."""
+        authorize(self.access(identity), self._machine.lessor, request)
+
+    def check_root(self, call: Call) -> None:
+        if self.enabled and not self.access(self.identity(call)).is_root:
+            raise errors.PermissionDenied
+
+    def sign(self, identity: Identity, kind: Kind, payload: bytes) -> tuple[Kind, bytes]:
+        """The command with the caller's identity, for the log."""
+        command = AuthorizedCommand(
+            user=identity.user, revision=identity.revision, kind=kind, payload=payload
+        )
+        return Kind.AUTHORIZED, command.SerializeToString()
+
+    def access(self, identity: Identity) -> Access:
+        """The user's permissions. Raises InvalidAuthToken if the identity is not valid any more."""
+        access = self._auth.access(identity.user)
+        if access is None or not self._auth.holds(identity):
+            raise errors.InvalidAuthToken
+        return access
+
+    # Wrapping methods
+
+    def wrap(self, methods: Methods) -> Methods:
+        """The same methods, which check their rule first."""
+        wrapped: dict[str, UnaryMethod | StreamMethod] = {}
+        for path, method in methods.items():
+            if isinstance(method, UnaryMethod):
+                wrapped[path] = UnaryMethod(self._unary(path, method.handler))
+            elif RULES.get(path) is Rule.OPEN:
+                wrapped[path] = method
+            else:
+                wrapped[path] = StreamMethod(self._stream(path, method.opener))
+        return wrapped
+
+    def _unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:
+        auth, driver = self._auth, self._driver
+        is_open, needs_leader = RULES.get(path) is Rule.OPEN, path not in NEEDS_NO_LEADER
+
+        def guarded(call: UnaryCall, data: bytes, has_caught_up: bool = False) -> None:
+            try:
+                if needs_leader and not driver.node.leader_id and requires_leader(call):
+                    raise errors.NoLeader
+                if self._gate is not None and self._gate.holds(path):
+                    read(partial(self._gate.wait, path), call, partial(guarded, call, data))
+                    return
+                if auth.enabled and not is_open:
+                    self.check_path(path, self.identity(call), data)
+                handler(call, data)
+            except errors.StoreError as problem:
+                if isinstance(problem, TokenAhead) and not has_caught_up:
+                    # This member may not have applied the token yet.
+                    read(driver.read, call, lambda: guarded(call, data, True))
+                else:
+                    fail(call, problem)
+
+        return guarded
+
+    def check_path(self, path: str, identity: Identity, data: bytes) -> None:
+        """Checks the path's rule. Raises PermissionDenied, MalformedRequest."""
+        rule = RULES.get(path)
+        access = self.access(identity)
+        if rule is Rule.USER:
+            return
+        if rule is Rule.ROOT:
+            if not access.is_root:
+                raise errors.PermissionDenied
+        elif rule is Rule.REQUEST:
+            authorize(access, self._machine.lessor, decoded(REQUESTS[path], data))
+        else:
+            raise errors.PermissionDenied
+
+    def _stream(self, path: str, opener: StreamOpener) -> StreamOpener:
+        auth, by_message = self._auth, RULES.get(path) is Rule.MESSAGE
+
+        def opened(call: StreamCall) -> StreamHandler:
+            if by_message:
+                return opener(call)
+            stream = GuardedStream(self, path, call, opener)
+            self._open[stream] = None
+            return stream
+
+        def guarded(call: StreamCall) -> StreamHandler:
+            if self._gate is not None:
+                return PendingStream(partial(self._gate.wait, path), call, guarded)
+            if auth.enabled and self._is_ahead(call):
+                return PendingStream(self._driver.read, call, opened)
+            return opened(call)
+
+        return guarded
+
+    def _is_ahead(self, call: StreamCall) -> bool:
+        try:
+            self.identity(call)
+        except TokenAhead:
+            return True
+        except errors.StoreError:
+            pass  # the first message is refused
+        return False
+
+    def _auth_changed(self) -> None:
+        for stream in list(self._open):
+            stream.check_again()
+        for listener in self.changed:
+            listener()

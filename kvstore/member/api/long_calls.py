@@ -1,0 +1,132 @@
+"""Runs the jobs of client calls on the scheduler, and limits the memory that their partial responses take.
+
+Responses share one memory budget, from their first step until they are sent. A call that exceeds the budget alone fails
+with ResponseTooLarge. A large call that exceeds it together with others fails with TooManyRequests.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from kvstore import errors
+from kvstore.member.state.machine import StateMachine
+from kvstore.rpc import StreamCall, UnaryCall
+from kvstore.shared.memory_budget import MemoryBudget
+from kvstore.shared.scheduler import Job
+
+STARTED_MAX: Final = 8
+"""The number of calls that may keep a partial response between steps, each of another client. Others wait."""
+SMALL_RESPONSE_BYTES: Final = 2 << 20
+"""A response up to this size is never rejected because of others, so that a slow reader cannot block ordinary reads."""
+
+
+def _nothing() -> None: ...
+
+
+@dataclass(slots=True, eq=False)
+class _Work:
+    call: UnaryCall | StreamCall
+    client: Hashable
+    begin: Callable[[], Job[None]]
+    refuse: Callable[[errors.StoreError], None]
+    on_end: Callable[[], None]
+    is_waiting: bool = False
+
+
+class LongCalls:
+    """Admits the calls that need more than one step, and restarts them when a snapshot replaces the state."""
+
+    def __init__(
+        self, machine: StateMachine, client_of: Callable[[UnaryCall | StreamCall], Hashable]
+    ) -> None:
+        self.unsent_bytes: Callable[[], int] = int
+        """Returns the size of the finished responses that the transport still holds."""
+        self._machine = machine
+        self._memory = MemoryBudget(machine.memory_bytes)
+        self._client_of = client_of
+        self._response_bytes = 0  # of all unfinished calls
+        self._started: dict[Hashable, _Work] = {}
+        self._waiting: OrderedDict[Hashable, deque[_Work]] = OrderedDict()
+
+    def run(
+        self,
+        call: UnaryCall | StreamCall,
+        begin: Callable[[], Job[None]],
+        refuse: Callable[[errors.StoreError], None],
+        on_end: Callable[[], None] = _nothing,
+    ) -> None:
+        """Runs the job that begin() returns, which replies at its end. An unfinished job may be discarded and begun
+        again. `refuse` receives its error. `on_end` is called once, when the call is answered, refused or cancelled."""
+        self._start(_Work(call, self._client_of(call), begin, refuse, on_end))
+
+    def _start(self, work: _Work, *, is_resumed: bool = False) -> None:
+        self._machine.scheduler.start(
+            self._supervise(work),
+            client=work.client,
+            is_cancelled=lambda: work.call.cancelled,
+            on_error=work.refuse,
+            on_end=partial(self._ended, work),
+            defer=is_resumed,
+        )
+
+    def _supervise(self, work: _Work) -> Job[None]:
+        machine, meter, clock = self._machine, self._machine.meter, self._machine.meter.clock
+        while True:
+            keyspace, job, size = machine.keyspace, work.begin(), 0
+            is_suspended = False
+            try:
+                while keyspace is machine.keyspace:
+                    began, before, is_suspended = clock(), meter.response_bytes, False
+                    is_suspended = next(job, True) is None
+                    work.call.usage.seconds += clock() - began
+                    if not is_suspended or not self._admit(work):
+                        return
+                    size += meter.response_bytes - before
+                    self._response_bytes += meter.response_bytes - before
+                    self._check_memory(size)
+                    yield
+            finally:
+                self._response_bytes -= size
+                if is_suspended:  # close() fails on a compiled generator that has finished
+                    job.close()
+
+    def _admit(self, work: _Work) -> bool:
+        """Returns whether a call may keep its partial response. Otherwise it waits, and later begins again."""
+        if len(self._started) < STARTED_MAX:
+            self._started.setdefault(work.client, work)
+        work.is_waiting = self._started.get(work.client) is not work
+        if work.is_waiting:
+            self._waiting.setdefault(work.client, deque()).append(work)
+        return not work.is_waiting
+
+    def _check_memory(self, size: int) -> None:
+        if size > SMALL_RESPONSE_BYTES:
+            bytes_max = self._memory.responses
+            if size > bytes_max:
+                raise errors.ResponseTooLarge(bytes_max, self._memory.total)
+            if self._response_bytes + self.unsent_bytes() > bytes_max:
+                raise errors.TooManyRequests
+
+    def _ended(self, work: _Work) -> None:
+        if work.is_waiting:
+            return
+        if self._started.get(work.client) is work:
+            del self._started[work.client]
+            self._resume_next()
+        work.on_end()
+
+    def _resume_next(self) -> None:
+        """Gives the free place to the next client that has none."""
+        for client in self._waiting:
+            if client not in self._started:
+                queue = self._waiting.pop(client)
+                work = self._started[client] = queue.popleft()
+                if queue:
+                    self._waiting[client] = queue
+                work.is_waiting = False
+                self._start(work, is_resumed=True)
+                return

@@ -1,0 +1,175 @@
+"""The one path from a client's write to the log.
+
+submit() ─► rate limits ─► preparation ─► space ─► window for large transactions ─► size ─► signing ─► driver
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable, Iterable
+from functools import partial
+from typing import Final
+
+from kvstore import errors
+from kvstore.member.api.guard import Call, Guard
+from kvstore.member.api.long_calls import LongCalls
+from kvstore.member.api.rates import RateLimits
+from kvstore.member.commands import Kind
+from kvstore.member.replication.driver import Driver
+from kvstore.member.replication.proposals import Done
+from kvstore.member.state.apply import Outcome
+from kvstore.member.state.deletions import Selection
+from kvstore.member.state.machine import StateMachine
+from kvstore.shared.memory_budget import MemoryBudget
+from kvstore.shared.scheduler import Job
+
+LARGE_COST: Final = 8 << 10
+"""A transaction with this cost (checks.put_cost), about 25 small puts, must wait for room in the window."""
+WINDOW_COST: Final = 384 << 10
+"""The total cost of large transactions that are proposed but not applied. Other writes wait behind these."""
+
+Prepare = Callable[[], Job[tuple[bytes, list[Selection]]]]
+"""Does slow work before a write is proposed. Returns the payload, and the large deletions to prepare."""
+PrepareDeletions = Callable[[list[Selection], Callable[[], None]], None]
+
+
+class WritePipeline:
+    """Checks, prepares and signs the writes of all services."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        machine: StateMachine,
+        guard: Guard,
+        rates: RateLimits,
+        long_calls: LongCalls,
+        prepare_deletions: PrepareDeletions,
+        request_bytes_max: int,
+    ) -> None:
+        self.raise_space_alarm: Callable[[Callable[[], None]], None] = lambda raised: raised()
+        """Raises the NOSPACE alarm if it is due, and then calls back."""
+        self._driver = driver
+        self._machine = machine
+        self._guard = guard
+        self._rates = rates
+        self._long_calls = long_calls
+        self._prepare_deletions = prepare_deletions
+        self._request_bytes_max = request_bytes_max
+        self._waiting: OrderedDict[Hashable, deque[_LargeWrite]] = OrderedDict()
+        """The large transactions that wait for the window, by client."""
+        self._waiting_bytes_left = MemoryBudget(machine.memory_bytes).waiting_transactions
+        self._window_left = WINDOW_COST
+        self._is_filling_window = False
+
+    def submit(
+        self,
+        call: Call,
+        kind: Kind,
+        payload: bytes,
+        done: Done,
+        keys: Iterable[bytes] = (),
+        cost: int = 0,
+        prepare: Prepare | None = None,
+    ) -> None:
+        """Replicates a command. `done` receives its outcome or the reason for its rejection, unless the client cancels.
+
+        `keys` count towards rate limits, and `cost` is the space in bytes that the command may take."""
+        if self._machine.quotas.rated:
+            try:
+                self._rates.admit(keys)
+            except errors.StoreError as error:
+                done(error)
+                return
+        if prepare is None:
+            self._admit(call, kind, payload, done, cost)
+        else:
+            self._long_calls.run(call, partial(self._prepare, call, kind, done, cost, prepare), done)
+
+    def reject_for_space(self, done: Callable[[errors.StoreError], None]) -> None:
+        """Reports NoSpace once the alarm that explains it is raised, because clients list the alarms next."""
+        self.raise_space_alarm(lambda: done(errors.NoSpace()))
+
+    def _prepare(self, call: Call, kind: Kind, done: Done, cost: int, prepare: Prepare) -> Job[None]:
+        payload, deletions = yield from prepare()
+
+        def prepared() -> None:
+            if not call.cancelled:  # a client that has given up may have written since
+                self._admit(call, kind, payload, done, cost)
+
+        if deletions:
+            self._prepare_deletions(deletions, prepared)
+        else:
+            prepared()
+
+    def _admit(self, call: Call, kind: Kind, payload: bytes, done: Done, cost: int) -> None:
+        if cost and not self._machine.space.admit(cost):
+            self.reject_for_space(done)
+        elif cost < LARGE_COST or kind != Kind.TXN:
+            self._propose(call, kind, payload, done)
+        elif self._waiting_bytes_left < 0:
+            done(errors.TooManyRequests())
+        else:
+            # Three transactions fit into the window, however large they are.
+            write = _LargeWrite(call, payload, done, min(cost, WINDOW_COST // 3), self._release_window)
+            self._waiting.setdefault(self._guard.client_of(call), deque()).append(write)
+            self._waiting_bytes_left -= len(payload)
+            self._release_window(0)
+
+    def _release_window(self, cost: int) -> None:
+        """Frees room in the window, and proposes waiting transactions. Clients take turns."""
+        self._window_left += cost
+        if self._is_filling_window:  # a transaction was rejected immediately
+            return
+        self._is_filling_window = True
+        try:
+            while self._waiting and self._window_left > 0:
+                client, writes = self._waiting.popitem(last=False)
+                write = writes.popleft()
+                if writes:
+                    self._waiting[client] = writes
+                self._waiting_bytes_left += len(write.payload)
+                if not write.is_abandoned:
+                    self._window_left -= write.cost
+                    self._propose(write.call, Kind.TXN, write.payload, write)
+        finally:
+            self._is_filling_window = False
+
+    def _propose(self, call: Call, kind: Kind, payload: bytes, done: Done) -> None:
+        if len(payload) > self._request_bytes_max:
+            done(errors.RequestTooLarge())
+            return
+        user = ""
+        if self._machine.auth.enabled:
+            try:
+                identity = self._guard.identity(call)
+            except errors.StoreError as error:
+                done(error)
+                return
+            user = identity.user
+            kind, payload = self._guard.sign(identity, kind, payload)
+        self._driver.enqueue(kind, payload, done, call.author(user))
+
+
+class _LargeWrite:
+    """A large transaction, and the callback that returns its room to the window."""
+
+    def __init__(
+        self, call: Call, payload: bytes, done: Done, cost: int, release: Callable[[int], None]
+    ) -> None:
+        self.call = call
+        self.payload = payload
+        self.cost = cost
+        self._done = done
+        self._release = release
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self.call.cancelled
+
+    @property
+    def needs_outcome(self) -> bool:
+        return bool(getattr(self._done, "needs_outcome", False))
+
+    def __call__(self, outcome: Outcome) -> None:
+        self._release(self.cost)
+        self._done(outcome)

@@ -1,0 +1,36 @@
+"""The types of the messages that members exchange besides Raft's own. The numbers are on the wire: never reuse one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import IntEnum
+
+NoticeHandler = Callable[[int, bytes], None]
+"""Handles a one-way message, given the sender's id and the payload."""
+RequestHandler = Callable[[bytes, Callable[[bytes | None], None]], None]
+"""Handles a request, given the payload and the function that sends its one response."""
+
+
+class PeerMessage(IntEnum):
+    """Each comment gives the payload, and for a request also the response."""
+
+    FORWARD = 1  # a batch for the leader to propose
+    RENEW = 2  # lease id -> its TTL after a renewal
+    REMAINING = 3  # lease id -> its remaining TTL
+    CHANGE_MEMBERS = 16  # MemberChange -> MemberChanged
+    REMOVED = 17  # empty: the receiver was removed from the cluster
+    FOLLOWER_NEEDS = 18  # see FollowerNeeds.notice()
+    COMPARE = 19  # this, the next two, REPLACING, COPY_STATE and CONFIRMED: see state_comparison.py
+    STATE = 20
+    DIFFERENT = 21
+    ARCHIVE_STATUS = 22  # the restorable index and the leader's wall clock
+    REPLACING = 23
+    BAD_COPY = 24  # empty: the copy of the database that the receiver sent was corrupt
+    COPY_STATE = 25
+    CONFIRMED = 26
+    PING = 41  # empty -> the sum of the receiver's delays as f32, or empty from older versions
+    HASH_KV = 42  # revision u64 -> checksum u32 and compaction revision u64, or empty
+    OVERVIEW = 43  # time of the last known sample u32 -> a mark and an OverviewResponse
+    PREPARE_DELETIONS = 44  # PrepareDeletions -> empty, once they are prepared
+    INVITE = 0xFF00  # a ticket u64 with which to dial the sender on the channel "fetch"
+    BARRIER = 0xFF01  # empty -> empty, once everything before it on the connection has been read

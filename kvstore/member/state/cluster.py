@@ -1,0 +1,50 @@
+"""The replicated list of members. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from kvstore.member.state.records import MEMBERS, META
+from kvstore.member.state.tables import CONF_KEY, ID, REMOVED_PREFIX, Tables, removed_key
+from kvstore.member.state.write_buffer import MemTable
+from kvstore.pb.internal_pb2 import MemberRecord
+
+
+class Cluster:
+    """The members as of the applied index, the ids that may never be used again, and the encoded Raft configuration."""
+
+    def __init__(self, store: Tables) -> None:
+        self.members: dict[int, MemberRecord] = {
+            ID.unpack(key)[0]: MemberRecord.FromString(value) for key, value in store.table(MEMBERS)
+        }
+        self.removed: set[int] = {
+            ID.unpack(key[len(REMOVED_PREFIX) :])[0]
+            for key, _ in store.table(META)
+            if key.startswith(REMOVED_PREFIX)
+        }
+        self.conf = store.get(META, CONF_KEY) or b""
+
+    def reconfigure(
+        self, conf: bytes, members: Collection[int], added: Sequence[MemberRecord], into: MemTable
+    ) -> None:
+        """Adds the new members, and permanently removes all that are not in `members`."""
+        for record in added:
+            member_id = record.member.ID
+            if member_id not in self.removed:
+                self.members[member_id] = record
+                into.operations[MEMBERS, ID.pack(member_id)] = record.SerializeToString()
+        for member_id in sorted(self.members.keys() - set(members)):
+            del self.members[member_id]
+            self.removed.add(member_id)
+            into.operations[MEMBERS, ID.pack(member_id)] = None
+            into.operations[META, removed_key(member_id)] = b""
+        self.conf = into.operations[META, CONF_KEY] = conf
+
+    def below_level(self, level: int) -> list[int]:
+        """Ids of the members that do not know all commands of this level. Members that have never started are not
+        counted: if one has an older version, it stops at the first unknown command."""
+        return [
+            member_id
+            for member_id, record in sorted(self.members.items())
+            if record.data_id and record.level < level
+        ]

@@ -1,0 +1,81 @@
+"""Accounts for the size of the database, and enforces --quota-backend-bytes. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+PUT_COST_BYTES: Final = 256
+LEASE_COST_BYTES: Final = 64
+"""What etcd counts for a put, besides its key and value, and for a lease."""
+ROOM_SHARE: Final = 0.9
+"""Below this share of the quota there is room again, and the alarm may be disarmed."""
+
+
+class Space:
+    """How much space there is, in bytes: the quota, what is used of it, and whether the NOSPACE alarm is active.
+
+        used = what etcd's database would have in use (Reader.sizes) + what is applied and not stored yet
+
+    Every write that takes space asks admit() before it is enqueued. Between two measurements admit() subtracts what
+    each write costs at most (etcd's estimate), so that a burst cannot run far over the quota. Deletes, compactions and
+    revocations do not ask: they may go above the quota.
+    """
+
+    def __init__(self, quota_bytes: int, ceiling_bytes: int, unflushed_bytes: Callable[[], int]) -> None:
+        """quota_bytes: 0 or less for none. ceiling_bytes: of the file, because LMDB's map must never be full."""
+        self._ceiling = ceiling_bytes
+        self._unflushed_bytes = unflushed_bytes
+        self.db_size = self.db_size_in_use = 0
+        """The sizes that users compare with the quota. As in etcd, db_size only grows until Defragment."""
+        self.stored_bytes = 0
+        """The size of the data in the database file, and so in a snapshot."""
+        self.quota = quota_bytes if 0 < quota_bytes < ceiling_bytes else ceiling_bytes
+        self.used = 0
+        self.alarmed = False  # some member has raised NOSPACE: replicated, so it is the same everywhere
+        self._left = self.quota
+        self._refused = False  # since forget_refusal()
+
+    def file_measured(self, in_use: int, stored: int) -> None:
+        """Takes the result of Reader.sizes() after a commit."""
+        self.db_size, self.db_size_in_use, self.stored_bytes = max(self.db_size, in_use), in_use, stored
+        self.measure()
+
+    def defragmented(self) -> None:
+        self.db_size = self.db_size_in_use
+
+    def measure(self) -> None:
+        """Replaces the estimates of admit() by what has been applied."""
+        unflushed = self._unflushed_bytes()
+        self._left = min(
+            self.quota - self.db_size_in_use - unflushed, self._ceiling - self.stored_bytes - 2 * unflushed
+        )
+        self.used = self.quota - self._left
+
+    @property
+    def is_over_quota(self) -> bool:
+        """Whether writes that take space are rejected, because the quota is reached or the NOSPACE alarm is active."""
+        self.measure()
+        return self.alarmed or self.used >= self.quota
+
+    def admit(self, cost: int) -> bool:
+        """Reserves bytes for a write until the next measurement, and returns whether there is room for it."""
+        if cost > self._left or self.alarmed:
+            self._refused = True
+            return False
+        self._left -= cost
+        return True
+
+    @property
+    def is_full(self) -> bool:
+        """Whether this member should raise the alarm. One large write that does not fit is refused alone: while there
+        is room for others, it is no reason to refuse theirs."""
+        return self.used >= self.quota or (self._refused and not self.has_room)
+
+    @property
+    def has_room(self) -> bool:
+        return self.used < ROOM_SHARE * self.quota
+
+    def forget_refusal(self) -> None:
+        """To be called after is_full was read: the next is_full then counts only newer refusals."""
+        self._refused = False

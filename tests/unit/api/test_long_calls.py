@@ -1,0 +1,73 @@
+"""Few calls keep a partial response at a time, and each begins again when a snapshot replaces the state."""
+
+from types import SimpleNamespace
+
+from kvstore.member.api.long_calls import STARTED_MAX, LongCalls
+from tests.fakes import FakeCall
+from tests.unit.shared.test_scheduler import Bench, ended
+
+
+class Calls(Bench):
+    def __init__(self):
+        super().__init__()
+        meter = SimpleNamespace(clock=lambda: self.now, response_bytes=0)
+        self.machine = SimpleNamespace(
+            meter=meter, keyspace=object(), scheduler=self.scheduler, memory_bytes=1 << 40
+        )
+        self.calls = LongCalls(self.machine, lambda call: call.client)
+        self.unfinished = set()
+
+    def call(self, client, name, steps):
+        call = FakeCall()
+        call.client = client
+
+        def begin():
+            self.unfinished.add(name)
+            try:
+                yield from self.job(name, steps)
+            finally:
+                self.unfinished.remove(name)
+
+        self.calls.run(call, begin, self.done.append, lambda: self.done.append((name, "end")))
+        return call
+
+
+def test_few_calls_keep_a_partial_response_and_all_end_once():
+    bench, done, most = Calls(), [], 0
+    names = [f"{number % 12}/{number}" for number in range(3 * STARTED_MAX)]
+    for name in names:
+        bench.call(name.split("/")[0], name, 50)
+    while bench.due:
+        done += bench.iterate()
+        assert len({name.split("/")[0] for name in bench.unfinished}) == len(bench.unfinished)
+        most = max(most, len(bench.unfinished))
+    assert most == STARTED_MAX
+    assert sorted(ended(done)) == sorted(names)
+
+
+def test_a_short_call_does_not_wait_for_a_place():
+    bench = Calls()
+    for client in range(2 * STARTED_MAX):
+        bench.call(client, client, 500)
+    for _ in range(4 * STARTED_MAX):
+        bench.next_slice()
+    bench.call(0, "short", 1)
+    assert "short" in [name for _ in range(2 * STARTED_MAX) for name in ended(bench.next_slice())]
+
+
+def test_cancelled_calls_end_whether_they_run_or_wait():
+    bench = Calls()
+    calls = [bench.call("a", number, 9) for number in range(2_000)]
+    for _ in range(3):
+        bench.next_slice()
+    for call in calls:
+        call.cancelled = True
+    assert sorted(ended(bench.finish())) == list(range(2_000))
+    assert not bench.unfinished
+
+
+def test_a_call_begins_again_when_the_state_was_replaced():
+    bench = Calls()
+    bench.call("a", "one", 3)
+    bench.machine.keyspace = object()
+    assert [what for _, what in bench.finish()] == [1, 2, 3, "end"]

@@ -1,0 +1,168 @@
+"""Jobs run in slices, clients take turns, and cancellation and errors affect one job only."""
+
+import asyncio
+from collections import deque
+from itertools import pairwise
+
+import pytest
+
+from kvstore import errors
+from kvstore.shared.scheduler import PAUSE_ITERATIONS, SLICE_S, Budget, Scheduler, blocking_scheduler
+
+
+class Bench:
+    """A scheduler on a fake event loop. `done` has (name, number of the step) or (name, "end")."""
+
+    def __init__(self, budget=None):
+        self.due, self.now, self.done = deque(), 0.0, []
+        self.scheduler = Scheduler(self.due.append, budget, lambda: self.now)
+
+    def job(self, name, steps, step_s=SLICE_S):
+        for number in range(1, steps + 1):
+            self.now += step_s * 1.0001
+            self.done.append((name, number))
+            if number < steps:
+                yield
+
+    def start(self, client, name, steps, step_s=SLICE_S, **options):
+        job = self.job(name, steps, step_s)
+        self.scheduler.start(job, client=client, on_end=lambda: self.done.append((name, "end")), **options)
+
+    def iterate(self):
+        """Returns what the next iteration of the event loop does."""
+        self.done.clear()
+        for _ in range(len(self.due)):
+            self.due.popleft()()
+        return list(self.done)
+
+    def next_slice(self):
+        while self.due:
+            if done := self.iterate():
+                return done
+        return []
+
+    def finish(self):
+        return [each for done in iter(self.next_slice, []) for each in done]
+
+
+def ended(done):
+    return [name for name, what in done if what == "end"]
+
+
+def test_short_jobs_run_immediately_until_the_slice_is_used_up():
+    bench = Bench()
+    for number in range(10):
+        bench.start("a", str(number), 1, SLICE_S / 4)
+    assert ended(bench.done) == list("0123")
+    assert ended(bench.next_slice()) == list("4567")
+    assert ended(bench.next_slice()) == list("89")
+    assert not bench.next_slice() and not bench.due
+
+
+def test_a_slice_ends_by_its_time_and_not_by_a_number_of_steps():
+    bench = Bench()
+    bench.start("a", "one", 12, SLICE_S / 4)
+    assert bench.next_slice() == [("one", number) for number in range(5, 9)]
+
+
+def test_a_few_iterations_pass_between_slices_unless_they_are_long():
+    bench = Bench()
+    bench.start("a", "one", 9)
+    assert bench.iterate() == [("one", 2)]
+    assert [bench.iterate() for _ in range(PAUSE_ITERATIONS + 1)] == [[]] * PAUSE_ITERATIONS + [[("one", 3)]]
+    bench.now += 2 * SLICE_S
+    assert bench.iterate() == [("one", 4)]
+
+
+def test_clients_take_turns_however_many_jobs_they_have():
+    bench = Bench()
+    for number in range(20):
+        bench.start("greedy", f"greedy {number}", 4)
+    bench.start("modest", "modest", 4)
+    order = [name for name, what in bench.finish() if what != "end"]
+    assert order[:8].count("modest") == 4
+
+
+def test_a_new_client_does_not_wait_for_long_jobs():
+    bench = Bench()
+    for client in "abcdef":
+        bench.start(client, client, 50)
+    bench.start("new", "short", 1)
+    assert bench.next_slice() == [("short", 1), ("short", "end")]
+
+
+def test_a_cancelled_job_is_closed_and_ends_once():
+    bench, is_cancelled, closed = Bench(), False, []
+
+    def job():
+        try:
+            yield from bench.job("one", 9)
+        finally:
+            closed.append(True)
+
+    bench.scheduler.start(job(), is_cancelled=lambda: is_cancelled, on_end=lambda: closed.append("end"))
+    bench.start("a", "not begun", 9, is_cancelled=lambda: is_cancelled)
+    is_cancelled = True
+    assert bench.finish() == [("not begun", "end")]
+    assert closed == [True, "end"]
+
+
+@pytest.mark.parametrize(
+    ("raised", "reported"), [(errors.NoLeader, errors.NoLeader), (KeyError, errors.Internal)]
+)
+def test_an_exception_ends_only_its_own_job(raised, reported):
+    bench, reports = Bench(), []
+
+    def job():
+        yield from bench.job("failing", 2)
+        raise raised
+
+    bench.scheduler.start(job(), on_error=reports.append)
+    bench.start(None, "behind it", 3)
+    assert bench.finish()[-1] == ("behind it", "end")
+    assert [type(error) for error in reports] == [reported]
+
+
+def test_for_each_handles_one_step_immediately_and_keeps_the_order():
+    bench, seen = Bench(Budget(items=3)), []
+    bench.start("a", "uses up the slice", 1)
+    bench.scheduler.for_each(list(range(10)), seen.append)
+    assert seen == [0, 1, 2]
+    bench.finish()
+    assert seen == list(range(10))
+
+
+def test_free_empties_containers_one_step_at_a_time():
+    due, ticks = deque(), iter(range(1_000))
+    items, table = list(range(10)), dict.fromkeys(range(10))
+    Scheduler(due.append, Budget(bulk_items=3), lambda: float(next(ticks))).free([items, table])
+    sizes = [20, len(items) + len(table)]
+    while due:
+        due.popleft()()
+        sizes.append(len(items) + len(table))
+    assert sizes[-1] == 0 and max(before - after for before, after in pairwise(sizes)) == 3
+
+
+def test_a_blocking_scheduler_finishes_each_job():
+    bench = Bench()
+    blocking_scheduler().start(bench.job("one", 3))
+    assert len(bench.done) == 3
+
+
+async def test_a_coroutine_gets_the_result_or_the_exception_and_can_cancel():
+    scheduler, steps = Scheduler(asyncio.get_running_loop().call_soon, Budget(seconds=1e-9)), []
+
+    def job(count, divisor):
+        for number in range(count):
+            steps.append(number)
+            yield
+        return count // divisor
+
+    assert await scheduler.run(job(4, 2)) == 2
+    with pytest.raises(ZeroDivisionError):
+        await scheduler.run(job(4, 0))
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(scheduler.run(job(1 << 40, 1)), 0.01)
+    before = len(steps)
+    await asyncio.sleep(0.01)
+    assert len(steps) == before
