@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import socket
-from typing import Any
+from typing import Any, ClassVar
 
 import click
 
@@ -30,7 +30,6 @@ from kvstore.shared.instance import (
     default_id,
 )
 
-DOCKER, FOLDER = "docker", "folder"
 EXAMPLES = """\b
 Examples:
   # Start a web server, and announce it when its health page answers:
@@ -78,17 +77,17 @@ def stop_signal(text: str) -> signal.Signals:
 class Announce(Command):
     """`kvctl announce SERVICE`. If the first argument is a name in reserved(), it is a subcommand instead."""
 
-    def reserved(self) -> dict[str, click.Command]:
-        from kvstore.cli.announce_docker import docker
-        from kvstore.cli.announce_folder import folder
+    subcommands: ClassVar[dict[str, click.Command]] = {}
+    """Filled by command.py, because `announce folder` reads its files with this command's flags."""
 
-        return {DOCKER: docker, FOLDER: folder}
+    def reserved(self) -> dict[str, click.Command]:
+        return self.subcommands
 
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
-        if args and args[0] in (DOCKER, FOLDER):
-            command = self.reserved()[args[0]]
+        if args and args[0] in self.subcommands:
+            command = self.subcommands[args[0]]
             return command.make_context(f"{info_name} {args[0]}", args[1:], parent, **extra)
         return super().make_context(info_name, args, parent, **extra)
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from kvstore.cli.announce import announce, make_plan
 from kvstore.cli.announce_options import announce_options, client_maker
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Command, Settings, switch
@@ -79,8 +80,6 @@ def folder(settings: Settings, /, path: Path, only_validate: bool, **defaults: A
 def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[str, Any]) -> Plan:
     """Reads the definition as if its words were flags of `kvctl announce`. defaults: by the flag's parameter. Raises
     InvalidServiceFile."""
-    from kvstore.cli.announce import announce, make_plan
-
     flags = {
         option.opts[0].removeprefix("--"): option
         for option in announce.params

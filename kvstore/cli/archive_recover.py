@@ -16,8 +16,8 @@ from kvstore.cli.archive_options import describe, target, target_flags
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.lazy import archives
 from kvstore.cli.options import Command, Settings, flag, switch, takes
+from kvstore.cli.process import as_bytes
 from kvstore.cli.progress import progress
-from kvstore.cli.quick import as_bytes
 from kvstore.cli.revision_list import format_revisions
 from kvstore.cli.run import explain, with_client
 

@@ -16,10 +16,10 @@ import click
 from kvstore import client as aio
 from kvstore.cli.failures import BAD_FEATURE, ERROR, INVALID_INPUT, CommandFailed
 from kvstore.cli.lazy import methods, pb, requests
-from kvstore.cli.load import Load, Outcome, put_from_processes, put_under_load
+from kvstore.cli.load import Load, Outcome, put_from_processes, put_under_load, require_empty_prefix
 from kvstore.cli.options import DURATION, CommandGroup, Settings, flag, one_of, switch, takes
+from kvstore.cli.process import as_bytes
 from kvstore.cli.progress import progress
-from kvstore.cli.quick import as_bytes
 from kvstore.cli.run import with_client
 from kvstore.client.endpoints import parse_endpoints
 
@@ -93,18 +93,6 @@ def prefix_of(text: str) -> bytes:
             "--prefix is empty, and the check deletes all keys below it at the end", INVALID_INPUT
         )
     return as_bytes(text)
-
-
-async def require_empty_prefix(client: aio.Client, prefix: bytes) -> int:
-    """Returns the revision of the store. Raises CommandFailed if the prefix has keys, because a check deletes all of
-    them at the end."""
-    found = await client.get(prefix, prefix=True, limit=1, keys_only=True)
-    if found.kvs:
-        shown = prefix.decode("utf-8", "replace")
-        raise CommandFailed(
-            f"prefix \"{shown}\" has keys. Delete with 'kvctl del --prefix {shown}' first", INVALID_INPUT
-        )
-    return found.revision
 
 
 def _takes_load(

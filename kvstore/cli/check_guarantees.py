@@ -10,8 +10,8 @@ from random import Random
 import click
 
 from kvstore import client as aio
-from kvstore.cli.check import require_empty_prefix
 from kvstore.cli.failures import CommandFailed
+from kvstore.cli.load import require_empty_prefix
 from kvstore.cli.options import Settings
 from kvstore.cli.progress import progress
 from kvstore.guarantees.all_checkers import find_violations

@@ -12,7 +12,7 @@ from kvstore.cli.change_filter import Addresses, AuthorFilter, who
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.lazy import changes_pb, methods
 from kvstore.cli.options import INT64, MOMENT, Command, Parsed, Settings, flag, switch, takes
-from kvstore.cli.quick import as_bytes
+from kvstore.cli.process import as_bytes
 from kvstore.cli.revision_list import format_revisions
 from kvstore.cli.revisions import Scope, pages, readable_scope
 from kvstore.cli.run import with_client, write

@@ -13,6 +13,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field, replace
 
 from kvstore import client as aio
+from kvstore.cli.failures import INVALID_INPUT, CommandFailed
 from kvstore.cli.options import Settings
 
 KEY_BYTES = 256
@@ -175,3 +176,15 @@ async def _measure_lag(outcome: Outcome) -> None:
         await asyncio.sleep(LAG_INTERVAL_S)
         count, late_s = count + 1, late_s + clock() - before - LAG_INTERVAL_S
         outcome.lag_s = late_s / count
+
+
+async def require_empty_prefix(client: aio.Client, prefix: bytes) -> int:
+    """Returns the revision of the store. Raises CommandFailed if the prefix has keys, because a check deletes all of
+    them at the end."""
+    found = await client.get(prefix, prefix=True, limit=1, keys_only=True)
+    if found.kvs:
+        shown = prefix.decode("utf-8", "replace")
+        raise CommandFailed(
+            f"prefix \"{shown}\" has keys. Delete with 'kvctl del --prefix {shown}' first", INVALID_INPUT
+        )
+    return found.revision

@@ -17,8 +17,7 @@ import click
 from kvstore.cli import failures
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import CommandGroup, from_environment
-from kvstore.cli.quick import cannot_write
-from kvstore.cli.start import Importing
+from kvstore.cli.process import Importing, cannot_write
 
 # Name -> (module, help in the list of commands). The command is the module's attribute of that name, see ATTRIBUTES.
 COMMANDS: dict[str, tuple[str, str]] = {

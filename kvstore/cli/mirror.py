@@ -11,7 +11,7 @@ import click
 
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import DURATION, INT64, Command, Settings, flag, switch
-from kvstore.cli.quick import as_bytes
+from kvstore.cli.process import as_bytes
 
 if TYPE_CHECKING:
     from kvstore.backup.mirror import Mirror

@@ -9,7 +9,7 @@ import click
 from kvstore.cli.failures import bad_arguments
 from kvstore.cli.lazy import methods, quota_pb
 from kvstore.cli.options import CommandGroup, Settings, flag, takes
-from kvstore.cli.quick import as_bytes
+from kvstore.cli.process import as_bytes
 from kvstore.cli.run import ask, change, write
 
 _SIZE = re.compile(r"(\d+) *([kKMGT]i?)?B?")

@@ -11,8 +11,8 @@ import click
 
 from kvstore import client as aio
 from kvstore.cli.failures import BAD_CONNECTION, ERROR, CommandFailed
+from kvstore.cli.fastpath.connection import Failed, Server, Unusual
 from kvstore.cli.options import DURATIONS, NAMES, Settings
-from kvstore.cli.quick import Failed, Server, Unusual
 from kvstore.cli.text import format_duration
 from kvstore.client.endpoints import Endpoint
 

@@ -7,23 +7,7 @@ import os
 import signal
 import sys
 
-
-class Importing:
-    """Inside the block Ctrl-C ends the process at once. KeyboardInterrupt in an import may become any other error."""
-
-    def __enter__(self) -> None:
-        self._before = signal.getsignal(signal.SIGINT)
-        self._set(signal.SIG_DFL)
-
-    def __exit__(self, *_: object) -> None:
-        self._set(self._before)
-
-    def _set(self, handler: object) -> None:
-        if self._before is signal.default_int_handler:
-            try:
-                signal.signal(signal.SIGINT, handler)  # type: ignore[arg-type]
-            except ValueError:  # only the main thread may
-                return
+from kvstore.cli.process import Importing
 
 
 def end_by_sigterm() -> None:

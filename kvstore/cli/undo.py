@@ -11,8 +11,8 @@ from kvstore import client as aio
 from kvstore.cli import review
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import INT64, MOMENT, Command, Parsed, Settings, flag, switch
+from kvstore.cli.process import as_bytes
 from kvstore.cli.progress import progress
-from kvstore.cli.quick import as_bytes
 from kvstore.cli.revision_list import format_revisions, parse_revisions
 from kvstore.cli.revisions import changed_keys, readable_scope, revision_at
 from kvstore.cli.run import explain, with_client

@@ -14,10 +14,10 @@ from contextlib import contextmanager
 import pytest
 
 from tests.depth import some
+from tests.lab.fixtures.cli_examples import EXAMPLES, GO_ON
+from tests.lab.fixtures.cli_options import VERBS
 from tests.lab.members import running_cluster
 from tests.lab.programs import KVCTL, clean_environment, run_kvctl
-from tests.unit.cli.test_options import VERBS
-from tests.unit.cli.test_surroundings import EXAMPLES, GO_ON
 
 RUNS_FOR_S = 2.5
 """A command that is still running after this time is interrupted."""

@@ -9,13 +9,8 @@ import pytest
 from kvstore.client import Op
 from kvstore.client.errors import ClientError, LeaseLost, OutcomeUnknown
 from kvstore.client.methods import PUT, TXN
+from tests.lab.recipes import waiting
 from tests.lab.waiting import until
-
-
-async def waiting(client, prefix, count):
-    """Waits until this many clients queue below the prefix."""
-    while (await client.get(prefix, prefix=True, count_only=True)).count < count:  # noqa: ASYNC110
-        await asyncio.sleep(0.005)
 
 
 async def test_a_lock_is_held_by_one_in_the_order_of_asking(client):

@@ -15,8 +15,8 @@ from kvstore.backup.migration_stores import MigrationFailed, MigrationStore
 from kvstore.client import Client, Tls
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.certificates import Authority
-from tests.conformance.test_migrate import LIMIT_S, assert_same_revisions, restored
 from tests.lab.calls import Calls
+from tests.lab.etcd.migration import LIMIT_S, assert_same_revisions, restored
 from tests.lab.members import QUICK_ELECTIONS, running_cluster
 from tests.lab.programs import clean_environment, free_ports, run_kvctl
 

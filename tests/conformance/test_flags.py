@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.cli.main import root
 from tests.differential.command_lines import flags
+from tests.lab.fixtures.etcd_flags import etcd_flags
 from tests.lab.programs import program_path
-from tests.unit.settings.test_etcd_flags import etcd_flags
 
 LATER = {
     "": "auth-jwt-token max-recv-bytes max-request-bytes",

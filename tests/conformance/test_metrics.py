@@ -1,15 +1,12 @@
 """GET /metrics beside real etcd's: every name, kind and label it has but Go's own, and numbers that move."""
 
-import re
-import urllib.request
-from dataclasses import dataclass
-
 import grpc
 import pytest
 
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.lab.http import ask
 from tests.lab.members import QUICK_ELECTIONS, running_cluster
+from tests.lab.metrics import scrape
 from tests.lab.programs import free_ports
 from tests.lab.waiting import wait_for
 
@@ -44,39 +41,6 @@ ASKED_FOR = {
 }
 # There and without a sample until there is something to tell.
 ONLY_NAMED = ("etcd_server_learner_promote_failures", "etcd_network_server_stream_failures_total")
-
-
-@dataclass
-class Scrape:
-    text: str
-
-    @property
-    def kinds(self):
-        return dict(re.findall(r"^# TYPE (\S+) (\S+)$", self.text, re.MULTILINE))
-
-    def samples(self, name):
-        found = re.findall(rf"^{name}(?:{{(.*)}})? (\S+)$", self.text, re.MULTILINE)
-        return [(dict(re.findall(r'(\w+)="([^"]*)"', labels)), float(value)) for labels, value in found]
-
-    @property
-    def labels(self):
-        """name -> the sets of label names it has samples with."""
-        found = {}
-        for name, labels in re.findall(r"^([a-z_0-9]+)(?:{(.*)})? \S+$", self.text, re.MULTILINE):
-            found.setdefault(name, set()).add(frozenset(re.findall(r'(\w+)="', labels)))
-        return found
-
-    def value(self, metric, **labels):
-        """The sum of all samples that have these labels."""
-        values = [value for given, value in self.samples(metric) if labels.items() <= given.items()]
-        assert values, f"no {metric} with {labels}"
-        return sum(values)
-
-
-def scrape(endpoint):
-    with urllib.request.urlopen(f"http://{endpoint}/metrics", timeout=10) as reply:
-        assert reply.headers["Content-Type"].startswith("text/plain; version=0.0.4")
-        return Scrape(reply.read().decode())
 
 
 @pytest.fixture(scope="module")

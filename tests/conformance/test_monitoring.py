@@ -18,9 +18,9 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.overview_pb2 import RoutedInstance, RoutedRequest
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from kvstore.shared.instance import Instance, encode
-from tests.conformance.test_metrics import scrape
 from tests.lab.http import ask
 from tests.lab.members import QUICK_ELECTIONS, running_cluster
+from tests.lab.metrics import scrape
 from tests.lab.programs import free_ports, need
 from tests.lab.waiting import wait_for
 

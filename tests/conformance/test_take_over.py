@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.conformance.snapshots import assert_passwords, contents, populate
-from tests.conformance.test_there_and_back import Load
+from tests.lab.etcd.cutover import Load
 from tests.lab.members import running_cluster
 from tests.lab.programs import program_path
 from tests.lab.successors import end_etcd, following, started_by

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.client import Tls
 from tests.certificates import Authority
-from tests.conformance.test_there_and_back import Load
+from tests.lab.etcd.cutover import Load
 from tests.lab.programs import Process, program_path
 from tests.lab.waiting import wait_for
 from tests.machines import Host, address, can_isolate, isolate, make_bridge

@@ -4,7 +4,7 @@ import re
 
 from kvstore.services.readiness.docker_labels import NAMES
 from tests.containers.image import ROOT
-from tests.containers.test_labels import docker, until_announced
+from tests.lab.containers import docker, until_announced
 from tests.lab.programs import free_ports
 from tests.pages import run
 

@@ -5,14 +5,11 @@ import contextlib
 import os
 import signal
 
-from kvstore.client import Client
-from kvstore.shared.instance import decode, prefix
+from tests.lab.containers import WAIT_S, announced, docker, until_announced
 from tests.lab.http import ask
 from tests.lab.programs import free_ports
-from tests.lab.waiting import until
 
 SERVER = ["kvstore", "python", "-m", "http.server", "--directory=/opt"]
-WAIT_S = 30.0
 
 
 @contextlib.asynccontextmanager
@@ -26,33 +23,11 @@ async def following(env, engine, *options):
     assert await announced(env) == {}
 
 
-async def announced(env):
-    """State by address."""
-    async with Client(env.endpoint) as client:
-        found = await client.get(prefix(env.service), prefix=True)
-    instances = [decode(kv.key, kv.value) for kv in found.kvs]
-    return {instance.address: instance.state.value for instance in instances}
-
-
-async def until_announced(env, **states):
-    """states: by address, with _ for its colon."""
-    expected = {f"127.0.0.1:{name.removeprefix('p')}": state for name, state in states.items()}
-
-    async def holds():
-        return await announced(env) == expected
-
-    await until(holds, f"the store holds {expected}", WAIT_S)
-
-
 async def run(engine, env, name, *options, command):
     labels = [f"--label=kvstore.service={env.service}"]
     await asyncio.to_thread(
         engine.docker, "run", "--detach", f"--name={name}", "--no-healthcheck", *labels, *options, *command
     )
-
-
-async def docker(engine, *words):
-    return await asyncio.to_thread(engine.docker, *words)
 
 
 def answers(port):

@@ -33,7 +33,7 @@ from raft import messages as m
 from raft.log import Entry, EntryKind, HardState
 from raft.types import ConfState, SnapshotMeta
 from tests.fuzz.parsers import Parser
-from tests.fuzz.test_wire_fuzz import SMALL, close_connection, conversation, feed_in_pieces
+from tests.lab.fixtures.wire_conversations import SMALL, close_connection, conversation, feed_in_pieces
 from tests.unit.etcd_db.etcd_log import Writer
 
 

@@ -7,74 +7,9 @@ from random import Random
 import pytest
 
 from kvstore.transport.wire import frames as h2
-from kvstore.transport.wire.frames import ConnectionFault
-from kvstore.transport.wire.limits import Limits
+from tests.lab.fixtures.wire_conversations import SMALL, close_connection, conversation, feed_in_pieces
 from tests.unit.wire.invariants import check
 from tests.unit.wire.peer import BATCHES, CHAT, ECHO, HOLD, Peer, framed
-
-SMALL = Limits(
-    max_concurrent_streams=6,
-    stream_window_bytes=8_000,
-    max_message_bytes=20_000,
-    header_block_bytes=2_000,
-    header_list_bytes=2_000,
-    partial_bytes=30_000,
-    queued_bytes=60_000,
-)
-
-
-def conversation(random):
-    """Returns the bytes of a valid client that makes several calls."""
-    peer = Peer(SMALL, greet=False)
-    parts = [h2.PREFACE, h2.frame(h2.SETTINGS, 0, 0)]
-    for number in range(1, random.randrange(4, 20), 2):
-        path = random.choice((ECHO, HOLD, CHAT, BATCHES, "/no/such"))
-        data = framed(random.randbytes(random.randrange(2000)))
-        cut = random.randrange(len(data))
-        extra = {"note": str(random.randrange(3))}
-        if random.random() < 0.2:
-            extra["grpc-timeout"] = "1S"
-        parts += [
-            h2.frame(h2.HEADERS, h2.END_HEADERS, number, peer.head(path, **extra)),
-            h2.frame(h2.DATA, 0, number, data[:cut]),
-            h2.frame(h2.DATA, h2.END_STREAM, number, data[cut:]),
-        ]
-        if random.random() < 0.3:
-            parts.append(h2.frame(h2.RST_STREAM, 0, number, h2.U32.pack(h2.CANCEL)))
-        if random.random() < 0.3:
-            parts.append(h2.frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(random.randrange(1, 1 << 20))))
-        if random.random() < 0.3:
-            window = h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, random.choice((0, 10, 500, 70_000)))
-            parts.append(h2.frame(h2.SETTINGS, 0, 0, window))
-    return b"".join(parts)
-
-
-def feed_in_pieces(data, random):
-    """Gives the data to a new connection in pieces of random size. After a fault, the last frame must be a GOAWAY."""
-    peer = Peer(SMALL, greet=False)
-    faulted = False
-    try:
-        while data:
-            size = random.randrange(1, 3000)
-            peer.feed(data[:size])
-            check(peer.connection)
-            data = data[size:]
-    except ConnectionFault as fault:
-        faulted = True
-        peer.connection.fail(fault)
-    frames = peer.take()  # raises if the output is not a sequence of whole frames
-    assert not faulted or frames[-1].kind == h2.GOAWAY
-    return peer
-
-
-def close_connection(peer):
-    """Ends the connection. It must release everything, and ignore responses that come too late."""
-    peer.connection.lost()
-    assert peer.connection.is_idle
-    check(peer.connection)
-    for call, _ in peer.service.held:
-        call.reply(b"too late")
-    assert peer.connection.sender.is_over_limit or not peer.take()
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -22,7 +22,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.conformance.test_there_and_back import cutover, restored
+from tests.lab.etcd.cutover import cutover, restored
 from tests.lab.http import ask
 from tests.lab.members import running_cluster
 from tests.lab.programs import Process, command_line, free_ports, need

@@ -6,8 +6,8 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.concurrency import SessionExpired, Turn, observe
-from tests.conformance.test_client_recipes import waiting
 from tests.lab.members import running_cluster
+from tests.lab.recipes import waiting
 
 
 @pytest.fixture(scope="module")

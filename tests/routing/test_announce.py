@@ -7,25 +7,10 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.discovery import announce
-from kvstore.shared.instance import Instance, decode, encode, prefix
+from kvstore.shared.instance import Instance, encode, prefix
 from tests.lab.programs import free_ports
+from tests.lab.routing.announcements import stored, until_stored
 from tests.lab.waiting import until
-
-
-async def stored(env):
-    async with Client(env.endpoint) as client:
-        found = await client.get(prefix(env.service), prefix=True)
-    instances = [decode(kv.key, kv.value) for kv in found.kvs]
-    return {instance.id: instance for instance in instances}
-
-
-async def until_stored(env, *names, timeout_s=10.0):
-    """Waits until the store has these instances with traffic, and no others."""
-
-    async def holds():
-        return {name for name, one in (await stored(env)).items() if one.is_serving} == set(names)
-
-    await until(holds, f"the store holds {names}", timeout_s)
 
 
 async def test_stored_instance_has_the_given_fields(env):

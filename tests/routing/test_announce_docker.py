@@ -10,9 +10,9 @@ from aiohttp import web
 from kvstore.client import Client
 from kvstore.services.readiness.terms import LINGERING
 from kvstore.shared.instance import drain_key, prefix
+from tests.lab.fixtures.docker import document, labelled, published
 from tests.lab.waiting import until
 from tests.routing.instances import serving
-from tests.unit.readiness.test_docker import document, labelled, published
 
 
 class Fixture:

@@ -7,8 +7,8 @@ from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.announcer_pool import AnnouncerPool
 from kvstore.services.readiness.process import Children
 from kvstore.shared.instance import Instance, State
+from tests.lab.routing.announcements import stored, until_stored
 from tests.lab.waiting import until
-from tests.routing.test_announce import stored, until_stored
 
 
 @pytest.mark.smoke

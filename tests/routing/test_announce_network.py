@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from tests.lab.programs import KVCTL, Programs, need
+from tests.lab.routing.announcements import stored
 from tests.lab.waiting import until
 from tests.machines import can_isolate, run_shell
-from tests.routing.test_announce import stored
 from tools.cluster import READY
 
 STORE, ADDRESS = "127.0.0.1:2379", "10.77.0.1"

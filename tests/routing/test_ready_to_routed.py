@@ -17,10 +17,10 @@ from kvstore.client import Client
 from kvstore.services.readiness.registration import Registration
 from kvstore.shared.instance import Instance
 from tests.lab.http import metric
+from tests.lab.routing.announcements import stored, until_stored
 from tests.lab.waiting import until
 from tests.routing.programs import sending_requests
 from tests.routing.proxies import running
-from tests.routing.test_announce import stored, until_stored
 
 STORES = ("kvstore",)  # etcd does not know the calls
 ROOT = Path(__file__).parent.parent.parent

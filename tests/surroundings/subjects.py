@@ -62,8 +62,8 @@ with Client(**settings()) as client, announce("app", id="python", port=9003, end
 
 DOCKER = """
 from aiohttp import web
-from tests.unit.readiness.test_docker import document
-from tests.unit.readiness.test_docker_engine import SilentEngine
+from tests.lab.fixtures.docker import document
+from tests.lab.fixtures.docker_engine import SilentEngine
 
 found = document(labels={"kvstore.service": "app", "kvstore.id": "docker"})
 engine = web.Application()

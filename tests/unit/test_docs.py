@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.member.settings.flags import ALIASES
 from kvstore.relay.command import FLAGS
-from tests.unit.cli.test_options import parse
+from tests.lab.fixtures.cli_options import parse
 from tools.site import __main__ as site
 
 ROOT = Path(__file__).parents[2]

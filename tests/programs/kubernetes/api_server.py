@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.certificates import Authority, trusting
-from tests.conformance.test_there_and_back import cutover, restored
+from tests.lab.etcd.cutover import cutover, restored
 from tests.lab.members import running_cluster
 from tests.lab.programs import Process, command_line, free_ports, run_kvctl
 from tests.lab.successors import end_etcd, following

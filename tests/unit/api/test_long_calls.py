@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 from kvstore.member.api.long_calls import STARTED_MAX, LongCalls
 from tests.fakes import FakeCall
-from tests.unit.shared.test_scheduler import Bench, ended
+from tests.lab.fixtures.scheduler import Bench, ended
 
 
 class Calls(Bench):

@@ -3,24 +3,8 @@
 import pytest
 
 from kvstore.member.archive.log_tail import LogGap, LogTail
-from kvstore.member.wal.disk import RealDisk
-from kvstore.member.wal.log import Wal
-from raft import ConfState, Entry, HardState, SnapshotMeta
-from tests.unit.wal.reference_run import CONF, METADATA, batch_of
-
-SEGMENT_BYTES = 4096
-
-
-class Log:
-    def __init__(self, folder):
-        self.directory = str(folder / "wal")
-        self.wal = Wal.create(self.directory, METADATA, CONF, RealDisk(), SEGMENT_BYTES)
-
-    def append(self, first, last, term=1, size=10, snapshot=None):
-        """Returns the entries."""
-        entries = [Entry(index, term, b"%d@%d" % (index, term) * size) for index in range(first, last + 1)]
-        self.wal.append(batch_of(*entries, hard_state=HardState(term, 0, 0), snapshot=snapshot))
-        return entries
+from raft import ConfState, SnapshotMeta
+from tests.lab.fixtures.archived_log import Log
 
 
 @pytest.fixture

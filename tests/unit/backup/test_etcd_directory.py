@@ -8,8 +8,8 @@ import pytest
 from kvstore.backup.etcd_directory import SAVED, open_beside
 from kvstore.member.server.fatal import MemberFailed, StartAnew
 from kvstore.member.settings.config import load
+from tests.lab.fixtures.etcd_directory import ADD, REMOVE, change, database
 from tests.unit.etcd_db.etcd_log import Writer
-from tests.unit.etcd_db.test_member_dir import ADD, REMOVE, change, database
 
 
 def refused(folder):

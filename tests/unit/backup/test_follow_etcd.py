@@ -23,9 +23,9 @@ from raft import AppendEntries, Config, RawNode, SnapshotMeta
 from raft import Entry as RaftEntry
 from raft import HardState as RaftState
 from raft.membership import initial
+from tests.lab.fixtures.etcd_directory import ADD, change, database
 from tests.lab.waiting import until
 from tests.unit.etcd_db.etcd_log import Writer
-from tests.unit.etcd_db.test_member_dir import ADD, change, database
 
 MEMBERS = (7, 8, 9)
 

@@ -14,9 +14,7 @@ from kvstore.cli.main import main, root
 from kvstore.cli.options import DURATIONS, NAMES, SWITCHES, Settings, from_environment
 from kvstore.cli.run import variables
 from kvstore.client import Tls
-from tools.kvctl_page import verbs
-
-VERBS = [(name, command) for name, command, _ in verbs()]
+from tests.lab.fixtures.cli_options import VERBS, parse
 
 
 @pytest.mark.parametrize(("name", "command"), VERBS, ids=[name for name, _ in VERBS])
@@ -27,19 +25,6 @@ def test_every_verb_has_help_with_an_example(name, command):
     assert "Example" in shown
     assert f"kvctl {name.split()[0]}" in shown
     assert all(option.help or option.hidden for option in command.params if isinstance(option, click.Option))
-
-
-def parse(words):
-    """Parses a command line like kvctl, but runs nothing. Raises click's error for unknown commands, flags, values."""
-    context = root.make_context("kvctl", [], resilient_parsing=True)
-    inner = root
-    own = words[1:]
-    while isinstance(inner, click.Group) and own:
-        found = inner.get_command(context, own[0])
-        assert found is not None, words
-        inner, own = found, own[1:]
-    if not isinstance(inner, click.Group):
-        inner.make_context(words[0], own, parent=context)
 
 
 @pytest.mark.parametrize(("name", "command"), VERBS, ids=[name for name, _ in VERBS])

@@ -4,7 +4,6 @@ is not 0."""
 import contextlib
 import itertools
 import re
-import shlex
 import signal
 import socket
 import ssl
@@ -18,35 +17,10 @@ import pytest
 from kvstore.cli.txn_parser import read_txn
 from tests.certificates import Authority
 from tests.depth import some
+from tests.lab.fixtures.cli_examples import EXAMPLES, GO_ON
 from tests.lab.members import running_cluster
 from tests.lab.programs import KVCTL, Process, run_kvctl
-from tests.unit.cli.test_options import VERBS
 
-WITHOUT_STORE = (
-    *("snapshot restore", "snapshot status", "archive list", "archive verify"),
-    *("migrate", "route xds-bootstrap", "completion", "version", "options", "help"),
-    *("announce docker", "announce folder"),  # go on, and the first asks this machine's Docker
-)
-GO_ON = {
-    "announce": "web --address=127.0.0.1:1 --check=none",
-    "route builtin": "--service=web --listen=127.0.0.1:0",
-    "route caddy": "--service=web --id=web --admin=http://127.0.0.1:1",
-    "route dns": "--service=web --zone=test --listen=127.0.0.1:0",
-    "route haproxy": "--service=web --backend=web --socket=none",
-    "route template": "--service=web --output=out template",
-    "route xds": "--service=web --listen=127.0.0.1:0",
-}
-"""They try again until the store is there."""
-EXAMPLES = {
-    name: shlex.split(re.sub(r"10(\.\d+){3}:\d+", "127.0.0.1:1", found[1]), comments=True)
-    for name, command in VERBS
-    if name not in (*WITHOUT_STORE, *GO_ON)
-    if (
-        found := re.search(
-            rf"^  kvctl ({name}\b[^<\n]*?)( --user root)?$", command.epilog or "", re.MULTILINE
-        )
-    )
-}
 EXAMPLES["txn"] = ["txn"]
 EXAMPLES["services wait"].append("--timeout=500ms")  # It waits for the store to come back.
 EXAMPLES["top"].append("--once")

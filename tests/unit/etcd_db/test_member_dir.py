@@ -8,11 +8,9 @@ import struct
 import google_crc32c
 import pytest
 
-from kvstore.etcd_db import member_dir, schema, wal
+from kvstore.etcd_db import member_dir, wal
 from kvstore.etcd_db.member_dir import EtcdIsRunning
-from kvstore.etcd_db.writer import write_database
 from kvstore.pb.etcdlog_pb2 import (
-    ConfChange,
     ConfState,
     Entry,
     Request,
@@ -23,29 +21,12 @@ from kvstore.pb.etcdlog_pb2 import (
     V2Request,
 )
 from kvstore.pb.etcdserverpb_pb2 import PutRequest
+from tests.lab.fixtures.etcd_directory import ADD, LEARNER, REMOVE, UPDATE, change, database
 from tests.unit.etcd_db.etcd_log import Writer
-
-ADD, REMOVE, UPDATE, LEARNER = range(4)
-
-
-def change(index, kind, member, **told):
-    context = json.dumps({"id": member, **told}).encode() if told else b""
-    data = ConfChange(type=kind, node_id=member, context=context).SerializeToString()
-    return Entry(index=index, term=1, type=1, data=data)
 
 
 def request(index, data=b"x"):
     return Entry(index=index, term=1, data=data)
-
-
-def database(folder, applied, conf=None):
-    meta = [(schema.CONSISTENT_INDEX, schema.U64.pack(applied))]
-    if conf is not None:
-        meta.insert(0, (schema.CONF_STATE, json.dumps(conf).encode()))
-    (folder / "member" / "snap").mkdir(parents=True, exist_ok=True)
-    (folder / "member" / "wal").mkdir(exist_ok=True)
-    with (folder / "member" / "snap" / "db").open("wb") as file:
-        write_database(file, [(schema.KEY, []), (schema.META, meta)])
 
 
 def snapshot(folder, index, voters, v2_store=""):

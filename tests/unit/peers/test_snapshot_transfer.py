@@ -4,13 +4,11 @@ import asyncio
 import contextlib
 import errno
 import os
-import random
 import zlib
 from pathlib import Path
 
 import pytest
 
-from kvstore.member.peers.connection import PeerRefused, dial
 from kvstore.member.peers.protocol import (
     SNAPSHOT_CHUNK,
     SNAPSHOT_RESULT,
@@ -21,35 +19,12 @@ from kvstore.member.peers.protocol import (
     encode_snapshot_end,
     encode_welcome,
 )
-from kvstore.member.peers.snapshot_transfer import SnapshotFailed, SnapshotTransfers
+from kvstore.member.peers.snapshot_transfer import SnapshotFailed
 from kvstore.member.wal.disk import RealDisk
 from kvstore.pb.internal_pb2 import PeerWelcome
-from raft.messages import InstallSnapshot
-from raft.types import ConfState, SnapshotMeta
+from tests.lab.fixtures.peers import fake_peer, hello, running
+from tests.lab.fixtures.snapshot_transfer import HELLO, MESSAGE, Receiving, by_dialing, sender, snapshot
 from tests.lab.waiting import until
-from tests.unit.peers.test_transport import Member, fake_peer, hello, running
-
-MESSAGE = InstallSnapshot(1, 2, 5, SnapshotMeta(1000, 4, ConfState((1, 2, 3))))
-HELLO = hello(channel="snapshot")
-
-
-class Receiving:
-    """Member 2."""
-
-    def __init__(self, directory):
-        directory.mkdir()
-        self.directory = directory
-        self.arrived = []
-        self.transfers = SnapshotTransfers(
-            self_id=2,
-            directory=str(directory),
-            disk=RealDisk(),
-            on_snapshot=lambda *snapshot: self.arrived.append(snapshot),
-            progress_timeout_s=5,
-        )
-        self.member = Member(2)
-        self.member.call(snapshot_channel=self.transfers.channel)
-        self.transport, self.url = self.member.transport, self.member.url
 
 
 @pytest.fixture
@@ -58,32 +33,6 @@ async def receiving(tmp_path):
     async with running(member.member):
         yield member
         await member.transfers.close()
-
-
-def sender(tmp_path, progress_timeout_s=5):
-    return SnapshotTransfers(
-        self_id=1,
-        directory=str(tmp_path),
-        disk=RealDisk(),
-        on_snapshot=lambda from_id, message, path: None,
-        progress_timeout_s=progress_timeout_s,
-    )
-
-
-def by_dialing(url, security=None):
-    async def connect(hello):
-        connection = await dial(url, hello, security)
-        if connection.welcome.result().refusal:
-            raise PeerRefused(connection.welcome.result().code)
-        return connection
-
-    return connect
-
-
-def snapshot(tmp_path, size):
-    path = tmp_path / "data"
-    path.write_bytes(random.Random(size).randbytes(size))
-    return path
 
 
 @pytest.mark.parametrize("size", [0, 1, 256 << 10, (256 << 10) + 1, 30 << 20])

@@ -3,156 +3,16 @@
 import asyncio
 import contextlib
 import random
-import socket
-from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 
 from kvstore.member.peers import protocol, transport
 from kvstore.member.peers.protocol import HEAD, FrameParser, PeerProtocolError, encode_frame, encode_hello
-from kvstore.member.peers.transport import PeerCallbacks, PeerTransport, probe
+from kvstore.member.peers.transport import probe
 from kvstore.pb.internal_pb2 import PeerHello, PeerWelcome
 from raft.log import Entry
-from raft.messages import AppendEntries, Heartbeat
-from tests.tcp_server import tcp_server
-
-CLUSTER = 0xC1
-
-
-class Member:
-    """A transport, and a record of all its callbacks."""
-
-    def __init__(self, self_id, *, data_id=7, cluster_id=CLUSTER):
-        self.self_id = self_id
-        self.batches = []
-        self.notes = []
-        self.unreachable = []
-        self.gone = []
-        self.refusals = []
-        self.known_data = {}
-        self.greeted = []  # by whom
-        self.replies = []
-        self.changed = asyncio.Event()
-        self.sock = socket.socket()
-        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self.sock.bind(("127.0.0.1", 0))
-        self.url = f"http://127.0.0.1:{self.sock.getsockname()[1]}"
-        self.transport = PeerTransport(
-            self_id=self_id,
-            cluster_id=cluster_id,
-            data_id=data_id,
-            incarnation=1,
-            peers={},
-            callbacks=PeerCallbacks(
-                on_messages=lambda messages: self._add(self.batches, messages),
-                on_notify=lambda *note: self._add(self.notes, note),
-                on_request=self._request,
-                on_unreachable=lambda node_id: self._add(self.unreachable, node_id),
-                on_process_ended=lambda node_id: self._add(self.gone, node_id),
-                on_refused=lambda *refusal: self._add(self.refusals, refusal),
-                check_hello=self._check,
-                data_id=lambda node_id: self.known_data.get(node_id, 0),
-            ),
-            entropy=random.Random(self_id),
-        )
-
-    def _add(self, where, what):
-        where.append(what)
-        self.changed.set()
-
-    def _request(self, from_id, kind, payload, reply):
-        if kind == 1:
-            reply(b"%x asked: " % from_id + payload)
-        elif kind == 2:
-            reply(None)
-        else:
-            self._add(self.replies, reply)
-
-    def call(self, **callbacks):
-        """Replaces some of its callbacks."""
-        self.transport.callbacks = replace(self.transport.callbacks, **callbacks)
-
-    def _check(self, hello):
-        self.greeted.append(hello)
-        known = self.known_data.setdefault(hello.from_id, hello.data_id)
-        if known != hello.data_id:
-            return PeerWelcome(refusal="it was bootstrapped before", code="already-bootstrapped")
-        return PeerWelcome()
-
-    @property
-    def messages(self):
-        return [message for batch in self.batches for message in batch]
-
-    async def until(self, condition):
-        async with asyncio.timeout(10):
-            while not condition():
-                self.changed.clear()
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self.changed.wait(), 0.02)
-
-
-@contextlib.asynccontextmanager
-async def running(*members, urls=None):
-    """urls: {(first, second): URLs} under which the first member knows the second, if not the right one."""
-    for member in members:
-        await member.transport.start(sockets=[(member.sock, member.url.startswith("https:"))])
-    for member in members:
-        for other in members:
-            known = (urls or {}).get((member.self_id, other.self_id), [other.url])
-            member.transport.set_peer(other.self_id, known)
-    try:
-        yield
-    finally:
-        for member in members:
-            await member.transport.close()
-
-
-def hello(from_id=1, to_id=2, **fields):
-    usual = {"cluster_id": CLUSTER, "channel": "raft", "data_id": 7, "incarnation": 1, "minor": 1}
-    return PeerHello(protocol=1, from_id=from_id, to_id=to_id, **usual | fields)
-
-
-def heartbeat(context, to=2):
-    return Heartbeat(sender=1, to=to, term=1, commit=0, context=context)
-
-
-@contextlib.asynccontextmanager
-async def linked(*members):
-    """Two members, if none are given."""
-    members = members or (Member(1), Member(2))
-    async with running(*members):
-        await connected(*members)
-        yield members
-
-
-@contextlib.asynccontextmanager
-async def fake_peer(welcome, *, reads=True):
-    """Sends the same welcome to every hello, or nothing, and records the frames after it. reads: on, after the
-    hello."""
-    peer = SimpleNamespace(frames=[])
-
-    async def serve(reader, writer):
-        peer.writer, parser, is_greeted = writer, protocol.FrameParser(1 << 20), False
-        while data := await reader.read(1 << 16):
-            for frame in parser.feed(data):
-                if is_greeted:
-                    peer.frames.append((frame.kind, frame.body))
-                elif welcome is not None:
-                    writer.write(protocol.encode_welcome(welcome))
-                is_greeted = True
-            if not reads:
-                await asyncio.Event().wait()
-
-    async with tcp_server(serve) as address:
-        peer.url = f"http://{address}"
-        yield peer
-
-
-async def connected(*members):
-    for member in members:
-        others = [other.self_id for other in members if other is not member]
-        await member.until(lambda t=member.transport, ids=others: all(map(t.connected, ids)))
+from raft.messages import AppendEntries
+from tests.lab.fixtures.peers import CLUSTER, Member, fake_peer, heartbeat, hello, linked, running
 
 
 async def test_messages_arrive_in_order_and_one_send_is_one_callback():

@@ -8,54 +8,7 @@ import pytest
 from kvstore.services.readiness.docker import Containers, read_container
 from kvstore.services.readiness.docker_address import Site
 from kvstore.shared.instance import Instance, State
-
-HOST = "10.0.0.5"
-
-
-def document(name="a", *, labels=None, **said):
-    """The response to GET /containers/ID/json for a running container that exposes port 80 and is in one network."""
-    return {
-        "Id": said.get("id", name * 64),
-        "Name": f"/{name}",
-        "Created": said.get("created", "2026-01-31T12:00:00Z"),
-        "State": {"Running": True, **said.get("state", {})},
-        "Config": {
-            "Labels": {"kvstore.service": "web", **(labels or {})},
-            "ExposedPorts": said.get("exposed", {"80/tcp": {}}),
-            "StopSignal": said.get("stop_signal"),
-        },
-        "HostConfig": {"NetworkMode": said.get("mode", "front")},
-        "NetworkSettings": {
-            "Ports": said.get("ports", {"80/tcp": None}),
-            "Networks": said.get("networks", {"front": {"IPAddress": "172.18.0.2"}}),
-        },
-    }
-
-
-def event(action, name="a", kind="container", **attributes):
-    said = {"kvstore.service": "web", **attributes}
-    return {"Type": kind, "Action": action, "Actor": {"ID": name * 64, "Attributes": said}}
-
-
-def holding(*documents):
-    containers = Containers(Site(HOST))
-    for one in documents:
-        assert containers.apply_description(one["Id"], one, containers.version(one["Id"]))
-    return containers
-
-
-def states(containers):
-    wanted, wrong = containers.desired()
-    assert wrong == {}
-    return {one.instance.address: one.instance.state for one in wanted.values()}
-
-
-def published(*ips, port="8080"):
-    return {"80/tcp": [{"HostIp": ip, "HostPort": port} for ip in ips]}
-
-
-def labelled(**labels):
-    return {"labels": {f"kvstore.{name}": value for name, value in labels.items()}}
+from tests.lab.fixtures.docker import HOST, document, event, holding, labelled, published, states
 
 
 @pytest.mark.parametrize(

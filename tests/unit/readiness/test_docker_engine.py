@@ -10,10 +10,10 @@ from kvstore.services.readiness.docker import Containers
 from kvstore.services.readiness.docker_address import Site
 from kvstore.services.readiness.docker_engine import Engine
 from tests.certificates import Authority
+from tests.lab.fixtures.docker import document
 from tests.lab.waiting import until
 from tests.routing.instances import accepts_and_closes, serving
 from tests.tcp_server import tcp_server
-from tests.unit.readiness.test_docker import document
 
 
 class SilentEngine:

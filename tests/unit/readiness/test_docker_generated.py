@@ -9,7 +9,7 @@ from kvstore.services.readiness.docker import Containers
 from kvstore.services.readiness.docker_address import Site
 from kvstore.shared.instance import State
 from tests.depth import scaled
-from tests.unit.readiness.test_docker import document, event, holding, labelled, published, states
+from tests.lab.fixtures.docker import document, event, holding, labelled, published, states
 
 HOSTS = {"alpha": "10.0.0.1", "beta": "10.0.0.2"}
 NETWORKS = [

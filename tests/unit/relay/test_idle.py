@@ -1,10 +1,8 @@
 """The relay closes streams, watches and connections to the cluster when no client uses them any more."""
 
 import asyncio
-from types import SimpleNamespace
 
 from kvstore.client import ClientClosed
-from kvstore.client.results import Header
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 from kvstore.relay.forwarding import Forwarder
 from kvstore.relay.lease_renewals import LeaseRenewals
@@ -13,52 +11,10 @@ from kvstore.relay.range_reads import CACHED_AFTER, RangeReads
 from kvstore.relay.upstream import IDLE_S, Upstream
 from kvstore.relay.watch_streams import WatchRelay
 from tests.fakes import FakeCall
+from tests.lab.fixtures.relay_client import Client
 
 TOKEN = "t"
 READ = RangeRequest(key=b"a", range_end=b"b", serializable=True).SerializeToString()
-
-
-class Client:
-    """One whose cluster has no keys and no news."""
-
-    def __init__(self, token):
-        self.is_open = True
-        self.is_connected, self.header = True, Header()
-        self.caller = SimpleNamespace(
-            choice=SimpleNamespace(order=lambda now: ["nowhere"]),
-            settings=SimpleNamespace(dial_timeout_s=1, timeout_s=1),
-            connect=self._never,
-            read=self._never,
-        )
-
-    async def _never(self, *arguments, **keywords):
-        if not self.is_open:
-            raise ClientClosed("closed")
-        await asyncio.Event().wait()
-
-    def watch(self, *arguments, **keywords):
-        return self
-
-    async def __aenter__(self):
-        return self
-
-    async def __aexit__(self, *problem):
-        pass
-
-    async def created(self):
-        return 1
-
-    def __aiter__(self):
-        return self
-
-    async def __anext__(self):
-        await self._never()
-
-    async def get(self, *arguments, **keywords):
-        return SimpleNamespace(kvs=[], revision=1, more=False)
-
-    async def close(self):
-        self.is_open = False
 
 
 def call():

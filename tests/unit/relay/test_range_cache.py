@@ -14,8 +14,8 @@ from kvstore.relay.upstream import Upstream
 from kvstore.relay.watch_source import WatchSource
 from kvstore.relay.watch_streams import WatchRelay
 from tests.fakes import FakeCall
+from tests.lab.fixtures.relay_client import Client
 from tests.lab.waiting import until
-from tests.unit.relay.test_idle import Client
 
 
 def event(key, revision, kind="PUT"):

@@ -1,32 +1,13 @@
 """Each flag of etcd 3.4 to 3.7 (etcd_flags.txt) has etcd's effect, or the log says why not."""
 
-from dataclasses import dataclass, replace
-from pathlib import Path
+from dataclasses import replace
 
 import pytest
 
 from kvstore.member.settings.config import ConfigError, load
 from kvstore.member.settings.flags import ALIASES, REFUSED, WITHOUT_EFFECT
 from kvstore.member.settings.values import FlagError
-
-
-@dataclass(frozen=True)
-class EtcdFlag:
-    name: str
-    releases: str
-    default: str
-    another: str  # a value that is not the default
-    here: str  # what kvstore does with the flag; etcd_flags.txt describes the values
-
-    @property
-    def variable(self):
-        return "ETCD_" + self.name.upper().replace("-", "_")
-
-
-def etcd_flags():
-    lines = (Path(__file__).parent / "etcd_flags.txt").read_text().splitlines()
-    return [EtcdFlag(*map(str.strip, line.split("|"))) for line in lines if not line.startswith("#")]
-
+from tests.lab.fixtures.etcd_flags import etcd_flags
 
 # Flags without which the tested flag has no effect.
 DISCOVERY = ["--discovery-endpoints=http://b:1", "--discovery-token=new"]

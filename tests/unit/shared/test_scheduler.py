@@ -8,45 +8,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.shared.scheduler import PAUSE_ITERATIONS, SLICE_S, Budget, Scheduler, blocking_scheduler
-
-
-class Bench:
-    """A scheduler on a fake event loop. `done` has (name, number of the step) or (name, "end")."""
-
-    def __init__(self, budget=None):
-        self.due, self.now, self.done = deque(), 0.0, []
-        self.scheduler = Scheduler(self.due.append, budget, lambda: self.now)
-
-    def job(self, name, steps, step_s=SLICE_S):
-        for number in range(1, steps + 1):
-            self.now += step_s * 1.0001
-            self.done.append((name, number))
-            if number < steps:
-                yield
-
-    def start(self, client, name, steps, step_s=SLICE_S, **options):
-        job = self.job(name, steps, step_s)
-        self.scheduler.start(job, client=client, on_end=lambda: self.done.append((name, "end")), **options)
-
-    def iterate(self):
-        """Returns what the next iteration of the event loop does."""
-        self.done.clear()
-        for _ in range(len(self.due)):
-            self.due.popleft()()
-        return list(self.done)
-
-    def next_slice(self):
-        while self.due:
-            if done := self.iterate():
-                return done
-        return []
-
-    def finish(self):
-        return [each for done in iter(self.next_slice, []) for each in done]
-
-
-def ended(done):
-    return [name for name, what in done if what == "end"]
+from tests.lab.fixtures.scheduler import Bench, ended
 
 
 def test_short_jobs_run_immediately_until_the_slice_is_used_up():

@@ -4,60 +4,20 @@ import random
 
 import pytest
 
-from kvstore.member.commands import Kind, authors_command
+from kvstore.member.commands import Kind
 from kvstore.member.state import change_log
-from kvstore.member.state.change_log import ChangeLogLimits
 from kvstore.member.state.key_ranges import key_range
 from kvstore.member.state.records import bound
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import Authors, ChangedKeys, LeaseExpire
 from kvstore.shared.author import author, by_itself, expired
 from tests.depth import scaled
-from tests.unit.state.harness import Replica
-
-ANN, BOB = author("10.0.0.1", "ann", "", "/etcdserverpb.KV/Put"), author("10.0.0.2", "", "bob", "/x/Txn")
-EVERYTHING = (b"", None)
-
-
-class Log(Replica):
-    """A state machine whose entries say who sent their commands."""
-
-    def __init__(self, directory, budget=None, **limits):
-        super().__init__(directory, budget=budget, change_log=ChangeLogLimits(**limits))
-
-    def apply(self, *commands, at_ms=1_000, named=True):
-        """commands: (author, kind, request)."""
-        authors = authors_command([who for who, _, _ in commands], at_ms) if named else b""
-        return super().apply(*((kind, request) for _, kind, request in commands), authors=authors)
-
-    def put(self, key, who=ANN, **options):
-        self.apply((who, Kind.PUT, pb.PutRequest(key=key)), **options)
-
-    def changes(self, keys=EVERYTHING):
-        """(revision, key, "-" for a deletion, who) of each change, oldest first."""
-        found, position = [], bound(self.machine.revision)
-        while piece := self.machine.storage.change_log.below(position):
-            found += [
-                (each.revision, each.key, "-" * each.deleted, each.author.user or each.author.certificate)
-                for each in piece.changes(keys)
-            ]
-            position = piece.first
-        return found[::-1]
+from tests.lab.fixtures.change_log import ANN, BOB, Log, everywhere
 
 
 @pytest.fixture
 def log(tmp_path):
     return Log(str(tmp_path))
-
-
-def everywhere(log):
-    """What the log has in memory, in LMDB, and after a restart: all the same."""
-    found = log.changes()
-    log.machine.flush()
-    assert log.changes() == found
-    log.reopen(crash=False)
-    assert log.changes() == found
-    return found
 
 
 def delete(key, range_end=b""):

@@ -10,8 +10,8 @@ from kvstore.member.state.deletions import Selection, selected_by
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tests.checkers.replica_state import database_state, memory_state
+from tests.lab.fixtures.change_log import ANN
 from tests.unit.state.harness import RecordingSink, Replica, delete, get, nested, put, tiny
-from tests.unit.state.test_change_log import ANN
 
 RANGES = [(b"a", b"b"), (b"b", b"c"), (b"a05", b"b05"), (b"b", b"\0"), (b"\0", b"\0")]
 WATCHED = [*RANGES, (b"a03", b""), (b"z", b"")]

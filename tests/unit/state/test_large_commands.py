@@ -9,6 +9,7 @@ from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, LeaseExpire
 from kvstore.pb.mvccpb_pb2 import Event
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from kvstore.shared.scheduler import Budget
+from tests.lab.fixtures.change_log import ANN, BOB, Log, everywhere
 from tests.unit.state.harness import (
     RecordingSink,
     Replica,
@@ -20,7 +21,6 @@ from tests.unit.state.harness import (
     put,
     tiny,
 )
-from tests.unit.state.test_change_log import ANN, BOB, Log, everywhere
 
 ALL = (b"\0", b"\0")
 DELETE_ALL = pb.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True)

@@ -212,6 +212,4 @@ def test_all_are_listed_after_grants_and_revocations():
             lessor.revoke(lease_id)
         else:
             lessor.grant(lease_id, 1000)
-        assert [
-            lease.id for lease in run_to_end(lessor.by_expiry(0.0))
-        ] == lessor.leases()
+        assert [lease.id for lease in run_to_end(lessor.by_expiry(0.0))] == lessor.leases()

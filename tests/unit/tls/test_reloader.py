@@ -13,7 +13,7 @@ from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.tls.settings import TlsSettings
 from tests.certificates import Pair, trusting
-from tests.unit.tls.test_verification import shake_hands
+from tests.lab.fixtures.tls_handshake import shake_hands
 
 
 def settings_of(pair, **more):

@@ -17,30 +17,10 @@ from kvstore.transport.tls.contexts import load
 from kvstore.transport.tls.settings import TlsSettings
 from kvstore.transport.tls.verification import https_context, with_rules_of_go
 from tests.certificates import BOTH, SERVER_ONLY, Authority
+from tests.lab.fixtures.tls_handshake import shake_hands
 
 ANY = (ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE,)
 CLIENT_ONLY = (ExtendedKeyUsageOID.CLIENT_AUTH,)
-
-
-def shake_hands(server, client, host="127.0.0.1"):
-    """Does a handshake in memory. Returns the server's certificate. Raises the SSLError of the side that refuses."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = (
-        client.wrap_bio(to_client, to_server, server_hostname=host),
-        server.wrap_bio(to_server, to_client, server_side=True),
-    )
-    left = list(ends)
-    for _ in range(10):
-        for end in ends:
-            if end in left:
-                try:
-                    end.do_handshake()
-                    left.remove(end)
-                except ssl.SSLWantReadError:
-                    pass
-        if not left:
-            return ends[0].getpeercert()
-    raise AssertionError("no end")
 
 
 def test_a_common_name_is_no_host_name(authority, monkeypatch):

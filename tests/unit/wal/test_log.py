@@ -26,6 +26,7 @@ from kvstore.member.wal.log import Wal, WalCorrupt, WalError
 from raft.log import Entry, EntryKind, HardState
 from raft.types import SnapshotMeta
 from tests.depth import some
+from tests.lab.fixtures.raft_messages import confs, u64
 from tests.unit.wal.reference_run import (
     CONF,
     DIRECTORY,
@@ -38,7 +39,6 @@ from tests.unit.wal.reference_run import (
     plan,
 )
 from tests.unit.wal.simulated_disk import SimulatedDisk
-from tests.unit.wal.test_raft_codec import confs, u64
 
 SEGMENT_1 = f"{DIRECTORY}/{1:016x}.wal"
 records = st.one_of(

@@ -11,13 +11,11 @@ from kvstore.member.wal import raft_codec
 from kvstore.member.wal.raft_codec import PeerProtocolError, decode_message, encode_message
 from raft import messages as m
 from raft.log import Entry, EntryKind
-from raft.types import ConfState, SnapshotMeta
+from raft.types import SnapshotMeta
 from tests.depth import scaled
+from tests.lab.fixtures.raft_messages import confs, u64
 
 SENDER, TO = 0xA1, 0xB2
-u64 = st.integers(0, 2**64 - 1)
-ids = st.lists(st.integers(1, 2**64 - 1), max_size=4).map(tuple)
-confs = st.builds(ConfState, ids, ids, ids, ids, st.booleans())
 VALUES = {
     "sender": st.just(SENDER),
     "to": st.just(TO),

@@ -1,17 +1,12 @@
 """kvstore/transport/wire/protocol.py: a connection on a fake event loop."""
 
-import asyncio
 import gc
 import math
-from dataclasses import replace
 
 import pytest
 
 from kvstore.rpc import Status
-from kvstore.shared.scheduler import SLICE_S, TimeSlice
 from kvstore.transport.wire import frames as h2
-from kvstore.transport.wire.address_penalties import AddressPenalties
-from kvstore.transport.wire.call_metrics import CallMetrics
 from kvstore.transport.wire.connection import Connection
 from kvstore.transport.wire.headers import CLOCK_LAG_S
 from kvstore.transport.wire.limits import Limits
@@ -20,74 +15,11 @@ from kvstore.transport.wire.protocol import (
     READ_YIELD_BYTES,
     THROTTLE_DELAY_S,
     THROTTLE_ONLY_IF_OTHERS_WITHIN_S,
-    ReadQueue,
-    Shared,
-    WireProtocol,
-    WriteScheduler,
 )
-from tests.unit.wire.fake_loop import FakeLoop, FakeTransport
-from tests.unit.wire.peer import CHAT, ECHO, HOLD, Peer, Service, framed, frames_in
+from tests.lab.fixtures.wire_protocol import START, sides
+from tests.unit.wire.peer import CHAT, ECHO, HOLD, framed
 
-LIMITS = Limits()
-START = h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0)
-
-
-class Http1(asyncio.Protocol):
-    """Records what an HTTP/1.1 server would read."""
-
-    def __init__(self):
-        self.data = b""
-        self.is_lost = False
-
-    def data_received(self, data):
-        self.data += data
-
-    def connection_lost(self, error):
-        self.is_lost = True
-
-
-class Side:
-    """A protocol on its transport, and an encoder for the client's frames."""
-
-    def __init__(self, loop, limits, *, http1, greet, after=None, clock=float):
-        self.loop, self.service, self.http1, self.connections = loop, Service(), Http1(), set()
-        methods, factory = self.service.methods(), (lambda: self.http1) if http1 else None
-        if after is None:
-            queues = WriteScheduler(loop), ReadQueue(loop, TimeSlice(SLICE_S, clock, loop.call_soon))
-            parts = CallMetrics(), *queues, AddressPenalties(limits.penalty_s)
-            self.shared = Shared(methods, limits, factory, *parts, self.connections)
-        else:
-            changes = {"methods": methods, "http1_factory": factory, "connections": self.connections}
-            self.shared = replace(after.shared, limits=limits, **changes)
-        self.protocol = WireProtocol(self.shared)
-        self.transport = FakeTransport(self.loop, self.protocol)
-        self.client = Peer()
-        self.request = self.client.request
-        if greet:
-            self.receive(START)
-            self.loop.run()
-            self.transport.writes.clear()
-
-    def receive(self, data):
-        self.transport.protocol.data_received(data)
-
-    def kinds(self):
-        """The kinds of the frames written since the last call."""
-        return [frame.kind for frame in frames_in(self.transport.taken())]
-
-
-@pytest.fixture
-def sides(monkeypatch):
-    """Creates sides, each with its own fake event loop."""
-
-    def make(limits=LIMITS, *, http1=True, greet=False, after=None, clock=float):
-        """after: a connection to the same server from the same address. clock: of its ReadQueue."""
-        loop = FakeLoop() if after is None else after.loop
-        with monkeypatch.context() as patch:
-            patch.setattr(asyncio, "get_running_loop", lambda: loop)
-            return Side(loop, limits, http1=http1, greet=greet, after=after, clock=clock)
-
-    return make
+__all__ = ["sides"]
 
 
 @pytest.fixture

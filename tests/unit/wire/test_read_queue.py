@@ -13,9 +13,9 @@ from kvstore.transport.wire.protocol import (
     ReadQueue,
     WriteScheduler,
 )
+from tests.lab.fixtures.wire_protocol import START, sides
 from tests.unit.wire.fake_loop import FakeLoop
 from tests.unit.wire.peer import HOLD
-from tests.unit.wire.test_protocol import START, sides
 
 __all__ = ["sides"]
 

@@ -1,0 +1,192 @@
+"""Makes one gRPC call on a blocking socket of its own, with as few imports as possible."""
+
+from __future__ import annotations
+
+import socket
+import struct
+
+TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from kvstore.client.errors import ClientError
+
+CONNECT_S, ANSWER_S = 0.25, 5.0
+HOST_BYTES_MAX = 100  # keeps the length of the :authority header within one byte
+MESSAGE_BYTES_MAX = 16_000  # fits into one frame
+PLAIN_HEADS = (
+    bytes.fromhex("880f10106170706c69636174696f6e2f67727063"),  # kvstore
+    bytes.fromhex("20880f108b1d75d0620d263d4c4d6564"),  # etcd
+)
+"""Header blocks of a usual answer: HTTP status 200, and gRPC's content type."""
+PLAIN_ENDS = (
+    bytes.fromhex("000b677270632d7374617475730130"),
+    bytes.fromhex("00889acac8b21234da8f013000899acac8b5254207317f00"),
+)
+"""The same of one that has succeeded: grpc-status 0."""
+
+
+class Unusual(Exception):
+    """Nothing has taken effect, and kvctl is to go on with all that it has."""
+
+
+class Failed(Exception):
+    """There is no use in asking again. Its argument says why: the client's error, or of a write that may have taken
+    effect a text."""
+
+    @property
+    def error(self) -> ClientError:
+        from kvstore.client.errors import OutcomeUnknown
+
+        reason = self.args[0]
+        return OutcomeUnknown(reason) if isinstance(reason, str) else reason
+
+
+DATA, HEADERS, RST_STREAM, SETTINGS, GOAWAY, WINDOW_UPDATE, CONTINUATION = 0, 1, 3, 4, 7, 8, 9
+END_STREAM, ACK, END_HEADERS, PADDED, PRIORITY = 1, 1, 4, 8, 0x20
+REFUSED_STREAM = 7
+FRAME = struct.Struct(">HBBBI")  # length (its upper 16 and lower 8 bits), type, flags, stream
+WINDOW_MAX = 2**31 - 1
+
+
+def _frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
+    return FRAME.pack(len(payload) >> 8, len(payload) & 0xFF, kind, flags, stream) + payload
+
+
+def _header(name: str, value: str) -> bytes:
+    return b"\0%c%b%c%b" % (len(name), name.encode(), len(value), value.encode())
+
+
+GREETING = (
+    b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+    # No table of headers, no pushes, and an answer of any size.
+    + _frame(SETTINGS, 0, 0, struct.pack(">HIHIHI", 1, 0, 2, 0, 4, WINDOW_MAX))
+    + _frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW_MAX - 65_535))
+)
+
+
+class Broken(Exception):
+    """The call ended without an answer."""
+
+
+class Server:
+    def __init__(self, name: str, host: str, port: int) -> None:
+        """name: as the user has written it."""
+        self.name = name
+        self._address = host, port
+
+    def call(
+        self,
+        method: str,
+        request: bytes,
+        *,
+        is_write: bool = False,
+        leader: bool = True,
+        answer_s: float = ANSWER_S,
+    ) -> bytes:
+        """Returns the answer's message. method: a path, or its end if it is etcd's. leader: a member without one is to
+        refuse. Raises Unusual, Failed."""
+        host = self._address[0]
+        if len(request) > MESSAGE_BYTES_MAX or len(host) > HOST_BYTES_MAX or not host.isascii():
+            raise Unusual
+        try:
+            connection = socket.create_connection(self._address, min(CONNECT_S, answer_s))
+        except (OSError, UnicodeError):  # The latter is raised for an invalid host name.
+            raise Unusual from None
+        with connection:
+            try:
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                connection.sendall(GREETING)
+                begun = connection.recv(1 << 16)
+            except OSError:
+                raise Unusual from None
+            if begun[3:4] != bytes((SETTINGS,)):
+                raise Unusual
+            try:
+                connection.settimeout(answer_s)
+                connection.sendall(self._request(method, request, leader, answer_s))
+                heads, message = _receive(connection, begun)
+            except (OSError, Broken) as problem:
+                if is_write:
+                    raise Failed(str(problem)) from None
+                if not isinstance(problem, TimeoutError):
+                    raise Unusual from None
+                from kvstore.client.errors import RequestTimeout
+
+                raise Failed(RequestTimeout("Deadline Exceeded")) from None
+        if heads[0] not in PLAIN_HEADS or heads[-1] not in PLAIN_ENDS:
+            _check(heads, is_write=is_write)
+        if not message:
+            raise Failed("the server answered with no message") if is_write else Unusual
+        return message[5:]  # after gRPC's flag and length
+
+    def _request(self, method: str, message: bytes, leader: bool, answer_s: float) -> bytes:
+        host, port = self._address
+        timeout_ms = min(max(answer_s * 1000, 1), 99_999_999)  # eight digits are allowed
+        head = b"\x83\x86" + b"".join(  # POST, http
+            _header(name, value)
+            for name, value in (
+                (":path", method if method[0] == "/" else f"/etcdserverpb.{method}"),
+                (":authority", f"[{host}]:{port}" if ":" in host else f"{host}:{port}"),
+                ("content-type", "application/grpc"),
+                ("te", "trailers"),
+                ("grpc-timeout", f"{timeout_ms:.0f}m"),
+                *((("hasleader", "true"),) if leader else ()),
+            )
+        )
+        framed = struct.pack(">BI", 0, len(message)) + message
+        return (
+            _frame(SETTINGS, ACK, 0)
+            + _frame(HEADERS, END_HEADERS, 1, head)
+            + _frame(DATA, END_STREAM, 1, framed)
+        )
+
+
+def _receive(connection: socket.socket, received: bytes) -> tuple[list[bytes], bytes]:
+    """Returns the header blocks and the data. Raises Unusual, Broken, OSError."""
+    heads, message = list[bytes](), list[bytes]()
+    while True:
+        while len(received) >= FRAME.size:
+            high, low, kind, flags, stream = FRAME.unpack_from(received)
+            end = FRAME.size + (high << 8 | low)
+            if len(received) < end:
+                break
+            payload, received = received[FRAME.size : end], received[end:]
+            if kind == GOAWAY and not int.from_bytes(payload[:4], "big"):
+                raise Unusual  # it has not looked at the call
+            if stream != 1:
+                continue
+            if kind == RST_STREAM:
+                if int.from_bytes(payload, "big") == REFUSED_STREAM:
+                    raise Unusual
+                raise Broken("the server reset the stream")
+            if kind in (DATA, HEADERS) and flags & PADDED:
+                payload = payload[1 : len(payload) - payload[0]]
+            if kind == HEADERS:
+                heads.append(payload[5 if flags & PRIORITY else 0 :])
+            elif kind == CONTINUATION:
+                heads[-1] += payload
+            elif kind == DATA:
+                message.append(payload)
+            if kind in (DATA, HEADERS) and flags & END_STREAM:
+                if not heads:
+                    raise Broken("the server answered without headers")
+                return heads, b"".join(message)
+        data = connection.recv(1 << 16)
+        if not data:
+            raise Broken("the server closed the connection")
+        received += data
+
+
+def _check(heads: Sequence[bytes], *, is_write: bool) -> None:
+    """Returns if the call has succeeded. Raises Unusual, Failed."""
+    from kvstore.client.errors import from_ending, repeatable
+    from kvstore.client.replies import HeadReader
+    from kvstore.rpc import Status
+
+    reader = HeadReader()
+    first, *_, last = [reader.read(block) for block in (heads[0], *heads)]
+    ending = first.refusal or last.ending
+    if ending.status is not Status.OK:
+        error = from_ending(ending, write=is_write)
+        raise Unusual if repeatable(error, write=is_write) else Failed(error)

@@ -1,0 +1,39 @@
+"""kvctl's arguments, output and signals at the level of the process. Imports little, because the fast path uses it."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+
+
+class Importing:
+    """Inside the block Ctrl-C ends the process at once. KeyboardInterrupt in an import may become any other error."""
+
+    def __enter__(self) -> None:
+        self._before = signal.getsignal(signal.SIGINT)
+        self._set(signal.SIG_DFL)
+
+    def __exit__(self, *_: object) -> None:
+        self._set(self._before)
+
+    def _set(self, handler: object) -> None:
+        if self._before is signal.default_int_handler:
+            try:
+                signal.signal(signal.SIGINT, handler)  # type: ignore[arg-type]
+            except ValueError:  # only the main thread may
+                return
+
+
+def as_bytes(argument: str) -> bytes:
+    """The bytes that the shell passed, which need not be UTF-8."""
+    return argument.encode("utf-8", "surrogateescape")
+
+
+def cannot_write(problem: OSError) -> int:
+    """Says why there is no output, unless its reader has ended, as in `kvctl get | head`. Returns the exit status."""
+    if not isinstance(problem, BrokenPipeError):
+        what = problem.filename or "cannot write the output"
+        print(f"Error: {what}: {problem.strerror or problem}", file=sys.stderr)
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # for the flush at exit
+    return 1
