@@ -66,7 +66,7 @@ DIST := dist
 
 wheel: $(COMPILED)/.built ## dist/: a wheel of the compiled build, for this Python (or CPYTHON=3.12) on any Linux (manylinux)
 	uvx --quiet --with patchelf auditwheel repair --wheel-dir $(DIST) $(COMPILED)/dist/*.whl
-	$(BIN)/python -m tests.installed "$$(ls -t $(DIST)/*.whl | head -1)" \
+	$(BIN)/python -m tests.system.installed "$$(ls -t $(DIST)/*.whl | head -1)" \
 		$(if $(CPYTHON),"$$(uv python find --system $(CPYTHON))")
 
 wheels: wheel    ## dist/: such wheels for each CPython that pyproject.toml names; PYTHONS="3.11 3.12" for some
@@ -89,9 +89,9 @@ release: $(LIGHT) $(ACTIONLINT)/.got $(UV)/.got ## dist/kvstore-VERSION/: wheels
 	mkdir -p $(RELEASE) build/source
 	git archive HEAD | tar -x -C build/source
 	KVSTORE_COMPILE=0 uv build --quiet --no-create-gitignore --out-dir $(RELEASE) build/source # the archive, and from that a wheel for every Python
-	$(BIN)/python -m tests.installed $(RELEASE)/*.whl
+	$(BIN)/python -m tests.system.installed $(RELEASE)/*.whl
 	$(MAKE) deb wheels DIST=$(RELEASE)
-	$(BIN)/python -m tests.installed $(RELEASE)/*.deb
+	$(BIN)/python -m tests.system.installed $(RELEASE)/*.deb
 	$(if $(NO_IMAGE),,PYTHON=$(BIN)/python deploy/image/build $(RELEASE)/*-cp311-*.whl $(RELEASE))
 	$(if $(WHEELS),cp $(WHEELS) $(RELEASE))
 	$(BIN)/python -m tools.release "$(VERSION)" $(RELEASE)
@@ -104,11 +104,11 @@ $(PYODIDE)/.got:
 	touch $@
 
 simulator: $(STAMP) $(PYODIDE)/.got ## build/site/simulator/: a cluster to break, in a browser. SERVE=8000 shows it there
-	$(BIN)/python -m tests.simulation.page $(PYODIDE)/package build/site/simulator
+	$(BIN)/python -m tests.simulation.raft.page $(PYODIDE)/package build/site/simulator
 	$(if $(SERVE),$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site $(SERVE))
 
 versions: $(STAMP) $(UV)/.got ## docs/versions.md: the lowest and the newest releases of the dependencies, with each CPython; ten minutes
-	$(BIN)/python -m tests.versions $(PYTHONS)
+	$(BIN)/python -m tests.system.versions $(PYTHONS)
 
 ZENSICAL := .cache/zensical-0.1.6
 
@@ -120,7 +120,7 @@ $(ACTIONLINT)/.got $(ZENSICAL)/.got $(UV)/.got: %/.got:
 
 site: $(STAMP) $(PYODIDE)/.got $(ZENSICAL)/.got ## build/site/: the documentation with search, and the simulator; all links checked. SERVE=8000 shows it there
 	$(BIN)/python -m tools.site build
-	$(BIN)/python -m tests.simulation.page $(PYODIDE)/package build/site-pages/simulator
+	$(BIN)/python -m tests.simulation.raft.page $(PYODIDE)/package build/site-pages/simulator
 	$(ZENSICAL)/bin/zensical build --strict --config-file build/zensical.toml
 	$(if $(SERVE),$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site $(SERVE))
 
@@ -144,7 +144,7 @@ check: $(LIGHT)  ## format, lint and types; writes nothing
 	$(BIN)/mypy kvstore raft tools
 
 test-install: $(LIGHT) ## whether `pip install .` makes a program that works: in an environment of its own, outside the tree
-	$(BIN)/python -m tests.installed
+	$(BIN)/python -m tests.system.installed
 
 fix: $(STAMP)    ## apply formatting and safe lint fixes
 	$(BIN)/ruff format .
@@ -168,76 +168,76 @@ verify: $(VERIFY:%=verify-%) ## all of the deep checks, one after another, and w
 
 verify-simulation: $(STAMP) ## raft/ under a simulator of every fault, 20,000 schedules
 	$(call search,simulation long_life)
-	$(PYTEST) tests/simulation
+	$(PYTEST) tests/simulation/raft
 
 verify-members: $(STAMP) ## whole members under a simulator, 1,000 schedules and a day of each fault, and the checkers of what clients saw
 	$(call search,whole_member soak)
-	$(BIN)/python -m tests.whole_member.repair
-	$(PYTEST) tests/whole_member tests/checkers $(ALL_CORES)
+	$(BIN)/python -m tests.simulation.member.repair
+	$(PYTEST) tests/simulation/member tests/simulation/checkers $(ALL_CORES)
 
 verify-bugs: $(STAMP) ## every seeded bug must be found
 	$(call search,mutants)
-	$(PYTEST) tests/mutants $(ALL_CORES)
+	$(PYTEST) tests/simulation/mutants $(ALL_CORES)
 
 verify-crash: $(STAMP) ## the power cut at every step of the write-ahead log; real members whose disk fails (EVERY=1: at each call), or has flipped bits
 	$(call search,crash)
-	$(BIN)/python -m tests.crash.disk_errors --every $(or $(EVERY),5)
-	$(BIN)/python -m tests.crash.running_flips
-	$(BIN)/python -m tests.crash.running_flips --structure
-	$(BIN)/python -m tests.crash.flipped_bits --clusters 2
-	$(BIN)/python -m tests.crash.flipped_bits --members 1 --kinds database log
+	$(BIN)/python -m tests.integration.crash.disk_errors --every $(or $(EVERY),5)
+	$(BIN)/python -m tests.integration.crash.running_flips
+	$(BIN)/python -m tests.integration.crash.running_flips --structure
+	$(BIN)/python -m tests.integration.crash.flipped_bits --clusters 2
+	$(BIN)/python -m tests.integration.crash.flipped_bits --members 1 --kinds database log
 
 verify-archive: $(STAMP) ## the archive's life cycle against a model, 2,000 schedules; seeded bugs; restores of real clusters
 	$(BIN)/python -m tests.unit.archive.life_cycle $(or $(SEEDS),2000) $(or $(SEED),1)
-	$(PYTEST) tests/unit/archive tests/cluster/test_archive*.py $(ALL_CORES)
+	$(PYTEST) tests/unit/archive tests/integration/*/test_archive*.py $(ALL_CORES)
 
 verify-differential: $(STAMP) ## generated calls to etcd and to a member, generated commands with etcdctl and kvctl: answered alike; CALLS=200000 COMMANDS=10000 SEED=1000
-	$(BIN)/python -m tests.differential --calls $(or $(CALLS),5000) --commands $(or $(COMMANDS),2000) --seed $(or $(SEED),1)
+	$(BIN)/python -m tests.compat.differential --calls $(or $(CALLS),5000) --commands $(or $(COMMANDS),2000) --seed $(or $(SEED),1)
 
 verify-generated: $(STAMP) ## units with new generated examples, ten times as many, and fuzzed parsers; DEPTH=100 for more
 	$(BIN)/python -m tests.fuzz.parsers --minutes $(or $(MINUTES),2) --seed $$(date +%s)
 	DEPTH=$(or $(DEPTH),10) $(PYTEST) tests/unit --hypothesis-profile search $(ALL_CORES)
 
 verify-cluster: $(STAMP) ## real members killed, cut off, upgraded and grown under load, at length
-	DEPTH=$(or $(DEPTH),3) $(PYTEST) tests/cluster tests/stored $(ALL_CORES)
+	DEPTH=$(or $(DEPTH),3) $(PYTEST) tests/integration/cluster tests/integration/backup tests/integration/kvctl tests/compat/stored $(ALL_CORES)
 
 verify-conformance: $(STAMP) ## what is expected of us is so of etcd, with etcdctl 3.4 too, and behind a relay
-	$(PYTEST) tests/conformance $(ALL_CORES)
-	TEST_SERVERS=relayed $(PYTEST) tests/conformance/test_client_*.py tests/conformance/test_etcdctl.py \
-		tests/conformance/test_watch_headers.py $(ALL_CORES) \
+	$(PYTEST) tests/compat/conformance $(ALL_CORES)
+	TEST_SERVERS=relayed $(PYTEST) tests/compat/conformance/client tests/compat/conformance/test_etcdctl.py \
+		tests/compat/conformance/test_watch_headers.py $(ALL_CORES) \
 		-k "not compacted and not without_a_leader" # a relay may still have what is compacted; it is paused, not a member
 
 verify-takeover: $(STAMP) ## 100 etcd clusters with generated histories are taken over; HISTORIES=n, SEED=n, SERVER=/path/of/etcd
-	TEST_SERVERS=$(or $(SERVER),etcd) HISTORIES=$(or $(HISTORIES),100) SEED=$(or $(SEED),1) $(PYTEST) tests/conformance/test_etcd_histories.py
+	TEST_SERVERS=$(or $(SERVER),etcd) HISTORIES=$(or $(HISTORIES),100) SEED=$(or $(SEED),1) $(PYTEST) tests/compat/conformance/migration/test_etcd_histories.py
 
 verify-abuse: $(STAMP) ## hostile clients: what they cost, and that others are served
-	$(PYTEST) tests/abuse
+	$(PYTEST) tests/integration/abuse
 
 verify-routing: $(STAMP) ## announce and every proxy, real ones: HAProxy, nginx, Envoy, gRPC, Caddy, Traefik, the builtin one
-	$(PYTEST) tests/routing -n 2 --dist loadfile
+	$(PYTEST) tests/integration/routing -n 2 --dist loadfile
 
 verify-console: $(STAMP) site ## the web console and the site in a real Chromium, and what open consoles cost a member
-	$(PYTEST) tests/console
-	$(BIN)/python -m benchmarks.consoles
+	$(PYTEST) tests/integration/console
+	$(BIN)/python -m benchmarks.cases.consoles
 
 verify-compiled: $(STAMP) $(COMPILED)/.built ## the tests on the compiled build, but those that put something in a function's place
 	cd $(COMPILED) && export PYTHONPATH=$(CURDIR)/$(COMPILED) \
 		&& $(CURDIR)/$(BIN)/python -m tests.verification simulation --seeds 1000 \
-		&& $(CURDIR)/$(PYTEST) $(or $(TESTS),tests/unit tests/conformance tests/fuzz) $(ALL_CORES)
+		&& $(CURDIR)/$(PYTEST) $(or $(TESTS),tests/unit tests/compat/conformance tests/fuzz) $(ALL_CORES)
 
 verify-speed: $(MEASURED) ## the few figures that stand for all, beside their record; under two minutes
 	$(BIN)/python -m benchmarks --smoke
 	$(PYTEST) tests/unit/benchmarks
 
 verify-containers: $(STAMP) ## announcing with a real Docker engine, as root: image, compiled too, labels, compose; a quarter of an hour
-	CONTAINERS=1 $(PYTEST) tests/containers --timeout 1200
+	CONTAINERS=1 $(PYTEST) tests/system/containers --timeout 1200
 
 chaos: $(STAMP)  ## real clusters with TLS under several faults at a time, as root: 25 minutes, or HOURS=n. JOBS=n clusters at a time; SEED=n; SERVER=/path/of/etcd; RECORD=1 publishes the counts
-	$(BIN)/python -m tests.chaos --seed $(or $(SEED),1) $(if $(HOURS),--hours $(HOURS)) $(if $(JOBS),--jobs $(JOBS)) \
+	$(BIN)/python -m tests.system.chaos --seed $(or $(SEED),1) $(if $(HOURS),--hours $(HOURS)) $(if $(JOBS),--jobs $(JOBS)) \
 		$(if $(SERVER),--server $(SERVER) --keep-going) $(if $(RECORD),--record) $(CHAOS)
 
 verify-packages: $(STAMP) ## systemd units, the Debian package and cloud-init on machines with a real systemd, as root; minutes
-	$(PYTEST) tests/deploy --timeout 1800
+	$(PYTEST) tests/system/deploy --timeout 1800
 
 # Former names.
 verify-ci: $(addprefix verify-,simulation members bugs crash differential)
@@ -248,15 +248,15 @@ containers: verify-containers
 bench-smoke: verify-speed
 
 programs: $(STAMP) ## programs that people run on etcd, run here: Flask, FastAPI and a notebook with the client; kubeadm's preflight checks (installed by micromamba, or KUBEADM=PATH); Patroni with two PostgreSQL (SERVER=etcd: there; SERVER=succession: there first, then here); KUBERNETES=FOLDER builds and runs its API servers, an old and the newest, and its storage tests, too
-	$(BIN)/python -m tests.programs.frameworks
-	$(BIN)/python -m tests.programs.kubeadm $(KUBEADM)
-	$(BIN)/python -m tests.programs.patroni --server $(or $(SERVER),kvstore)
-	$(if $(KUBERNETES),tests/programs/kubernetes/build.sh $(KUBERNETES))
-	$(if $(KUBERNETES),tests/programs/kubernetes/build_newest.sh $(KUBERNETES)/newest)
-	$(if $(KUBERNETES),$(if $(filter succession,$(SERVER)),,$(BIN)/python -m tests.programs.kubernetes.storage $(KUBERNETES) \
+	$(BIN)/python -m tests.compat.programs.frameworks
+	$(BIN)/python -m tests.compat.programs.kubeadm $(KUBEADM)
+	$(BIN)/python -m tests.compat.programs.patroni --server $(or $(SERVER),kvstore)
+	$(if $(KUBERNETES),tests/compat/programs/kubernetes/build.sh $(KUBERNETES))
+	$(if $(KUBERNETES),tests/compat/programs/kubernetes/build_newest.sh $(KUBERNETES)/newest)
+	$(if $(KUBERNETES),$(if $(filter succession,$(SERVER)),,$(BIN)/python -m tests.compat.programs.kubernetes.storage $(KUBERNETES) \
 		--server $(or $(SERVER),kvstore)))
 	$(if $(KUBERNETES),for program in $(KUBERNETES)/kube-apiserver $(KUBERNETES)/newest/apiextensions-apiserver; do \
-		$(BIN)/python -m tests.programs.kubernetes.api_server $$program --server $(or $(SERVER),kvstore) || exit 1; done)
+		$(BIN)/python -m tests.compat.programs.kubernetes.api_server $$program --server $(or $(SERVER),kvstore) || exit 1; done)
 
 bench verify-speed ready-to-routed: export SERVER_PROGRAM := $(if $(PURE),,$(CURDIR)/$(COMPILED)/bin/kvstore)
 
@@ -264,7 +264,7 @@ bench: $(MEASURED)  ## everything beside etcd and peers in one run, three quarte
 	$(BIN)/python -m benchmarks $(CASES) $(if $(PUBLISH),--publish)
 
 ready-to-routed: $(MEASURED) ## ready → routed through every proxy, beside etcd, over an hour; ROUNDS=20 for a look
-	$(BIN)/python -m benchmarks.ready_to_routed $(if $(ROUNDS),--rounds $(ROUNDS)) \
+	$(BIN)/python -m benchmarks.cases.ready_to_routed $(if $(ROUNDS),--rounds $(ROUNDS)) \
 		$(if $(DRIVERS),--drivers $(DRIVERS)) $(if $(ONLY),--only $(ONLY)) $(if $(PUBLISH),--publish)
 
 clean:           ## remove what the targets built

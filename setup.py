@@ -28,7 +28,7 @@ from setuptools.build_meta import *  # noqa: F403 - this file is the build backe
 from setuptools.command.build_ext import build_ext
 
 PATTERNS = {
-    "kvstorage": ["kvstore/member/state/records.py"],
+    "kvstorage": ["kvstore/member/state/encoding/records.py"],
     "kvstore": [
         "raft/*.py",
         *(
@@ -43,11 +43,9 @@ PATTERNS = {
             )
         ),
         "kvstore/transport/wire/*.py",
-        *(f"kvstore/member/{room}/*.py" for room in ("replication", "wal", "peers", "state")),
-        *(
-            f"kvstore/member/api/{name}.py"
-            for name in ("context", "guard", "header", "kv", "lease", "readiness", "watch", "writes")
-        ),
+        *(f"kvstore/member/{package}/**/*.py" for package in ("replication", "wal", "peers", "state")),
+        *(f"kvstore/member/api/{name}.py" for name in ("context", "guard", "header", "writes")),
+        *(f"kvstore/member/api/services/{name}.py" for name in ("kv", "lease", "readiness", "watch")),
     ],
 }
 """What one library each is made of: the storage process of a member needs one module, and with one library for all
@@ -71,13 +69,14 @@ SELDOM_RUN = [  # what they do in a day is done in no time, and their code would
     *(
         f"kvstore/member/state/{name}.py"
         for name in (
-            "auth_commands",
-            "check_process",
-            "file_checksum",
-            "mapped_pages",
-            "member_commands",
-            "quota_commands",
-            "snapshot",
+            "apply/auth_commands",
+            "storage/check_process",
+            "storage/file_checksum",
+            "storage/mapped_pages",
+            "apply/member_commands",
+            "apply/quota_commands",
+            "storage/salvage",
+            "storage/snapshot",
         )
     ),
 ]
@@ -85,14 +84,16 @@ SMALL = ["-s", "-Wl,-z,noseparate-code,-z,norelro"]
 """Two pages in memory instead of five."""
 LEFT_AS_THEY_ARE = {
     "raft/invariants.py": "inherits from a builtin exception's class that mypyc knows no layout of",
-    "kvstore/member/state/storage_process.py": "a process of its own, small by what it does not load",
-    "kvstore/member/state/checksums.py": "of the storage process",
+    "kvstore/member/state/storage/process.py": "a process of its own, small by what it does not load",
+    "kvstore/member/state/encoding/checksums.py": "of the storage process",
+    "kvstore/member/state/storage_process.py": "a former entry point",
+    "kvstore/member/state/check_process.py": "a former entry point",
 }
 
 
 def wanted(library: str) -> list[str]:
     """The files to compile."""
-    found = [path for pattern in PATTERNS[library] for path in sorted(glob(pattern))]
+    found = [path for pattern in PATTERNS[library] for path in sorted(glob(pattern, recursive=True))]
     left = {*LEFT_AS_THEY_ARE, *SELDOM_RUN, *(PATTERNS["kvstorage"] if library != "kvstorage" else ())}
     return [path for path in found if path not in left and "__init__" not in path]
 

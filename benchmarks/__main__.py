@@ -20,7 +20,7 @@ from pathlib import Path
 import uvloop
 from rich.console import Console
 
-from benchmarks import (
+from benchmarks.cases import (
     archive,
     commands,
     cpu,
@@ -29,11 +29,8 @@ from benchmarks import (
     get,
     leases,
     peers,
-    place,
-    plots,
     put,
     read_only,
-    report,
     sizes,
     slow_machine,
     smoke,
@@ -42,12 +39,14 @@ from benchmarks import (
     upkeep,
     watch,
 )
-from benchmarks.bench import Bench
-from benchmarks.figures import Figure
-from benchmarks.load import LoadFailed
-from benchmarks.raw_client import CallFailed
-from benchmarks.routed import case as routed
-from tests.machines import can_isolate, isolate
+from benchmarks.cases.routed import case as routed
+from benchmarks.harness import place
+from benchmarks.harness.bench import Bench
+from benchmarks.harness.load import LoadFailed
+from benchmarks.harness.raw_client import CallFailed
+from benchmarks.reports import plots, report
+from benchmarks.reports.figures import Figure
+from tests.support.machines import can_isolate, isolate
 from tools.programs import ProgramFailed, Programs
 
 # Those that leave much behind come last.

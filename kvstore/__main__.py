@@ -12,10 +12,10 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from kvstore.member.server import lazy_imports
+from kvstore.member.server.process import lazy_imports
 
 if TYPE_CHECKING:
-    from kvstore.member.server.data_directory import Predecessor
+    from kvstore.member.server.startup.data_directory import Predecessor
     from kvstore.member.settings.config import Config
     from kvstore.member.settings.data_dir import DataDir
 

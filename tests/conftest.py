@@ -6,7 +6,7 @@ import hypothesis
 from hypothesis import HealthCheck
 
 from kvstore.version import COMPILED
-from tests.depth import scaled
+from tests.support.depth import scaled
 
 # Generated examples are the same in every run, so that no test fails by chance; --hypothesis-profile=search tries
 # others. There is no deadline, because the time of an example depends on the load of the machine.
@@ -34,10 +34,10 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 # interpreted source.
 collect_ignore = [
     *(
-        "checkers",
-        "mutants",
-        "whole_member",
-        "cluster/test_tracing.py",
+        "simulation/checkers",
+        "simulation/mutants",
+        "simulation/member",
+        "integration/cluster/test_tracing.py",
         "unit/api",
         "unit/benchmarks",
     ),

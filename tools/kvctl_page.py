@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import click
 
-from kvstore.cli.announce import Announce
+from kvstore.cli.commands.announce.instance import Announce
 from kvstore.cli.main import root
 from kvstore.cli.options import NAMES
 

@@ -44,7 +44,7 @@ TAIL = """\
 | variable | |
 |---|---|
 | `KVSTORE_HEALTH_URL` | what the container image's health check asks: [containers.md](containers.md#the-image) |
-| `KVSTORE_TRACE` | file for the times of each step of a put, for `python -m benchmarks.hops`; not for production |
+| `KVSTORE_TRACE` | file for timestamps of each put, for `python -m benchmarks.cases.hops`; not for production |
 | `KVSTORE_COMPILE` | with `pip install`. `0`: nothing is compiled; `1`: it is, or the installation fails; otherwise \
 it is if there is a C compiler ([performance.md](performance.md#make-it-faster)) |
 

@@ -1,4 +1,4 @@
-# The Helm chart in deploy/helm/kvstore with its defaults: python -m tests.deploy.chart
+# The Helm chart in deploy/helm/kvstore with its defaults: python -m tests.system.deploy.chart
 # For clients: any member that is ready.
 apiVersion: v1
 kind: Service

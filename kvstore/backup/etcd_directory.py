@@ -26,9 +26,9 @@ from kvstore.etcd_db import member_dir
 from kvstore.etcd_db.member_dir import EtcdFiles, EtcdIsRunning, EtcdMember
 from kvstore.etcd_db.pages import BadDatabase
 from kvstore.etcd_db.wal import BadLog
-from kvstore.member.server.data_directory import Predecessor
 from kvstore.member.server.fatal import MemberFailed, StartAnew
-from kvstore.member.server.systemd import extend_start_timeout
+from kvstore.member.server.process.systemd import extend_start_timeout
+from kvstore.member.server.startup.data_directory import Predecessor
 from kvstore.member.settings.config import Config
 from kvstore.member.settings.data_dir import DataDir, acquire, owner_of
 

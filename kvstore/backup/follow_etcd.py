@@ -26,7 +26,7 @@ from kvstore.etcd_db.pages import BadDatabase
 from kvstore.etcd_db.reader import Database
 from kvstore.member.replication.driver import Driver
 from kvstore.member.server.fatal import MemberFailed, StartAnew
-from kvstore.member.server.systemd import extend_start_timeout
+from kvstore.member.server.process.systemd import extend_start_timeout
 from kvstore.pb.etcdlog_pb2 import Entry, HardState, Metadata, SnapshotMark
 from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.shared.scheduler import STEP_ITEMS

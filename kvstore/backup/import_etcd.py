@@ -3,8 +3,8 @@
 Loaded: all versions of keys with their revisions and leases, the leases, users, roles and the authentication state,
 and the progress of compaction. Not loaded: members and alarms, which belong to the old cluster.
 
-The links between versions of a key (kvstore/member/state/records.py) are created as for new writes. A version whose
-predecessor was compacted has no link, as after a compaction by kvstore.
+The links between versions of a key (kvstore/member/state/encoding/records.py) are created as for new writes. A version
+whose predecessor was compacted has no link, as after a compaction by kvstore.
 """
 
 from __future__ import annotations
@@ -19,9 +19,7 @@ from kvstore.etcd_db import schema
 from kvstore.etcd_db.pages import BadDatabase
 from kvstore.etcd_db.reader import Bucket, Database
 from kvstore.member.snapshot import users
-from kvstore.member.state.quotas import PREFIX_BYTES_MAX, Quota, Quotas
-from kvstore.member.state.reader import Reader
-from kvstore.member.state.records import (
+from kvstore.member.state.encoding.records import (
     ANCHOR_AT,
     ANCHOR_EVERY,
     DEPTH_AND_FLAGS,
@@ -35,8 +33,10 @@ from kvstore.member.state.records import (
     REVISION,
     SUB_MAX,
 )
-from kvstore.member.state.storage_process import commit, encode_frame
-from kvstore.member.state.tables import attachment, lease_place
+from kvstore.member.state.mvcc.quotas import PREFIX_BYTES_MAX, Quota, Quotas
+from kvstore.member.state.storage.process import commit, encode_frame
+from kvstore.member.state.storage.reader import Reader
+from kvstore.member.state.storage.tables import attachment, lease_place
 from kvstore.pb.internal_pb2 import LeaseRecord, QuotaRecord
 from kvstore.pb.leasepb_pb2 import Lease
 from kvstore.pb.mvccpb_pb2 import KeyValue

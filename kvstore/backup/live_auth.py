@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from kvstore.backup.migration_stores import MigrationStore
 from kvstore.client.errors import ClientError, PermissionDenied, Unauthenticated, Unimplemented, may_pass
-from kvstore.client.methods import ROLE_ADD, ROLE_GRANT_PERMISSION, USER_ADD, USER_GRANT_ROLE
+from kvstore.client.rpc.methods import ROLE_ADD, ROLE_GRANT_PERMISSION, USER_ADD, USER_GRANT_ROLE
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 ROOT = "root"

@@ -21,8 +21,8 @@ from kvstore.backup.migration_stores import MigrationFailed, MigrationStore, gat
 from kvstore.client import Client
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 from kvstore.client.errors import ClientError, InvalidAuthToken, Unimplemented, Unreachable
-from kvstore.client.methods import CUTOVER, LEASE_TIME_TO_LIVE, STATUS, Method
-from kvstore.client.stream import Stream
+from kvstore.client.rpc.methods import CUTOVER, LEASE_TIME_TO_LIVE, STATUS, Method
+from kvstore.client.transport.stream import Stream
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Status
 

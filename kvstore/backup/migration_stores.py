@@ -20,7 +20,7 @@ from kvstore.client.errors import (
     Unimplemented,
     may_pass,
 )
-from kvstore.client.methods import (
+from kvstore.client.rpc.methods import (
     CUTOVER,
     LEASE_GRANT,
     LEASE_REVOKE,

@@ -12,12 +12,12 @@ from kvstore.backup.import_etcd import Loaded
 from kvstore.etcd_db.reader import Database
 from kvstore.member.commands import ETCD_ORIGIN
 from kvstore.member.settings.data_dir import DataDir, link_log, sync_directory
-from kvstore.member.state import tables
-from kvstore.member.state.backend import DATABASE
+from kvstore.member.state.encoding.records import ALARMS, MEMBERS, META
 from kvstore.member.state.machine import MAP_BYTES
-from kvstore.member.state.reader import Reader
-from kvstore.member.state.records import ALARMS, MEMBERS, META
-from kvstore.member.state.storage_process import commit, encode_frame, open_environment, open_tables
+from kvstore.member.state.storage import tables
+from kvstore.member.state.storage.backend import DATABASE
+from kvstore.member.state.storage.process import commit, encode_frame, open_environment, open_tables
+from kvstore.member.state.storage.reader import Reader
 from kvstore.member.wal.disk import RealDisk
 from kvstore.member.wal.log import Batch, Wal, WalFailed, WalMetadata
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember, Member

@@ -16,9 +16,9 @@ from kvstore.etcd_db.pages import BadDatabase
 from kvstore.etcd_db.wal import BadLog
 from kvstore.member.settings.data_dir import DataDirError, acquire, sync_directory
 from kvstore.member.snapshot import export_process
-from kvstore.member.state.backend import DATABASE
-from kvstore.member.state.disk_room import lmdb_errors
 from kvstore.member.state.machine import MAP_BYTES, StateMachine
+from kvstore.member.state.storage.backend import DATABASE
+from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.shared.scheduler import STEP_BULK_ITEMS
 
 MIN_LEASE_TTL_S = 2  # etcd's with its default election timeout

@@ -33,8 +33,8 @@ from kvstore.member.archive.layout import Base, History
 from kvstore.member.archive.repository import BadFile, Repository
 from kvstore.member.commands import FromNewerMember
 from kvstore.member.snapshot import export_process
-from kvstore.member.state.disk_room import lmdb_errors
 from kvstore.member.state.machine import MAP_BYTES, StateMachine
+from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.shared.instance import format_time
 
 Result = TypeVar("Result")

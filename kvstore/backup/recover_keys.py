@@ -13,9 +13,9 @@ from functools import partial
 from kvstore import client as aio
 from kvstore.backup.guarded_writes import Change, Leases, throttled
 from kvstore.client.requests import key_range as request_range
-from kvstore.member.state.key_ranges import key_range
+from kvstore.member.state.encoding.key_ranges import key_range
 from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.read_view import ReadView
+from kvstore.member.state.mvcc.read_view import ReadView
 
 PAGE_KEYS = 256
 """Keys per read from the cluster. The number bounds the response even if every value has the maximum size."""

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 import google_crc32c
 
 from kvstore.client import Client, ClientError, Tls
-from kvstore.client.methods import HASH_KV
+from kvstore.client.rpc.methods import HASH_KV
 from kvstore.etcd_db import schema
 from kvstore.member.replication.driver import Driver
 from kvstore.member.server.fatal import MemberFailed, Rehearsed
 from kvstore.member.settings.config import Config
 from kvstore.member.snapshot.export_etcd import History
+from kvstore.member.state.encoding.records import REVISION
 from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.records import REVISION
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.mvccpb_pb2 import KeyValue
 

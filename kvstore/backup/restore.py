@@ -36,8 +36,8 @@ from kvstore.etcd_db.wal import BadLog
 from kvstore.member.settings import config, initial_cluster
 from kvstore.member.settings.config import Config
 from kvstore.member.settings.data_dir import DataDir, DataDirError, sync_directory
-from kvstore.member.state import tables
-from kvstore.member.state.disk_room import lmdb_errors
+from kvstore.member.state.storage import tables
+from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.pb.etcdserverpb_pb2 import Member
 from raft import membership
 

@@ -26,8 +26,8 @@ from kvstore.etcd_db import member_dir, schema, wal
 from kvstore.etcd_db.member_dir import EtcdFiles, EtcdMember
 from kvstore.etcd_db.reader import Database
 from kvstore.member.settings.data_dir import sync_directory
-from kvstore.member.state import tables
-from kvstore.member.state.disk_room import lmdb_errors
+from kvstore.member.state.storage import tables
+from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember
 
 FOLDER = "kvstore"

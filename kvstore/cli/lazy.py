@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from kvstore.backup import archive as archives
     from kvstore.backup import restore as restoring
     from kvstore.cli import output
-    from kvstore.client import methods, requests
+    from kvstore.client import requests
+    from kvstore.client.rpc import methods
     from kvstore.etcd_db import status as etcd_files
     from kvstore.pb import changes_pb2 as changes_pb
     from kvstore.pb import etcdserverpb_pb2 as pb
@@ -37,7 +38,7 @@ else:
 
     archives, restoring = (Lazy(f"kvstore.backup.{name}") for name in ("archive", "restore"))
     etcd_files, output = Lazy("kvstore.etcd_db.status"), Lazy("kvstore.cli.output")
-    methods, requests = (Lazy(f"kvstore.client.{name}") for name in ("methods", "requests"))
+    methods, requests = Lazy("kvstore.client.rpc.methods"), Lazy("kvstore.client.requests")
     changes_pb, pb, quota_pb = (
         Lazy(f"kvstore.pb.{name}_pb2") for name in ("changes", "etcdserverpb", "quota")
     )

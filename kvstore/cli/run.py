@@ -17,7 +17,7 @@ from kvstore.cli.text import format_duration
 from kvstore.client.endpoints import Endpoint
 
 if TYPE_CHECKING:
-    from kvstore.client.methods import Method, Request, Response
+    from kvstore.client.rpc.methods import Method, Request, Response
 
 Result = TypeVar("Result")
 MAX_START_WAIT_S = 5.0

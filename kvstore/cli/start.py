@@ -20,9 +20,9 @@ def end_by_sigterm() -> None:
 def main() -> int:
     end_by_sigterm()
     with Importing():
-        from kvstore.cli import quick
+        from kvstore.cli.fastpath import commands
 
-        status = quick.run(sys.argv[1:], os.environ)
+        status = commands.run(sys.argv[1:], os.environ)
         if status is not None:
             return status
         from kvstore.cli.main import main as run

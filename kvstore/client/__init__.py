@@ -8,7 +8,12 @@ async with Client("10.0.0.1:2379,10.0.0.2:2379") as client:
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
+
+from kvstore.client.moved import MovedModules
+
+sys.meta_path.append(MovedModules())
 
 if TYPE_CHECKING:
     from kvstore.client.auth import AuthState as AuthState
@@ -88,8 +93,8 @@ if TYPE_CHECKING:
     from kvstore.client.results import RangeResult as RangeResult
     from kvstore.client.results import TxnResult as TxnResult
     from kvstore.client.results import WatchBatch as WatchBatch
-    from kvstore.client.srv import srv_endpoints as srv_endpoints
     from kvstore.client.tls import Tls as Tls
+    from kvstore.client.transport.srv import srv_endpoints as srv_endpoints
     from kvstore.client.watch import Watch as Watch
 
 _PLACES = {
@@ -116,7 +121,7 @@ _PLACES = {
         "DeleteResult Entry Event Header KeyValue Lease LeaseStatus Member MemberStatus PutResult "
         "RangeResult TxnResult WatchBatch"
     ),
-    "srv": "srv_endpoints",
+    "transport.srv": "srv_endpoints",
     "tls": "Tls",
     "watch": "Watch",
 }

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvstore.client import methods
 from kvstore.client.arguments import message
-from kvstore.client.caller import CallerMethods
 from kvstore.client.requests import Key, key_range
+from kvstore.client.rpc import methods
+from kvstore.client.rpc.caller import CallerMethods
 from kvstore.pb import authpb_pb2 as authpb
 
 

@@ -16,8 +16,8 @@ from kvstore.client.errors import ClientError, LeaseLost
 from kvstore.client.etcd_api import EtcdClient
 from kvstore.client.recipes.election import observe_key
 from kvstore.client.recipes.own_keys import first_own, wait_event, write_own
-from kvstore.client.repeat import until_known
 from kvstore.client.results import Header, KeyValue
+from kvstore.client.rpc.repeat import until_known
 from kvstore.shared.lock_keys import is_holder, key_of
 
 __all__ = ["SessionExpired", "Turn", "observe"]

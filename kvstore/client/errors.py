@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, TypedDict, Unpack
 
-from kvstore.client.replies import Delivery, Ending
+from kvstore.client.transport.replies import Delivery, Ending
 from kvstore.rpc import Status
 
 if TYPE_CHECKING:

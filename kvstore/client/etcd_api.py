@@ -8,11 +8,9 @@ from collections.abc import Sequence
 from typing import Self
 
 from kvstore.client import lease as leases
-from kvstore.client import methods, results
+from kvstore.client import results
 from kvstore.client.arguments import constructed_from, method_made_from, urls
 from kvstore.client.auth import AuthMethods
-from kvstore.client.caller import Caller, Settings
-from kvstore.client.callers import Callers
 from kvstore.client.compare import Compare, Op, is_read_only, txn_request
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 from kvstore.client.errors import ClientError
@@ -30,6 +28,9 @@ from kvstore.client.results import (
     RangeResult,
     TxnResult,
 )
+from kvstore.client.rpc import methods
+from kvstore.client.rpc.caller import Caller, Settings
+from kvstore.client.rpc.callers import Callers
 from kvstore.client.watch import Watch
 from kvstore.client.watch_state import WatchState
 from kvstore.pb import etcdserverpb_pb2 as pb

@@ -17,12 +17,12 @@ from typing import Self
 
 from kvstore.client import results
 from kvstore.client.arguments import message
-from kvstore.client.caller import Caller, summary
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosed, ClientError, LeaseNotFound, RequestTimeout, repeatable
-from kvstore.client.methods import LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE
-from kvstore.client.repeat import until_known
-from kvstore.client.stream import Stream
+from kvstore.client.rpc.caller import Caller, summary
+from kvstore.client.rpc.methods import LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE
+from kvstore.client.rpc.repeat import until_known
+from kvstore.client.transport.stream import Stream
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Status
 

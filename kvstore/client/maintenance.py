@@ -6,9 +6,9 @@ import os
 from dataclasses import dataclass
 
 from kvstore.client import snapshot
-from kvstore.client.caller import CallerMethods
 from kvstore.client.endpoints import Endpoint, parse_endpoints
-from kvstore.client.methods import ALARM, DEFRAGMENT
+from kvstore.client.rpc.caller import CallerMethods
+from kvstore.client.rpc.methods import ALARM, DEFRAGMENT
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 
-from kvstore.client import methods
 from kvstore.client.arguments import to_bytes
-from kvstore.client.caller import CallerMethods
 from kvstore.client.requests import Key
+from kvstore.client.rpc import methods
+from kvstore.client.rpc.caller import CallerMethods
 from kvstore.pb import quota_pb2 as pb
 
 

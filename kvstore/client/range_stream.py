@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from kvstore.client.caller import Caller, summary
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientError, repeatable
-from kvstore.client.methods import RANGE_STREAM
+from kvstore.client.rpc.caller import Caller, summary
+from kvstore.client.rpc.methods import RANGE_STREAM
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 

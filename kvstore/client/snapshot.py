@@ -9,10 +9,10 @@ import os
 import tempfile
 from collections.abc import AsyncIterator, Callable
 
-from kvstore.client.caller import Caller
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientError, NoLeader, RequestTimeout
-from kvstore.client.methods import RANGE, SNAPSHOT, STATUS
+from kvstore.client.rpc.caller import Caller
+from kvstore.client.rpc.methods import RANGE, SNAPSHOT, STATUS
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 DIGEST_BYTES = 32

@@ -14,8 +14,10 @@ from typing import Self, cast
 
 from kvstore import client as aio
 from kvstore.client.arguments import constructed_from
-from kvstore.client.background_loop import call, run
-from kvstore.client.blocking import (
+from kvstore.client.requests import Key
+from kvstore.client.results import Entry, KeyValue, WatchBatch
+from kvstore.client.threads.background_loop import call, run
+from kvstore.client.threads.blocking import (
     Blocking,
     BlockingContext,
     LookupWithDefault,
@@ -24,8 +26,6 @@ from kvstore.client.blocking import (
     made,
     shown,
 )
-from kvstore.client.requests import Key
-from kvstore.client.results import Entry, KeyValue, WatchBatch
 
 
 class LeaseSession(BlockingContext[aio.LeaseSession], of=aio.LeaseSession):

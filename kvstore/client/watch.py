@@ -13,12 +13,12 @@ from collections import deque
 from typing import Self
 
 from kvstore.client.arguments import to_text
-from kvstore.client.caller import PAUSE_FIRST_S, PAUSE_LONGEST_S, Caller, summary
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosed, ClientError, InvalidAuthToken, WatchCanceled
-from kvstore.client.methods import WATCH
 from kvstore.client.results import Header, WatchBatch
-from kvstore.client.stream import Stream
+from kvstore.client.rpc.caller import PAUSE_FIRST_S, PAUSE_LONGEST_S, Caller, summary
+from kvstore.client.rpc.methods import WATCH
+from kvstore.client.transport.stream import Stream
 from kvstore.client.watch_state import WatchState
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.shared.backoff import Backoff, delay_s

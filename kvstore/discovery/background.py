@@ -7,8 +7,8 @@ from collections.abc import Coroutine, Sequence
 from typing import Any, Self
 
 from kvstore.client import Client
-from kvstore.client.background_loop import run
 from kvstore.client.sync import Client as SyncClient
+from kvstore.client.threads.background_loop import run
 
 Endpoints = str | Sequence[str] | Client | SyncClient
 

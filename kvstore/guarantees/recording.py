@@ -14,7 +14,7 @@ from typing import Any
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError
-from kvstore.client.methods import LEASE_KEEP_ALIVE, WATCH
+from kvstore.client.rpc.methods import LEASE_KEEP_ALIVE, WATCH
 from kvstore.guarantees.history import (
     FOREVER,
     Compaction,

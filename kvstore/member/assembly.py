@@ -13,25 +13,25 @@ from random import Random
 from typing import Protocol
 
 from kvstore import log as logging
-from kvstore.member.api.auth import AuthService
-from kvstore.member.api.changes import ChangesService
-from kvstore.member.api.client_usage import ClientUsageService
-from kvstore.member.api.cluster import ClusterService
 from kvstore.member.api.context import Context
-from kvstore.member.api.election import ElectionService
-from kvstore.member.api.health import HealthService
-from kvstore.member.api.kv import KvService
-from kvstore.member.api.lease import LeaseService
-from kvstore.member.api.lock_queue import LockService
-from kvstore.member.api.maintenance import MaintenanceService
 from kvstore.member.api.passwords import Passwords, Run
-from kvstore.member.api.quota import QuotaService
-from kvstore.member.api.readiness import ReadinessService
-from kvstore.member.api.reflection import ReflectionService
-from kvstore.member.api.snapshot import SnapshotService
+from kvstore.member.api.services.auth import AuthService
+from kvstore.member.api.services.changes import ChangesService
+from kvstore.member.api.services.client_usage import ClientUsageService
+from kvstore.member.api.services.cluster import ClusterService
+from kvstore.member.api.services.election import ElectionService
+from kvstore.member.api.services.health import HealthService
+from kvstore.member.api.services.kv import KvService
+from kvstore.member.api.services.lease import LeaseService
+from kvstore.member.api.services.lock_queue import LockService
+from kvstore.member.api.services.maintenance import MaintenanceService
+from kvstore.member.api.services.quota import QuotaService
+from kvstore.member.api.services.readiness import ReadinessService
+from kvstore.member.api.services.reflection import ReflectionService
+from kvstore.member.api.services.snapshot import SnapshotService
+from kvstore.member.api.services.watch import WatchService
 from kvstore.member.api.stream_wrapper import RequireLeaderInterceptor
 from kvstore.member.api.tokens import Tokens
-from kvstore.member.api.watch import WatchService
 from kvstore.member.commands import NEEDS_LEVEL, Kind
 from kvstore.member.peers.messages import NoticeHandler, PeerMessage, RequestHandler
 from kvstore.member.peers.transport import PeerTransport

@@ -1,4 +1,4 @@
-"""The replicated commands, and their encoding as log entries.
+"""The replicated commands, and their encoding as log entries. Pure.
 
 A log entry holds a batch: all writes that a member received in one iteration of its event loop. That member encodes
 the batch once, and the same bytes go to the leader, the write-ahead log and every follower (docs/decisions/0002).

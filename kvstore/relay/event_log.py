@@ -7,14 +7,15 @@ from collections.abc import Iterator
 from itertools import dropwhile
 from typing import Final
 
-from kvstore.member.state.records import KV_AT, NO_REVISION, REVISION, TOMBSTONE, main_of
+from kvstore.member.state.encoding.records import KV_AT, NO_REVISION, REVISION, TOMBSTONE, main_of
 
 BYTES_MAX: Final = 4 << 20  # of one log
 
 
 class EventLog:
-    """The History that a WatchHub reads (kvstore/member/state/watch_hub.py), made of events instead of stored
-    versions. Its records have the format of kvstore/member/state/records.py; only what the hub reads is filled in.
+    """The History that a WatchHub reads (kvstore/member/state/watch/hub.py), made of events instead of stored
+    versions. Its records have the format of kvstore/member/state/encoding/records.py; only what the hub reads is filled
+    in.
 
     changing:          no revision is added in part
     revision:          every event of the range up to it has been added

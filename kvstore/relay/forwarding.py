@@ -14,8 +14,8 @@ from typing import Any, Final, Self, cast
 from google.protobuf.message import DecodeError
 
 from kvstore.client import Client, ClientError
-from kvstore.client.methods import Method
-from kvstore.client.stream import Stream
+from kvstore.client.rpc.methods import Method
+from kvstore.client.transport.stream import Stream
 from kvstore.relay.namespace import METHODS, Namespace
 from kvstore.relay.upstream import (
     Upstream,

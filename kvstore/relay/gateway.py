@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import click
 
 from kvstore import log
-from kvstore.client.tcp_gateway import Gateway, address_text
+from kvstore.client.transport.tcp_gateway import Gateway, address_text
 from kvstore.shared import srv_records
 from kvstore.shared.durations import parse_duration
 

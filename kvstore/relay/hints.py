@@ -1,7 +1,7 @@
 """kvstore.v1.Readiness/Hints for the relay's clients. Those that ask for the same keys share one stream to the cluster.
 
-Hints are only worth something at once (kvstore/member/api/hints.py), so none is kept: while no member is connected, the
-clients miss them.
+Hints are only worth something at once (kvstore/member/api/services/hints.py), so none is kept: while no member is
+connected, the clients miss them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvstore.client import Client, ClientError
-from kvstore.client.methods import HINTS
+from kvstore.client.rpc.methods import HINTS
 from kvstore.relay.forwarding import Encoded, method_of
 from kvstore.relay.namespace import Namespace
 from kvstore.relay.upstream import Upstream, as_client_error, token_of

@@ -15,8 +15,8 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvstore.client import Client, ClientError
-from kvstore.client.methods import LEASE_KEEP_ALIVE
-from kvstore.client.stream import Stream
+from kvstore.client.rpc.methods import LEASE_KEEP_ALIVE
+from kvstore.client.transport.stream import Stream
 from kvstore.pb.etcdserverpb_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse
 from kvstore.relay.upstream import IDLE_S, IdleTimer, Upstream, as_client_error, open_stream, repeat, token_of
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod

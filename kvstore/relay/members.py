@@ -14,7 +14,7 @@ from typing import Final
 
 from kvstore import log
 from kvstore.client import Client
-from kvstore.client.methods import MEMBER_LIST
+from kvstore.client.rpc.methods import MEMBER_LIST
 from kvstore.pb.etcdserverpb_pb2 import Member, MemberListResponse
 from kvstore.relay.upstream import as_client_error
 from kvstore.rpc import Methods, UnaryCall, UnaryMethod

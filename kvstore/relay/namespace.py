@@ -9,8 +9,8 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from kvstore.client.methods import LEASE_TIME_TO_LIVE
 from kvstore.client.requests import prefix_end
+from kvstore.client.rpc.methods import LEASE_TIME_TO_LIVE
 from kvstore.pb import changes_pb2, etcdserverpb_pb2, quota_pb2, readiness_pb2, v3electionpb_pb2, v3lockpb_pb2
 
 METHODS: Final[dict[str, MethodDescriptor]] = {

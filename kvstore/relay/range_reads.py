@@ -14,8 +14,8 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvstore.client import ClientError, Event, KeyValue
-from kvstore.client.methods import RANGE
-from kvstore.member.state.protobuf import varint
+from kvstore.client.rpc.methods import RANGE
+from kvstore.member.state.encoding.protobuf import varint
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 from kvstore.relay.forwarding import READ_TIMEOUT_S, Forwarder
 from kvstore.relay.upstream import as_client_error, token_of

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 from kvstore import log
 from kvstore.client import Client
-from kvstore.member.server.open_files import raise_limit
+from kvstore.member.server.process.open_files import raise_limit
+from kvstore.member.server.process.systemd import READY, notify
 from kvstore.member.server.services import bind
-from kvstore.member.server.systemd import READY, notify
 from kvstore.member.settings.values import Url
 from kvstore.relay.forwarding import Forwarder
 from kvstore.relay.hints import HintRelay

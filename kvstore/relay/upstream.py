@@ -9,8 +9,8 @@ from typing import Final
 
 from kvstore import log
 from kvstore.client import Client, ClientError
-from kvstore.client.methods import Method, Request, Response
-from kvstore.client.stream import Stream
+from kvstore.client.rpc.methods import Method, Request, Response
+from kvstore.client.transport.stream import Stream
 from kvstore.rpc import Status
 
 REQUIRE_LEADER: Final = "hasleader"  # etcd's name for it in request metadata

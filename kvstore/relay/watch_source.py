@@ -5,7 +5,7 @@
                                                   └─► cache of the range, if there is one (range_reads.py)
 
 The Watch reconnects by itself and delivers each event once, so clients do not notice that a member has gone. The
-WatchHub is the one that members use (kvstore/member/state/watch_hub.py).
+WatchHub is the one that members use (kvstore/member/state/watch/hub.py).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Final, Protocol
 
 from kvstore.client import Client, ClientError, Event, KeyValue, Watch, WatchBatch
 from kvstore.client.results import Header
-from kvstore.member.state.protobuf import varint
-from kvstore.member.state.watch_hub import WatchHub
+from kvstore.member.state.encoding.protobuf import varint
+from kvstore.member.state.watch.hub import WatchHub
 from kvstore.pb.etcdserverpb_pb2 import ResponseHeader
 from kvstore.pb.mvccpb_pb2 import KeyValue as EncodedKeyValue
 from kvstore.relay.event_log import EventLog

@@ -12,8 +12,8 @@ from google.protobuf.message import DecodeError
 
 from kvstore import log
 from kvstore.client import ClientError, Compacted, WatchCanceled
-from kvstore.member.state.protobuf import varint
-from kvstore.member.state.watch_hub import Watcher
+from kvstore.member.state.encoding.protobuf import varint
+from kvstore.member.state.watch.hub import Watcher
 from kvstore.pb.etcdserverpb_pb2 import ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse
 from kvstore.relay.namespace import Namespace
 from kvstore.relay.upstream import Upstream, as_client_error, repeat, requires_leader, token_of

@@ -1,4 +1,4 @@
-"""Parses the durations of all commands and flags: Go's notation, which etcd uses, extended with days."""
+"""Parses the durations of all commands and flags: Go's notation, which etcd uses, extended with days. Pure."""
 
 from __future__ import annotations
 

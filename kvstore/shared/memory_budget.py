@@ -5,7 +5,8 @@
 
 When a stage is full, the stage before it waits; the first stage rejects requests. The shares are small because data is
 copied on its way: the storage process, for example, needs five times the size of a commit. Every share of the write
-path also has a maximum, above which more memory gains no throughput. tests/cluster/test_memory_limit.py checks the sum.
+path also has a maximum, above which more memory gains no throughput. tests/integration/cluster/test_memory_limit.py
+checks the sum.
 """
 
 from __future__ import annotations

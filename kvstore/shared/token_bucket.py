@@ -1,4 +1,5 @@
-"""A token bucket: allows a burst at once, and bounds the rate over time. Times are monotonic seconds, passed in."""
+"""A token bucket: allows a burst at once, and bounds the rate over time. Times are monotonic seconds, passed in.
+Pure."""
 
 from __future__ import annotations
 

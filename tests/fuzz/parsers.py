@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from tests.lab.programs import command_line
+from tests.support.programs import command_line
 
 INPUT_SECONDS_MAX = 2  # of CPU time
 INPUT_BYTES_MAX = 32 << 10

@@ -7,7 +7,7 @@ import dns.message
 import yaml
 from hpack import Encoder
 
-from kvstore.cli import txn_parser
+from kvstore.cli.commands import txn_parser
 from kvstore.cli.failures import CommandFailed
 from kvstore.etcd_db import wal as etcd_wal
 from kvstore.etcd_db.pages import BadDatabase
@@ -24,7 +24,7 @@ from kvstore.member.wal import format as wal
 from kvstore.member.wal import raft_codec, reading
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.etcdlog_pb2 import Entry as EtcdEntry
-from kvstore.services.readiness.service_file import InvalidServiceFile, read_services
+from kvstore.services.readiness.files.service_file import InvalidServiceFile, read_services
 from kvstore.services.routing.dns_zone import Zone
 from kvstore.shared import instance
 from kvstore.transport.wire.frames import ConnectionFault
@@ -33,7 +33,7 @@ from raft import messages as m
 from raft.log import Entry, EntryKind, HardState
 from raft.types import ConfState, SnapshotMeta
 from tests.fuzz.parsers import Parser
-from tests.lab.fixtures.wire_conversations import SMALL, close_connection, conversation, feed_in_pieces
+from tests.support.fixtures.wire_conversations import SMALL, close_connection, conversation, feed_in_pieces
 from tests.unit.etcd_db.etcd_log import Writer
 
 

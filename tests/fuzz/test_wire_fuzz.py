@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from kvstore.transport.wire import frames as h2
-from tests.lab.fixtures.wire_conversations import SMALL, close_connection, conversation, feed_in_pieces
+from tests.support.fixtures.wire_conversations import SMALL, close_connection, conversation, feed_in_pieces
 from tests.unit.wire.invariants import check
 from tests.unit.wire.peer import BATCHES, CHAT, ECHO, HOLD, Peer, framed
 

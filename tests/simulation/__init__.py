@@ -1,1 +1,1 @@
-"""A deterministic simulator that runs the real raft/ code under faults: python -m tests.verification simulation."""
+"""Deterministic simulations, their checkers, and the seeded bugs that they must find."""

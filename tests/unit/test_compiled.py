@@ -29,10 +29,10 @@ def test_modules_on_the_path_of_a_put_are_compiled(compiled):
     assert {
         "raft/raft.py",
         "kvstore/transport/wire/connection.py",
-        "kvstore/member/api/kv.py",
-        "kvstore/member/state/apply.py",
+        "kvstore/member/api/services/kv.py",
+        "kvstore/member/state/apply/applier.py",
     } <= names
-    assert "kvstore/member/state/storage_process.py" not in names
+    assert "kvstore/member/state/storage/process.py" not in names
 
 
 def test_no_two_except_clauses_of_a_function_use_one_name_for_two_types(compiled):

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.member.settings.flags import ALIASES
 from kvstore.relay.command import FLAGS
-from tests.lab.fixtures.cli_options import parse
+from tests.support.fixtures.cli_options import parse
 from tools.site import __main__ as site
 
 ROOT = Path(__file__).parents[2]
@@ -76,7 +76,9 @@ def test_every_link_and_every_file_that_is_named_exists(page):
 
 def test_the_site_has_every_page(tmp_path):
     site.main(tmp_path)
-    assert (tmp_path / "site-pages/source/kvstore/member/api/kv.py.md").exists(), "a link to the source"
+    assert (tmp_path / "site-pages/source/kvstore/member/api/services/kv.py.md").exists(), (
+        "a link to the source"
+    )
 
 
 def test_the_readme_leads_to_every_page():

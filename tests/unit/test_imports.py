@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.lab.members import running_cluster
-from tests.lab.waiting import wait_for
+from tests.support.members import running_cluster
+from tests.support.waiting import wait_for
 
 IDLE = set(
     # ours, and packages
@@ -76,17 +76,21 @@ assert main(['--endpoints=127.0.0.1:1', 'get', 'a']) == 1
     [
         (
             "from kvstore.client import Client",
-            "kvstore.client.http2",
+            "kvstore.client.transport.http2",
             "grpc kvstore.log kvstore.transport.wire.connection logging.handlers",
         ),
         # A short command needs no event loop and no TLS: together they take as long as all the rest.
         (
-            "import kvstore.cli.main, kvstore.cli.kv, kvstore.client.methods",
-            "kvstore.cli.quick",
+            "import kvstore.cli.main, kvstore.cli.commands.kv, kvstore.client.rpc.methods",
+            "kvstore.cli.fastpath.connection",
             "asyncio ssl kvstore.client.client",
         ),
         # xDS and the check grpc: load it when they run.
-        (EVERY_COMMAND, "kvstore.cli.announce kvstore.cli.routes.haproxy kvstore.client.http2", "grpc"),
+        (
+            EVERY_COMMAND,
+            "kvstore.cli.commands.announce.instance kvstore.cli.commands.route.haproxy kvstore.client.transport.http2",
+            "grpc",
+        ),
         # A plain member saves their memory.
         (
             "import kvstore.member.server.member",

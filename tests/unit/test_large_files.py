@@ -3,7 +3,7 @@
 import os
 
 from kvstore.member import large_files
-from tests.lab.waiting import wait_for
+from tests.support.waiting import wait_for
 
 
 def open_files(folder):

@@ -1,8 +1,11 @@
 """The shape of the tree: dependencies point one way, cores stay pure, generated code is fresh."""
 
 import ast
+import graphlib
+import re
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -17,6 +20,7 @@ MEMBER = SHARED | {
     *("kvstore.transport", "raft"),
 }
 STATE = MEMBER | {"kvstore.member.state"}
+STATE_LAYERS = ("apply", "auth", "lessor", "mvcc", "watch", "storage", "encoding")  # the top one first
 REPLICATION = STATE | {"kvstore.member.wal", "kvstore.member.peers", "kvstore.member.replication"}
 API = REPLICATION | {"kvstore.member.api", "kvstore.member.settings", "kvstore.member.snapshot"}
 CLIENT = SHARED | {
@@ -36,6 +40,11 @@ ALLOWED = {
     "kvstore/member": API | CLIENT | {"kvstore.member", "kvstore.etcd_db"},
     "kvstore/member/settings": MEMBER | {"kvstore.member.settings"},
     "kvstore/member/state": STATE,
+    **{
+        f"kvstore/member/state/{layer}".replace("lessor", "lessor.py"): MEMBER
+        | {f"kvstore.member.state.{lower}" for lower in (*STATE_LAYERS[number:], "meters")}
+        for number, layer in enumerate(STATE_LAYERS)
+    },
     "kvstore/member/wal": MEMBER | {"kvstore.member.wal"},
     "kvstore/member/peers": MEMBER | {"kvstore.member.peers", "kvstore.member.wal"},
     "kvstore/member/replication": REPLICATION,
@@ -68,30 +77,15 @@ ALLOWED = {
 }
 # Modules that own a clock, a thread, a socket or a disk: the pure cores may not reach them.
 IMPURE = {"asyncio", "time", "os", "socket", "ssl", "threading", "subprocess", "select", "uuid", "secrets"}
-PURE_MODULES = {  # by folder; raft/ is pure as a whole
-    "benchmarks/routed": "hops rows",
-    "kvstore/shared": "durations shares token_bucket",
-    "kvstore/client": "calls endpoints http2 replies watch_state",
-    "kvstore/member": "commands",
-    "kvstore/member/api": "rates",
-    "kvstore/member/archive": "layout tracker",
-    "kvstore/member/peers": "protocol",
-    "kvstore/member/replication": (
-        "driver large_deletions lease_expiry lease_manager log_trimming member_delays proposals reads "
-        "slow_leader state_comparison"
-    ),
-    "kvstore/member/state": "change_log deletions lessor mvcc quota_commands quotas tombstones watch_hub",
-    "kvstore/member/wal": "format raft_codec",
-    "kvstore/relay": "event_log namespace",
-    "kvstore/services/readiness": "docker docker_address docker_kinds docker_labels health stability traefik_schema",
-    "kvstore/services/routing": "balance ejection frames haproxy_plan retry shift_warnings view",
-    "kvstore/services/routing/xds": "bootstrap catalogue endpoints kinds resources stream subscriptions",
-    "kvstore/transport/tls": "certificates ciphers settings",
-    "kvstore/transport/wire": "connection sender",
-}
+# A module declares that it is pure in its docstring. raft/ is pure as a whole.
 PURE = [
     "raft",
-    *(f"{folder}/{name}.py" for folder, names in PURE_MODULES.items() for name in names.split()),
+    *(
+        str(path.relative_to(ROOT))
+        for folder in ("kvstore", "benchmarks")
+        for path in sorted((ROOT / folder).rglob("*.py"))
+        if re.search(r"\bPure\b", (re.match(r'(?s)""".*?"""', path.read_text()) or [""])[0])
+    ),
 ]
 
 
@@ -141,6 +135,37 @@ def test_cores_are_pure(core):
     assert wrong == []
 
 
+def test_the_command_line_tool_has_no_import_cycles():
+    files = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in modules("kvstore/cli")}
+    graph = {
+        module: {each for name in imports(path) for each in (name, name.rpartition(".")[0]) if each in files}
+        for module, path in files.items()
+    }
+    graphlib.TopologicalSorter(graph).prepare()  # raises CycleError
+
+
+def test_no_directory_has_more_than_25_source_files():
+    tops = ("kvstore", "raft", "tests", "benchmarks", "tools")
+    counts = Counter(path.parent for top in tops for path in modules(top))
+    assert {folder: count for folder, count in counts.items() if count > 25} == {}
+
+
+def test_shared_test_code_is_in_support():
+    """Benchmarks use only tests/support, which uses no benchmark, and nothing imports a test module."""
+    wrong = [
+        f"{path.relative_to(ROOT)} imports {name}"
+        for top, forbidden in (
+            ("tests", r"tests\..*\.test_"),
+            ("tests/support", r"benchmarks\."),
+            ("benchmarks", r"tests\.(?!support\.)"),
+        )
+        for path in modules(top)
+        for name in imports(path)
+        if re.match(forbidden, name)
+    ]
+    assert wrong == []
+
+
 def exists(name):
     """Whether there is such a module, or such a name in one."""
     path = ROOT / name.replace(".", "/")
@@ -161,7 +186,7 @@ def test_tests_import_what_exists():
         for name in imports(path)
         if name.split(".")[0] in ("kvstore", "raft", "tests", "benchmarks", "tools") and not exists(name)
     ]
-    assert wrong == [], "helpers of the tests are in tests/lab"
+    assert wrong == [], "helpers of the tests are in tests/support"
 
 
 def test_raft_needs_only_the_standard_library():

@@ -1,6 +1,6 @@
 """State that one looks at in a debugger prints what matters."""
 
-from kvstore.member.state.watch_hub import Watcher
+from kvstore.member.state.watch.hub import Watcher
 from tests.unit.raft.scripted_cluster import ScriptedCluster
 from tests.unit.wire.peer import CHAT, Peer
 

@@ -41,12 +41,16 @@ class Check:
 
 
 CHECKS = {
-    "simulation": Check("schedules of raft/", "simulation.schedule.run_schedule", 20_000, 1_000_000),
-    "long_life": Check("three months of one cluster each", "simulation.long_life.run_schedule", 4, 40),
-    "whole_member": Check("schedules of members", "whole_member.schedule.run_schedule", 1_000, 50_000),
-    "soak": Check("a day of members, each with one kind of fault", "whole_member.soak.run_schedule", 14, 14),
-    "crash": Check("power cuts at each step of a log's life", "crash.power_cuts.cut_everywhere", 10, 200),
-    "mutants": Check("seeded bugs", "mutants.search.find", 116, 116, is_fixed=True),
+    "simulation": Check("schedules of raft/", "simulation.raft.schedule.run_schedule", 20_000, 1_000_000),
+    "long_life": Check("three months of one cluster each", "simulation.raft.long_life.run_schedule", 4, 40),
+    "whole_member": Check("schedules of members", "simulation.member.schedule.run_schedule", 1_000, 50_000),
+    "soak": Check(
+        "a day of members, each with one kind of fault", "simulation.member.soak.run_schedule", 14, 14
+    ),
+    "crash": Check(
+        "power cuts at each step of a log's life", "integration.crash.power_cuts.cut_everywhere", 10, 200
+    ),
+    "mutants": Check("seeded bugs", "simulation.mutants.search.find", 116, 116, is_fixed=True),
 }
 
 

@@ -1,5 +1,5 @@
 """docs/verification.json has the counts of all recorded runs. docs/verification.md shows their sums, and
-tests/mutants/FOUND.md those of each seeded bug."""
+tests/simulation/mutants/FOUND.md those of each seeded bug."""
 
 import datetime
 import json
@@ -11,7 +11,7 @@ from pathlib import Path
 DOCS = Path(__file__).parent.parent.parent / "docs"
 RECORD = DOCS / "verification.json"
 PAGE = DOCS / "verification.md"
-SEEDED = DOCS.parent / "tests" / "mutants" / "FOUND.md"
+SEEDED = DOCS.parent / "tests" / "simulation" / "mutants" / "FOUND.md"
 BEGIN, END = "<!-- figures: written by python -m tests.verification --record -->", "<!-- end of figures -->"
 YEAR_S = 365.25 * 86_400
 
@@ -139,7 +139,7 @@ def _known_bugs(runs):
     for server in sorted({run["counts"]["server"] for run in runs}):
         own = [run["counts"] for run in runs if run["counts"]["server"] == server]
         found = sum((Counter(counts["found"]) for counts in own), Counter())
-        # Without the numbers of etcd's issues, which stand in tests/chaos/known_bugs.py.
+        # Without the numbers of etcd's issues, which stand in tests/system/chaos/known_bugs.py.
         kinds = "; ".join(f"{kind.split(': ')[-1]} ({count})" for kind, count in found.most_common())
         lines.append(f"{server}, {sum(counts['runs'] for counts in own)} runs: {kinds or 'none'}")
     return "<br>".join(lines)
@@ -173,7 +173,7 @@ SUBJECTS = {
 
 
 def _seeded_bugs(schedules):
-    from tests.mutants.catalogue import FAMILIES, FOUND_BY_TESTS
+    from tests.simulation.mutants.catalogue import FAMILIES, FOUND_BY_TESTS
 
     lines = [
         "# Seeded bugs, and how many simulated schedules found each",

@@ -104,7 +104,7 @@ def lines(text: str, change: Callable[[str], str]) -> Iterator[str]:
             yield line
         elif mark:
             fence = mark[1]
-            # After the language stands the name of a file, or a label for tests/pages.py.
+            # After the language stands the name of a file, or a label for tests/support/pages.py.
             name = f' title="{mark[3]}"' if "." in mark[3] else ""
             yield f"{mark[1]}{mark[2]}{name}"
         else:

@@ -181,7 +181,7 @@ def _receive(connection: socket.socket, received: bytes) -> tuple[list[bytes], b
 def _check(heads: Sequence[bytes], *, is_write: bool) -> None:
     """Returns if the call has succeeded. Raises Unusual, Failed."""
     from kvstore.client.errors import from_ending, repeatable
-    from kvstore.client.replies import HeadReader
+    from kvstore.client.transport.replies import HeadReader
     from kvstore.rpc import Status
 
     reader = HeadReader()

@@ -11,8 +11,8 @@ from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import ClientError, LeaseLost
 from kvstore.client.lease import LeaseSession
 from kvstore.client.recipes.own_keys import wait_event, write_own
-from kvstore.client.repeat import until_known
 from kvstore.client.results import KeyValue
+from kvstore.client.rpc.repeat import until_known
 from kvstore.client.values import ValueClient
 from kvstore.shared.lock_keys import is_holder, key_of
 

@@ -11,8 +11,8 @@ from kvstore.client.errors import Compacted, LeaseLost
 from kvstore.client.etcd_api import EtcdClient
 from kvstore.client.recipes.leased import Leased
 from kvstore.client.recipes.own_keys import first_own, wait_event
-from kvstore.client.repeat import until_known
 from kvstore.client.results import Header, KeyValue
+from kvstore.client.rpc.repeat import until_known
 from kvstore.client.values import ValueClient
 from kvstore.shared.lock_keys import is_holder
 

@@ -11,7 +11,7 @@ from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import ClientClosed, ClientError
 from kvstore.client.recipes.view import View
-from kvstore.client.repeat import until_known
+from kvstore.client.rpc.repeat import until_known
 from kvstore.client.values import ValueClient
 
 RETRY_S = 0.5

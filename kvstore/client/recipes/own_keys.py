@@ -10,9 +10,9 @@ from typing import Literal
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import Compacted
 from kvstore.client.etcd_api import EtcdClient
-from kvstore.client.repeat import until_known
 from kvstore.client.requests import SortOrder, SortTarget
 from kvstore.client.results import KeyValue, RangeResult
+from kvstore.client.rpc.repeat import until_known
 
 
 async def first_own(

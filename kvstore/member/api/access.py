@@ -28,7 +28,7 @@ class Rule(Enum):
     OPEN = "anybody, without a name"
     USER = "any user"
     ROOT = "users with the role root"
-    REQUEST = "what the request is about decides (kvstore/member/state/authorize.py)"
+    REQUEST = "what the request is about decides (kvstore/member/state/auth/authorize.py)"
     MESSAGE = "the same for each message of a long stream: the service asks"
 
 

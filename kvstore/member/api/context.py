@@ -25,11 +25,11 @@ from kvstore.member.api.writes import PrepareDeletions, WritePipeline
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.proposals import Done
 from kvstore.member.settings.config import Config
-from kvstore.member.state.apply import Outcome
-from kvstore.member.state.auth import AuthStore
+from kvstore.member.state.apply.applier import Outcome
+from kvstore.member.state.apply.txn import LateReply
+from kvstore.member.state.auth.store import AuthStore
 from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.read_view import ReadView
-from kvstore.member.state.txn import LateReply
+from kvstore.member.state.mvcc.read_view import ReadView
 from kvstore.rpc import (
     UnaryCall,
     UnaryMethod,

@@ -24,8 +24,8 @@ from kvstore.member.api.tokens import TokenAhead, Tokens
 from kvstore.member.commands import Kind
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.reads import ReadDone
-from kvstore.member.state.auth import Access, Identity
-from kvstore.member.state.authorize import authorize
+from kvstore.member.state.auth.authorize import authorize
+from kvstore.member.state.auth.store import Access, Identity
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.internal_pb2 import AuthorizedCommand
 from kvstore.rpc import (

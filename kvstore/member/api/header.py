@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.member.state.protobuf import varint
+from kvstore.member.state.encoding.protobuf import varint
 from raft import RawNode
 
 HEADER_TAG: Final = b"\x0a"  # field 1 of every response

@@ -8,7 +8,7 @@ A hash takes tens of milliseconds by design, so requests for them are queued and
   - all unknown names share one queue, and their passwords are hashed too, so that neither the time nor the answer
     reveals which users exist;
   - queues have a maximum length, above which requests are refused.
-Pure, except for PasswordThread, which does the work.
+Only PasswordThread, which does the work, uses a thread.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 
 from kvstore import errors
-from kvstore.member.state.quotas import Quota, Quotas, shown
+from kvstore.member.state.mvcc.quotas import Quota, Quotas, shown
 from kvstore.pb.etcdserverpb_pb2 import TxnRequest
 from kvstore.shared.token_bucket import TokenBucket
 

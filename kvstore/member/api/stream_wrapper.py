@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 from kvstore import errors
 from kvstore.errors import status_of
 from kvstore.member.replication.reads import ReadDone
-from kvstore.member.state.auth import Identity
+from kvstore.member.state.auth.store import Identity
 from kvstore.rpc import Methods, StreamCall, StreamHandler, StreamMethod, StreamOpener, UnaryCall, UnaryMethod
 
 if TYPE_CHECKING:

@@ -6,7 +6,8 @@ simple   random letters and the index of the log entry that granted it to every 
 jwt      signed, so that members need not store it. Has the user, the auth revision of the login, and an expiry time.
          Expires then, or when the password changes.
 
-Both stand for an Identity (kvstore/member/state/auth.py). The replicated state decides whether that is still valid.
+Both stand for an Identity (kvstore/member/state/auth/store.py). The replicated state decides whether that is still
+valid.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 from kvstore import errors, log
-from kvstore.member.state.auth import AuthStore, Identity
+from kvstore.member.state.auth.store import AuthStore, Identity
 from kvstore.shared.durations import parse_duration
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from kvstore.member.api.rates import RateLimits
 from kvstore.member.commands import Kind
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.proposals import Done
-from kvstore.member.state.apply import Outcome
-from kvstore.member.state.deletions import Selection
+from kvstore.member.state.apply.applier import Outcome
+from kvstore.member.state.apply.deletions import Selection
 from kvstore.member.state.machine import StateMachine
 from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.shared.scheduler import Job

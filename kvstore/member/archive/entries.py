@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from kvstore.member.archive.format import BLOCK_BYTES, Corrupt
 from kvstore.member.archive.tracker import CLOCK_TOLERANCE_MS, Observation
 from kvstore.member.commands import BATCH, NOTHING, Kind, decode_commands, decode_header, encode_batch
-from kvstore.member.state.change_log import at_ms_of
+from kvstore.member.state.storage.change_log import at_ms_of
 from kvstore.member.wal.format import DecodeError, decode_records
 from raft import Entry, EntryKind
 

@@ -1,4 +1,4 @@
-"""Histories and their files, as the file names describe them. This module performs no I/O.
+"""Histories and their files, as the file names describe them. This module performs no I/O. Pure.
 
     9f3c2a7be01d4c55/                                       a history: the log of one store, under a random ID
         INDEX-REVISION-TIME-AGE.base                        a copy of the database

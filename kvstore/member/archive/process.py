@@ -32,10 +32,10 @@ from kvstore.member.archive.repository import Repository
 from kvstore.member.archive.stores import StoreFailed, open_store
 from kvstore.member.archive.tracker import Observation
 from kvstore.member.archive.writer import Environment, Session, Task, Writer
-from kvstore.member.state import snapshot, tables
-from kvstore.member.state.checksums import check_database
-from kvstore.member.state.reader import Reader
-from kvstore.member.state.storage_process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.encoding.checksums import check_database
+from kvstore.member.state.storage import snapshot, tables
+from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.storage.reader import Reader
 
 LOG_DELAY_S: Final = 0.05
 """The time to wait for an applied entry to reach the leader's own write-ahead log."""
@@ -204,6 +204,9 @@ class Archiver:
 
 
 def main() -> None:
+    if len(sys.argv) > 1:  # Only a member that writes archive format 1 passes arguments.
+        print(json.dumps({"problem": "kvstore was upgraded; restart this member to resume archiving"}))
+        sys.exit(1)
     for number in (signal.SIGINT, signal.SIGTERM):  # The member ends this process by closing its input.
         signal.signal(number, signal.SIG_IGN)
     os.nice(NICENESS)

@@ -20,7 +20,7 @@ from urllib.parse import unquote, urlsplit
 
 from kvstore.member.settings.values import archive_url
 from kvstore.member.settings.values import redacted as redacted
-from kvstore.member.state.storage_process import sync_directory
+from kvstore.member.state.storage.process import sync_directory
 
 LEFTOVER_S: Final = 24 * 3600.0
 """A temporary file that has not been modified for this many seconds was left by a process that has exited."""

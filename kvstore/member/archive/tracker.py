@@ -1,4 +1,4 @@
-"""What a member knows about the archive: when it applied entries, and which of them can be restored.
+"""What a member knows about the archive: when it applied entries, and which of them can be restored. Pure.
 
 This module performs no I/O. Arguments named `now` are monotonic seconds, and `wall_ms` is Unix time in milliseconds.
 """

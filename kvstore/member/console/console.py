@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvstore.member.api.cluster import client_origins
 from kvstore.member.api.context import Context
+from kvstore.member.api.services.cluster import client_origins
 from kvstore.member.console.history import History, Sampler
 from kvstore.member.console.overview import Overview
 from kvstore.member.http.pages import CONSOLE, HTML, TEXT, Page, PageHandler, Query, Route

@@ -16,13 +16,13 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvstore import errors
-from kvstore.member.api.cluster import listed_members
 from kvstore.member.api.context import Context
 from kvstore.member.api.server_stream import ServerStream
+from kvstore.member.api.services.cluster import listed_members
 from kvstore.member.console.history import KEPT, History
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
-from kvstore.member.state.auth import Identity
+from kvstore.member.state.auth.store import Identity
 from kvstore.pb import overview_pb2 as pb
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 from kvstore.rpc import Methods, StreamCall, StreamMethod, UnaryCall

@@ -34,7 +34,7 @@ class PeerPages:
 
     async def members(self, query: Query) -> Page:
         from kvstore.etcd_db.schema import encode_member
-        from kvstore.member.api.cluster import listed_members
+        from kvstore.member.api.services.cluster import listed_members
 
         members = b",".join(map(encode_member, listed_members(self._context.machine)))
         return Page(f"[{members.decode()}]\n", content_type=JSON, headers=self._headers)

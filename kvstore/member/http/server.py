@@ -118,7 +118,7 @@ class HttpServer(LazyHttp):
         )
 
     def _member_origins(self) -> list[str]:
-        from kvstore.member.api.cluster import client_origins
+        from kvstore.member.api.services.cluster import client_origins
 
         return client_origins(self._context.machine)
 

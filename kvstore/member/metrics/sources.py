@@ -14,14 +14,14 @@ from types import SimpleNamespace
 from typing import Final
 
 from kvstore.member.api.context import Context
-from kvstore.member.api.maintenance import is_learner
-from kvstore.member.api.watch import WatchService
+from kvstore.member.api.services.maintenance import is_learner
+from kvstore.member.api.services.watch import WatchService
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.lease_manager import LeaseManager
 from kvstore.member.replication.member_changes import MemberChanges
 from kvstore.member.replication.slow_leader import SlowLeader
-from kvstore.member.state.key_ranges import prefix_range
-from kvstore.member.state.read_view import ReadView
+from kvstore.member.state.encoding.key_ranges import prefix_range
+from kvstore.member.state.mvcc.read_view import ReadView
 from kvstore.member.wal.writer import WalWriter
 from kvstore.pb.etcdserverpb_pb2 import AlarmType
 from kvstore.pb.internal_pb2 import QuotaRecord

@@ -7,14 +7,14 @@ import contextlib
 import os
 
 from kvstore.member.child_process import ChildFailed, ChildFoundCorruption, run_child
-from kvstore.member.state import file_checksum
-from kvstore.member.state.storage_process import META_BYTES
+from kvstore.member.state.storage import file_checksum
+from kvstore.member.state.storage.process import META_BYTES
 
 
 async def find_corruption(database: str, *, is_in_use: bool) -> str:
     """Returns what is wrong with a database, or "" if it is intact. Raises OSError if the check itself fails."""
     try:
-        await run_child("kvstore.member.state.check_process", database, "1" if is_in_use else "")
+        await run_child("kvstore.member.state.storage.check_process", database, "1" if is_in_use else "")
     except ChildFoundCorruption as corruption:
         return str(corruption)
     except ChildFailed as error:

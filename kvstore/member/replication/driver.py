@@ -1,4 +1,4 @@
-"""The driver of the Raft node: it writes, sends and applies what raft/ decides, in turns of the event loop.
+"""The driver of the Raft node: it writes, sends and applies what raft/ decides, in turns of the event loop. Pure.
 
     requests, peers' messages, completed disk writes ─► _turn():
         1. propose the turn's writes as one entry, here or through the leader, and start one round for its reads

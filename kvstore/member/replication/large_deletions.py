@@ -1,4 +1,5 @@
 """Has all members prepare a large deletion before it is proposed (state/deletions.py), so that no write waits for it.
+Pure.
 
     prepare() ─► its turn ─► this member and the others prepare ─► all are ready, or had time enough ─► propose()
 
@@ -16,7 +17,7 @@ from kvstore import log
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
-from kvstore.member.state.deletions import KEPT_S, Selection
+from kvstore.member.state.apply.deletions import KEPT_S, Selection
 from kvstore.pb.internal_pb2 import PrepareDeletions
 from raft import membership
 

@@ -13,8 +13,8 @@ from functools import partial
 from kvstore.member.commands import EXPIRED_GRANTS_LEVEL, Kind
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.proposals import Done
-from kvstore.member.state.apply import Outcome
-from kvstore.member.state.deletions import Selection
+from kvstore.member.state.apply.applier import Outcome
+from kvstore.member.state.apply.deletions import Selection
 from kvstore.member.state.lessor import EXPIRE_AGAIN_S
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.internal_pb2 import LeaseExpire

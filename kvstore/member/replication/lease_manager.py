@@ -1,4 +1,4 @@
-"""Runs the deadlines of leases on the leader, and renews leases. Other members forward renewals to it.
+"""Runs the deadlines of leases on the leader, and renews leases. Other members forward renewals to it. Pure.
 
     deadline passed ─► lease_expiry.py ─► LEASE_EXPIRE in the log ─► applied: lease and keys are gone, on every member
     renewal ─► read index: this member still leads ─► new deadline, in the leader's memory only
@@ -21,7 +21,7 @@ from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.lease_expiry import LeaseExpiry
 from kvstore.member.replication.proposals import Done
 from kvstore.member.replication.reads import ReadDone
-from kvstore.member.state.apply import Outcome
+from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.lessor import (
     CHECKPOINTS_BESIDE_RENEWALS,
     CHECKPOINTS_MAX,

@@ -1,5 +1,5 @@
 """Decides how far the log may be truncated: up to what the state machine has stored durably, minus a tail from which
-slightly lagging followers catch up (LogRetention), and minus what others need (FollowerNeeds)."""
+slightly lagging followers catch up (LogRetention), and minus what others need (FollowerNeeds). Pure."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from kvstore import errors, log
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
-from kvstore.member.state.apply import Outcome
+from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import ConfigContext, MemberChange, MemberChanged, MemberRecord

@@ -1,4 +1,4 @@
-"""Measures what a write waits for on this member's machine, and tells the other members.
+"""Measures what a write waits for on this member's machine, and tells the other members. Pure.
 
 All members write and apply the same entries, so the figures compare, whoever leads. What a leader does for its clients
 hardly counts: the wait for a processor is set against the time on it, an event loop may be late by a turn, and a ping

@@ -1,5 +1,5 @@
 """This member's own writes, from the client's request until applied here: they go to the leader in batches, again if
-they may be lost, and their clients get the outcome.
+they may be lost, and their clients get the outcome. Pure.
 
     outbox: one batch a turn ─► the leader, here or elsewhere ─► its log ─► applied() here ─► the waiting clients
 
@@ -34,7 +34,7 @@ from kvstore.member.commands import (
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.recovery import OlderDataDirectory
-from kvstore.member.state.apply import Outcome
+from kvstore.member.state.apply.applier import Outcome
 from raft import Entry, ProposalDropped, RawNode
 
 Done = Callable[[Outcome], None]

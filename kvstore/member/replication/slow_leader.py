@@ -1,4 +1,4 @@
-"""Transfers leadership if the leader's machine is clearly slower than another member's.
+"""Transfers leadership if the leader's machine is clearly slower than another member's. Pure.
 
 It compares the delays that all members measure (member_delays.py), up to ten times a second. A member that has handed
 over tells the others for a while that it is as slow as it was then: if it is quicker now, that may be only because

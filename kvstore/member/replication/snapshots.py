@@ -20,10 +20,10 @@ from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.database_check import check_copy
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.recovery import decode_conf
-from kvstore.member.state import file_checksum
 from kvstore.member.state.lessor import load_leases
 from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.storage_process import DAMAGE
+from kvstore.member.state.storage import file_checksum
+from kvstore.member.state.storage.process import DAMAGE
 from kvstore.pb.internal_pb2 import PeerHello
 from raft import InstallSnapshot, SnapshotMeta
 from raft.membership import EMPTY_CONF

@@ -1,4 +1,4 @@
-"""Members compare their states at the cost of one small log entry now and then. This module performs no I/O.
+"""Members compare their states at the cost of one small log entry now and then. This module performs no I/O. Pure.
 
     leader ─ COMPARE(index) ─► all members, which store their state as of exactly that entry
     member ─ STATE(index, sums) ─► leader: the checksums of its tables (state/checksums.py)
@@ -27,7 +27,7 @@ from kvstore.member.commands import NOTHING, Kind, own_command
 from kvstore.member.peers.messages import NoticeHandler, PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
-from kvstore.member.state.apply import Outcome
+from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, AlarmType
 from raft import membership

@@ -1,6 +1,6 @@
 """Compares the data of all members. The leader does so periodically; a starting member can do it before it serves.
 
-Each member computes the checksum of the same revisions (kvstore/member/state/kv_hash.py). Members that lag
+Each member computes the checksum of the same revisions (kvstore/member/state/mvcc/kv_hash.py). Members that lag
 behind, or have another compaction revision, are left out of that round. A member that differs from a quorum of voters
 gets the CORRUPT alarm, and the whole cluster rejects writes until an operator disarms it. If no quorum agrees, the
 alarm names member 0, as in etcd.
@@ -18,8 +18,8 @@ from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.state_comparison import UNKNOWN_MEMBER, judge, raise_corrupt_alarm
-from kvstore.member.state.kv_hash import KvHash, hash_versions
 from kvstore.member.state.machine import StateMachine
+from kvstore.member.state.mvcc.kv_hash import KvHash, hash_versions
 from kvstore.shared.scheduler import Job
 
 HASH_TIMEOUT_S = 30.0

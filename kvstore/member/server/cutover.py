@@ -12,7 +12,7 @@ from functools import partial
 
 from kvstore import log
 from kvstore.member.api.context import Context
-from kvstore.member.api.maintenance import change_alarm
+from kvstore.member.api.services.maintenance import change_alarm
 from kvstore.member.http.server import HttpServer
 from kvstore.member.server.successor import SuccessorFile, SuccessorStream, gateway_to
 from kvstore.pb import etcdserverpb_pb2 as pb

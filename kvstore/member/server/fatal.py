@@ -22,9 +22,9 @@ from kvstore.member.replication import repair
 from kvstore.member.replication.recovery import OlderDataDirectory
 from kvstore.member.settings.config import Config
 from kvstore.member.settings.data_dir import DataDir
-from kvstore.member.state.backend import DatabaseDamaged
-from kvstore.member.state.snapshot import BadSnapshot
-from kvstore.member.state.storage_process import DAMAGE
+from kvstore.member.state.storage.backend import DatabaseDamaged
+from kvstore.member.state.storage.process import DAMAGE
+from kvstore.member.state.storage.snapshot import BadSnapshot
 
 REMOVED_TEXT = (
     "the member has been permanently removed from the cluster, and its data directory can no longer be used. "

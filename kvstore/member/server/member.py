@@ -39,29 +39,30 @@ from kvstore.member.http.server import HttpServer
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.replication import recovery, repair
 from kvstore.member.replication.recovery import Start, StateBehindLog
-from kvstore.member.server import bootstrap, fatal
-from kvstore.member.server.allocator import tune_allocator
+from kvstore.member.server import fatal
 from kvstore.member.server.auto_compaction import AutoCompaction
 from kvstore.member.server.cutover import Cutover
-from kvstore.member.server.data_directory import Predecessor, TakeOver, has_etcd, open_directory
 from kvstore.member.server.fatal import MemberFailed
-from kvstore.member.server.first_election import wait_for_leader
 from kvstore.member.server.monitoring import Monitoring, open_call_metrics
-from kvstore.member.server.open_files import raise_limit
 from kvstore.member.server.peer_address import PeerAddress
+from kvstore.member.server.process.allocator import tune_allocator
+from kvstore.member.server.process.open_files import raise_limit
+from kvstore.member.server.process.systemd import STOPPING, Watchdog, notify
 from kvstore.member.server.publish import MemberPublisher
-from kvstore.member.server.repair_host import RepairHost
 from kvstore.member.server.replica import Replica
 from kvstore.member.server.services import bind, by_address, listen, open_tokens, token_options
-from kvstore.member.server.systemd import STOPPING, Watchdog, notify
+from kvstore.member.server.startup import bootstrap
+from kvstore.member.server.startup.data_directory import Predecessor, TakeOver, has_etcd, open_directory
+from kvstore.member.server.startup.first_election import wait_for_leader
+from kvstore.member.server.startup.repair_host import RepairHost
 from kvstore.member.server.weekly_check import WeeklyCheck
 from kvstore.member.settings.config import Config, ConfigError
 from kvstore.member.settings.data_dir import DataDir, DataDirError, warn_about_nested_data
 from kvstore.member.settings.memory import available_bytes
-from kvstore.member.state.backend import DATABASE, StorageFailed
-from kvstore.member.state.change_log import ChangeLogLimits
 from kvstore.member.state.machine import MAP_BYTES, StateMachine, is_corrupt, stored_conf
-from kvstore.member.state.snapshot import BadSnapshot
+from kvstore.member.state.storage.backend import DATABASE, StorageFailed
+from kvstore.member.state.storage.change_log import ChangeLogLimits
+from kvstore.member.state.storage.snapshot import BadSnapshot
 from kvstore.member.wal.disk import Disk, RealDisk
 from kvstore.member.wal.log import Wal, WalError, WalMetadata
 from kvstore.pb.etcdserverpb_pb2 import CompactionRequest, Member

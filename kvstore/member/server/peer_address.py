@@ -15,7 +15,7 @@ from kvstore.member.commands import Kind
 from kvstore.member.replication.driver import Driver
 from kvstore.member.server.fatal import call_or_fail
 from kvstore.member.settings.config import Config
-from kvstore.member.state.apply import Outcome
+from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdserverpb_pb2 import Member
 

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from kvstore import log
 from kvstore.member.commands import LEVEL, Kind
 from kvstore.member.replication.driver import Driver
-from kvstore.member.server.systemd import READY, notify
+from kvstore.member.server.process.systemd import READY, notify
 from kvstore.member.settings.config import Config
-from kvstore.member.state.apply import Outcome
+from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.wal.log import WalMetadata
 from kvstore.pb.etcdserverpb_pb2 import Member

@@ -24,18 +24,18 @@ from kvstore.member.replication.leaderless import LeaderlessWarning
 from kvstore.member.replication.recovery import OlderDataDirectory, Start
 from kvstore.member.replication.snapshots import SnapshotExchange
 from kvstore.member.server import fatal
-from kvstore.member.server.bootstrap import flag_peer_urls, peer_urls
 from kvstore.member.server.corruption_check import collect_hashes
 from kvstore.member.server.fatal import bootstrapped_text, fail_on_error, fail_with
 from kvstore.member.server.peer_handshake import PeerHandshake
+from kvstore.member.server.process.thread_times import thread_times
 from kvstore.member.server.publish import MemberPublisher
-from kvstore.member.server.repair_host import save_members
-from kvstore.member.server.thread_times import thread_times
+from kvstore.member.server.startup.bootstrap import flag_peer_urls, peer_urls
+from kvstore.member.server.startup.repair_host import save_members
 from kvstore.member.settings.config import Config
 from kvstore.member.settings.data_dir import DataDir
 from kvstore.member.settings.memory import available_bytes
-from kvstore.member.state.kv_hash import KvHash
 from kvstore.member.state.machine import StateMachine
+from kvstore.member.state.mvcc.kv_hash import KvHash
 from kvstore.member.wal.disk import RealDisk
 from kvstore.member.wal.log import Wal
 from kvstore.member.wal.writer import WalWriter

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from kvstore import log
 from kvstore.member.commands import Kind, own_command
 from kvstore.member.replication.driver import Driver
-from kvstore.member.state.apply import Outcome
+from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, AlarmType
 

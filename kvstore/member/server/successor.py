@@ -21,7 +21,7 @@ from kvstore.rpc import Status, StreamCall
 
 if TYPE_CHECKING:
     from kvstore.client.endpoints import Endpoint
-    from kvstore.client.tcp_gateway import Gateway
+    from kvstore.client.transport.tcp_gateway import Gateway
 
 RELAYED_BYTES_MAX = 1 << 20
 """The most bytes that one RPC relays in both directions together. A TLS handshake and a request need a few
@@ -50,7 +50,7 @@ class SuccessorFile:
 
 
 def gateway_to(endpoints: Sequence[Endpoint]) -> Gateway:
-    from kvstore.client.tcp_gateway import Gateway
+    from kvstore.client.transport.tcp_gateway import Gateway
 
     targets = [endpoint.target.rpartition(":") for endpoint in endpoints]
     return Gateway([(host.strip("[]"), int(port)) for host, _, port in targets], retry_delay_s=0.0)

@@ -1,4 +1,4 @@
-"""Traces every put: writes a timestamp for each step to a file, for `python -m benchmarks.hops`.
+"""Traces every put: writes a timestamp for each step to a file, for `python -m benchmarks.cases.hops`.
 
     KVSTORE_TRACE=FILE kvstore …        or an existing folder: the file is then FOLDER/NAME.trace for the member NAME
 
@@ -33,11 +33,11 @@ from functools import partial
 from time import monotonic_ns
 from typing import Any, TextIO
 
-from kvstore.member.api.watch import Watch
+from kvstore.member.api.services.watch import Watch
 from kvstore.member.commands import Kind, decode_header
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.proposals import Done
-from kvstore.member.state.apply import Outcome
+from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.wal.writer import WalWriter
 from kvstore.transport.wire.connection import Connection
 from kvstore.transport.wire.protocol import WireProtocol

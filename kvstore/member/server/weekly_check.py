@@ -7,6 +7,7 @@ per GiB.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from typing import Final
 
@@ -50,3 +51,11 @@ class WeeklyCheck:
             self._on_damage(f"{self._database}: {reason}")
         else:
             log.info("the check of the database found no corruption")
+
+
+def main() -> None:
+    """A member that was started before an upgrade launches its check from here. argv: the database."""
+    from kvstore.member.state.storage import check_process
+
+    sys.argv.append("1")
+    check_process.main()

@@ -20,10 +20,8 @@ from kvstore.etcd_db import schema
 from kvstore.etcd_db.pages import ELEMENT_BYTES, HEADER
 from kvstore.etcd_db.writer import Layout, Run
 from kvstore.member.snapshot import users
-from kvstore.member.state import tables
 from kvstore.member.state.cluster import Cluster
-from kvstore.member.state.reader import Reader
-from kvstore.member.state.records import (
+from kvstore.member.state.encoding.records import (
     FLAGS_AT,
     KV_AT,
     LEASES,
@@ -36,6 +34,8 @@ from kvstore.member.state.records import (
     key_of,
     version_at,
 )
+from kvstore.member.state.storage import tables
+from kvstore.member.state.storage.reader import Reader
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember
 from kvstore.pb.internal_pb2 import LeaseRecord, MemberRecord, QuotaRecord
 from kvstore.pb.leasepb_pb2 import Lease

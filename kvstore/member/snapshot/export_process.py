@@ -23,8 +23,8 @@ from kvstore.etcd_db.status import hash_of
 from kvstore.member.child_exit import exit_with
 from kvstore.member.snapshot.export_etcd import History, buckets, layout
 from kvstore.member.snapshot.spool import NUMBER, SpoolWriter
-from kvstore.member.state.reader import Reader
-from kvstore.member.state.storage_process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.storage.reader import Reader
 
 TIMEOUT_S = 1800.0
 NICENESS = 5

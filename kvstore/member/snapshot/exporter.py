@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from kvstore.member.child_process import ChildFailed, ChildFoundCorruption, ChildProcess
 from kvstore.member.large_files import free
 from kvstore.member.snapshot.spool import BLOCK_BYTES, NUMBER, PLACE, SpoolReader
-from kvstore.member.state.backend import DATABASE
+from kvstore.member.state.storage.backend import DATABASE
 
 _KEEP_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(64 << 20)}
 """For glibc: a freed block is used again. By default its memory is returned, and mapped anew for the next one, which

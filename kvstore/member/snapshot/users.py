@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 
 from kvstore.etcd_db import schema
 from kvstore.etcd_db.pages import BadDatabase
-from kvstore.member.state.auth import STATE, STATE_KEY, AuthStore, role_place, user_place
-from kvstore.member.state.reader import Reader
-from kvstore.member.state.records import AUTH
+from kvstore.member.state.auth.store import STATE, STATE_KEY, AuthStore, role_place, user_place
+from kvstore.member.state.encoding.records import AUTH
+from kvstore.member.state.storage.reader import Reader
 from kvstore.pb.authpb_pb2 import Role, User
 from kvstore.pb.internal_pb2 import UserRecord
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from kvstore.member.state.records import MEMBERS, META
-from kvstore.member.state.tables import CONF_KEY, ID, REMOVED_PREFIX, Tables, removed_key
-from kvstore.member.state.write_buffer import MemTable
+from kvstore.member.state.encoding.records import MEMBERS, META
+from kvstore.member.state.storage.tables import CONF_KEY, ID, REMOVED_PREFIX, Tables, removed_key
+from kvstore.member.state.storage.write_buffer import MemTable
 from kvstore.pb.internal_pb2 import MemberRecord
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvstore.member.state.compaction import RECORD_BYTES, SLICE_EVERY_S, Compaction, CompactionRate
-from kvstore.member.state.mvcc import Keyspace
-from kvstore.member.state.storage import Storage
-from kvstore.member.state.write_buffer import JITTER_MIN
+from kvstore.member.state.mvcc.compaction import RECORD_BYTES, SLICE_EVERY_S, Compaction, CompactionRate
+from kvstore.member.state.mvcc.keyspace import Keyspace
+from kvstore.member.state.storage.flusher import Storage
+from kvstore.member.state.storage.write_buffer import JITTER_MIN
 
 CallLater = Callable[[float, Callable[[], None]], object]
 

@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore import errors
-from kvstore.member.state.records import LEASE_KEYS, LEASES
-from kvstore.member.state.tables import ID, Tables
+from kvstore.member.state.encoding.records import LEASE_KEYS, LEASES
+from kvstore.member.state.storage.tables import ID, Tables
 from kvstore.pb.internal_pb2 import LeaseRecord
 from kvstore.shared.scheduler import Budget, Job, Scheduler, blocking_scheduler
 from kvstore.shared.sorting import Sorted

@@ -21,27 +21,36 @@ from typing import Final
 import lmdb
 
 from kvstore.member.commands import ETCD_ORIGIN, READ_ONLY_LEVEL, UnknownState, decode_commands, decode_header
-from kvstore.member.state import file_checksum, ranges, snapshot, tables, txn
-from kvstore.member.state.apply import Applier, Outcome
-from kvstore.member.state.auth import AuthStore
-from kvstore.member.state.backend import DATABASE, BackendOptions, CallSoon, Failed, OpenBackend, open_backend
-from kvstore.member.state.change_log import ChangeLogLimits
+from kvstore.member.state.apply import txn
+from kvstore.member.state.apply.applier import Applier, Outcome
+from kvstore.member.state.apply.deletions import Deletions
+from kvstore.member.state.auth.store import AuthStore
 from kvstore.member.state.cluster import Cluster
-from kvstore.member.state.compaction import Compaction
-from kvstore.member.state.deletions import Deletions
+from kvstore.member.state.encoding.records import ALARMS, META, QUOTAS
 from kvstore.member.state.housekeeping import CallLater, Housekeeping
-from kvstore.member.state.kv_hash import KvHash, hash_versions
 from kvstore.member.state.lessor import Lessor, load_leases
 from kvstore.member.state.meters import StateMeter
-from kvstore.member.state.mvcc import Deleted, Keyspace
-from kvstore.member.state.quotas import Quotas
-from kvstore.member.state.read_view import ReadView
-from kvstore.member.state.records import ALARMS, META, QUOTAS
-from kvstore.member.state.space import Space
-from kvstore.member.state.storage import Replacement, Storage
-from kvstore.member.state.storage_process import META_BYTES
-from kvstore.member.state.watch_hub import LargeDeletion, WatchHub
-from kvstore.member.state.write_buffer import FLUSH_BYTES, MemTable
+from kvstore.member.state.mvcc import ranges
+from kvstore.member.state.mvcc.compaction import Compaction
+from kvstore.member.state.mvcc.keyspace import Deleted, Keyspace
+from kvstore.member.state.mvcc.kv_hash import KvHash, hash_versions
+from kvstore.member.state.mvcc.quotas import Quotas
+from kvstore.member.state.mvcc.read_view import ReadView
+from kvstore.member.state.storage import file_checksum, snapshot, tables
+from kvstore.member.state.storage.backend import (
+    DATABASE,
+    BackendOptions,
+    CallSoon,
+    Failed,
+    OpenBackend,
+    open_backend,
+)
+from kvstore.member.state.storage.change_log import ChangeLogLimits
+from kvstore.member.state.storage.flusher import Replacement, Storage
+from kvstore.member.state.storage.process import META_BYTES
+from kvstore.member.state.storage.space import Space
+from kvstore.member.state.storage.write_buffer import FLUSH_BYTES, MemTable
+from kvstore.member.state.watch.hub import LargeDeletion, WatchHub
 from kvstore.pb.etcdserverpb_pb2 import AlarmType, RangeRequest, TxnRequest
 from kvstore.pb.internal_pb2 import MemberRecord
 from kvstore.shared.memory_budget import MemoryBudget

@@ -26,7 +26,7 @@ class StateMeter:
         self.deletes = 0
         self.ranges = 0
         self.txns = 0
-        self.response_bytes = 0  # memory that range responses have taken, in total (api/fair_queue.py)
+        self.response_bytes = 0  # memory that range responses have taken, in total (api/long_calls.py)
         self.leases_granted = 0
         self.leases_revoked = 0
         self.lease_ttl_s = Histogram(LEASE_TTL_SECONDS)

@@ -1,4 +1,4 @@
-"""Encoding and decoding of raft messages: one struct for each kind, followed by entry data as it is.
+"""Encoding and decoding of raft messages: one struct for each kind, followed by entry data as it is. Pure.
 
     message := kind u8 | term u64 | fields of that kind                                   (big-endian)
     AppendEntries ends with: (term u64 | entry kind u8 | length u32 | data) * count

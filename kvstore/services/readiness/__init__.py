@@ -5,19 +5,14 @@ kvstore/shared/instance.py describes an instance, its key and its value.
     Plan ─► Announcer ── want() ─► Registration ── hold() ─► StreamRegistration, or with etcd LeaseRegistration ─► store
               └─ keep_checking() ─► Probe
 
-Ways to announce: each makes Plans
+Sources of Plans
   announcer.py         one instance, with its command: `kvctl announce`
-  announcer_pool.py    many, for the two below
-  service_folder.py    the files of a folder; service_file.py reads one, consul_file.py Consul's, hcl_file.py HCL
-  docker_announcer.py  the containers of an engine; docker_engine.py follows it, docker.py decides, docker_labels.py
-                       reads labels, docker_kinds.py recognizes containers that do not serve, docker_address.py
-                       chooses addresses, docker_handover.py continues from an earlier announcer
+  announcer_pool.py    many instances, for the two packages below
+  files/               the service files of a directory, in our format or Consul's
+  docker/              the containers of a Docker engine
 
-Checks
-  check_loop.py        repeats a check, and reports changes
-  health.py            decides from the results whether the instance is ready
-  probes.py            makes the probe for the text of a check; network_probe.py, http_probe.py, grpc_probe.py and
-                       notify.py have some of them
+Health checks
+  checks/              the probes, the loop that repeats them, and the decision whether an instance is ready
 
 Registration
   registration.py      keeps an instance up to date in the store

@@ -17,10 +17,10 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from kvstore.services.readiness.check_loop import keep_checking
-from kvstore.services.readiness.health import CheckPolicy
-from kvstore.services.readiness.probe import InvalidCheck, Probe, public_text
-from kvstore.services.readiness.probes import is_at_address, make_probe
+from kvstore.services.readiness.checks.check_loop import keep_checking
+from kvstore.services.readiness.checks.health import CheckPolicy
+from kvstore.services.readiness.checks.probe import InvalidCheck, Probe, public_text
+from kvstore.services.readiness.checks.probes import is_at_address, make_probe
 from kvstore.services.readiness.process import Child, Children
 from kvstore.services.readiness.service_manager import ServiceManager
 from kvstore.services.readiness.shutdown import Shutdown

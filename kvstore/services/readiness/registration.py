@@ -16,7 +16,7 @@ from collections.abc import Callable
 from kvstore.client import Client
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import PermissionDenied, Unimplemented
-from kvstore.client.methods import MEMBER_LIST
+from kvstore.client.rpc.methods import MEMBER_LIST
 from kvstore.pb.etcdserverpb_pb2 import MemberListRequest
 from kvstore.services.readiness.leased import LeaseRegistration
 from kvstore.services.readiness.own_address import own_host

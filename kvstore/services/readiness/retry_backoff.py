@@ -20,8 +20,8 @@ log = logging.getLogger(__name__)
 def store_backoff(ttl_s: float = 0.0) -> Backoff:
     """Returns the backoff for requests to the store, given the TTL of what would expire meanwhile.
 
-    The store grants long TTLs if very many hosts depend on it (kvstore/member/api/readiness.py). Those hosts then have
-    time to spread their attempts, and do not flood a store that has just recovered.
+    The store grants long TTLs if very many hosts depend on it (kvstore/member/api/services/readiness.py). Those hosts
+    then have time to spread their attempts, and do not flood a store that has just recovered.
     """
     return Backoff(FIRST_PAUSE_S, max(MAX_PAUSE_S, min(ttl_s / 10, MAX_PAUSE_OF_MANY_S)))
 

@@ -18,8 +18,8 @@ from typing import Any
 from kvstore.client import Client, ClientError
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ConnectionLost, InstanceTaken, LeaseNotFound, RequestTimeout, Unimplemented
-from kvstore.client.methods import ANNOUNCE
-from kvstore.client.stream import Stream
+from kvstore.client.rpc.methods import ANNOUNCE
+from kvstore.client.transport.stream import Stream
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse, KeepAlive, Withdraw
 from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.services.readiness.taken_names import FreeName, SharedName, name_taken_error, until_free

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from kvstore.client import Client, ClientError
 from kvstore.client.errors import Compacted, ConnectionLost, RequestTimeout, Unreachable
 from kvstore.client.watch import Watch
+from kvstore.services.readiness.checks.stability import Stability
 from kvstore.services.readiness.retry_backoff import store_backoff
-from kvstore.services.readiness.stability import Stability
 from kvstore.shared.instance_table import InstanceTable, Item
 
 CONFIRM_INTERVAL_S = 0.2

@@ -7,21 +7,8 @@ The set of instances
   proxy_updater.py     Update, and the base class of what keeps another program up to date
   host_names.py        resolves host names, for proxies that accept only IP addresses
 
-The builtin proxy
-  builtin.py           handles requests
-  balance.py           pure: load balancing
-  ejection.py          pure: outlier detection
-  retry.py             pure: which failed requests are retried, and the retry budget
-  upstreams.py         connections to instances
-  exchange.py          forwards one request and its answer
-  headers.py           the headers that are changed
-  tunnel.py            forwards a websocket
-  frames.py            pure: boundaries of websocket frames
-  listener.py          the port, and graceful shutdown
-  certificates.py      TLS certificates that are reloaded when their files change
-  status.py            status page and metrics
-
-Other proxies
+Proxies
+  builtin/             the built-in HTTP proxy; proxy.py handles requests
   haproxy.py           HAProxy, through its runtime API
     haproxy_plan.py    pure: the commands that lead from HAProxy's state to the wanted one
     haproxy_socket.py  sends commands to HAProxy

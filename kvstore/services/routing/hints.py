@@ -1,5 +1,5 @@
 """Receives hints from the store: announcements and withdrawals that are not in its log yet
-(kvstore/member/api/hints.py).
+(kvstore/member/api/services/hints.py).
 
 With hints a proxy knows of a change before a majority of the members has written it to disk. Without them, as with etcd
 or a member that no instance is announced through, the proxy learns of it from the watch, a little later.
@@ -14,8 +14,8 @@ from collections.abc import Callable
 
 from kvstore.client import Client, ClientError
 from kvstore.client.errors import Unimplemented
-from kvstore.client.methods import HINTS
 from kvstore.client.requests import prefix_end
+from kvstore.client.rpc.methods import HINTS
 from kvstore.pb.readiness_pb2 import Hint, HintsRequest
 
 DIAL_TIMEOUT_S = 2.0

@@ -18,7 +18,7 @@ from typing import Final
 
 from kvstore.client import Client
 from kvstore.client.errors import PermissionDenied, Unimplemented
-from kvstore.client.methods import Method
+from kvstore.client.rpc.methods import Method
 from kvstore.pb.overview_pb2 import RoutedInstance, RoutedRequest, RoutedResponse
 from kvstore.services.routing.proxy_updater import Update
 from kvstore.shared.instance import Instance

@@ -8,8 +8,8 @@ A step is one batch of watch events, or a list taken because the watch could not
 Instances that vanish one step after another are dropped at once, and so is a single last one. An instance that was set
 to draining or failed has not vanished, and neither has one that asked to be withdrawn.
 
-Hints. An announcement or withdrawal counts as soon as a member has received it (kvstore/member/api/hints.py), until a
-later event for its key confirms or replaces it, and for HINT_TTL_S at most.
+Hints. An announcement or withdrawal counts as soon as a member has received it (kvstore/member/api/services/hints.py),
+until a later event for its key confirms or replaces it, and for HINT_TTL_S at most.
 """
 
 from __future__ import annotations

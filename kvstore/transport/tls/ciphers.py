@@ -1,4 +1,4 @@
-"""Translates Go's names of cipher suites, which etcd's --cipher-suites takes, to OpenSSL's."""
+"""Translates Go's names of cipher suites, which etcd's --cipher-suites takes, to OpenSSL's. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
 """The server side of one HTTP/2 connection as a state machine: bytes in, handler calls and bytes out. No I/O, no clock.
+Pure.
 
 receive(data, now) parses whole frames and calls services directly. Their replies collect in the `sender`'s output until
 the protocol takes it, so there is one write for each event-loop iteration. Flow control is exact in both directions, on

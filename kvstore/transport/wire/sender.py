@@ -1,5 +1,5 @@
 """The sending half of a connection: calls (Stream), and how their replies become frames on `output`, as far as the
-flow-control windows and the socket allow. The rest is queued. No I/O, no clock.
+flow-control windows and the socket allow. The rest is queued. No I/O, no clock. Pure.
 
 Invariants:
   1. Data on `output` fitted the connection's and the stream's window when it was added.

@@ -6,16 +6,16 @@ from typing import Literal
 
 from kvstore.member.api.access import RULES
 from kvstore.member.api.context import Context, simple_tokens
-from kvstore.member.api.lease import LeaseService
-from kvstore.member.api.readiness import ReadinessService
-from kvstore.member.api.watch import WatchService
+from kvstore.member.api.services.lease import LeaseService
+from kvstore.member.api.services.readiness import ReadinessService
+from kvstore.member.api.services.watch import WatchService
 from kvstore.member.commands import Kind, encode_batch
 from kvstore.member.settings.config import load
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission
 from kvstore.pb.internal_pb2 import TokenGrant
 from kvstore.rpc import StreamMethod, UnaryMethod
-from tests.fakes import FakeCall
+from tests.support.fakes import FakeCall
 from tests.unit.state.harness import Replica
 
 User = Literal["nobody", "root", "reader", "writer", "both", "idle", "forged"]

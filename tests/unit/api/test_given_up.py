@@ -5,13 +5,13 @@ from random import Random
 import pytest
 
 from kvstore import errors
-from kvstore.member.api.auth import AuthService
-from kvstore.member.api.cluster import ClusterService
-from kvstore.member.api.election import ElectionService
-from kvstore.member.api.kv import KvService
-from kvstore.member.api.lease import LeaseService
-from kvstore.member.api.lock_queue import LockService
 from kvstore.member.api.passwords import Passwords
+from kvstore.member.api.services.auth import AuthService
+from kvstore.member.api.services.cluster import ClusterService
+from kvstore.member.api.services.election import ElectionService
+from kvstore.member.api.services.kv import KvService
+from kvstore.member.api.services.lease import LeaseService
+from kvstore.member.api.services.lock_queue import LockService
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb import v3electionpb_pb2 as election
 from kvstore.pb import v3lockpb_pb2 as lock

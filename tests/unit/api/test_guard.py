@@ -12,7 +12,7 @@ from kvstore.pb import v3electionpb_pb2 as election
 from kvstore.pb.internal_pb2 import AuthorizedCommand, MemberRecord
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse, KeepAlive
 from kvstore.rpc import Status
-from tests.fakes import FakeCall
+from tests.support.fakes import FakeCall
 from tests.unit.api.harness import ApiHarness
 
 RANGE, WATCH = "/etcdserverpb.KV/Range", "/etcdserverpb.Watch/Watch"

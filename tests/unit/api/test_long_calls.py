@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 from kvstore.member.api.long_calls import STARTED_MAX, LongCalls
-from tests.fakes import FakeCall
-from tests.lab.fixtures.scheduler import Bench, ended
+from tests.support.fakes import FakeCall
+from tests.support.fixtures.scheduler import Bench, ended
 
 
 class Calls(Bench):

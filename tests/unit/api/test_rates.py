@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.errors import PrefixQuotaExceeded
 from kvstore.member.api.rates import RateLimits, txn_keys
-from kvstore.member.state.quotas import Quota, Quotas
+from kvstore.member.state.mvcc.quotas import Quota, Quotas
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 

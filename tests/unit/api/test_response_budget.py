@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore import errors
-from kvstore.member.api.kv import KvService
+from kvstore.member.api.services.kv import KvService
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Status
 from tests.unit.api.harness import Serving, ask

@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives.serialization import (
 
 from kvstore import errors
 from kvstore.member.api.tokens import METHODS, SimpleTokens, TokenAhead, TokenOptions, open_jwt, parse_options
-from kvstore.member.state.auth import AuthStore, Identity
+from kvstore.member.state.auth.store import AuthStore, Identity
 from kvstore.pb.internal_pb2 import UserRecord
-from tests.certificates import Authority
+from tests.support.certificates import Authority
 
 WHO = Identity("u", 3)
 SECRET = b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"

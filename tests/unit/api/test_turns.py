@@ -5,13 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.member.api.kv import KvService
-from kvstore.member.api.lease import LeaseService
-from kvstore.member.api.maintenance import MaintenanceService
-from kvstore.member.api.quota import QuotaService
+from kvstore.member.api.services.kv import KvService
+from kvstore.member.api.services.lease import LeaseService
+from kvstore.member.api.services.maintenance import MaintenanceService
+from kvstore.member.api.services.quota import QuotaService
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.quota_pb2 import QuotaSetRequest
-from tests.fakes import FakeCall
+from tests.support.fakes import FakeCall
 from tests.unit.api.harness import Serving
 from tests.unit.state.harness import Replica, tiny
 

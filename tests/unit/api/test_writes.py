@@ -7,10 +7,10 @@ import pytest
 from kvstore import errors
 from kvstore.member.api.writes import WINDOW_COST, WritePipeline
 from kvstore.member.commands import Kind
-from kvstore.member.state.auth import AuthStore
-from kvstore.member.state.quotas import Quotas
-from kvstore.member.state.space import Space
-from tests.fakes import FakeCall
+from kvstore.member.state.auth.store import AuthStore
+from kvstore.member.state.mvcc.quotas import Quotas
+from kvstore.member.state.storage.space import Space
+from tests.support.fakes import FakeCall
 
 COST = WINDOW_COST // 3
 

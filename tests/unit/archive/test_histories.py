@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.member.archive.layout import MERGE_BYTES, MERGE_COUNT, Base, Segment, histories, merged, name_of
 from kvstore.member.archive.retention import expired_files
-from tests.depth import scaled
+from tests.support.depth import scaled
 
 ID = "0123456789abcdef"
 

@@ -5,7 +5,7 @@ import pytest
 from kvstore.backup import archive_replay, archive_time, point_in_time
 from kvstore.member.archive import entries, format, lineage, maintenance, retention
 from kvstore.member.archive.repository import Repository
-from tests.depth import scaled
+from tests.support.depth import scaled
 from tests.unit.archive.life_cycle import run
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.member.archive.log_tail import LogGap, LogTail
 from raft import ConfState, SnapshotMeta
-from tests.lab.fixtures.archived_log import Log
+from tests.support.fixtures.archived_log import Log
 
 
 @pytest.fixture

@@ -10,10 +10,10 @@ import pytest
 
 from kvstore.member.archive import s3
 from kvstore.member.archive.stores import NotFound, StoreFailed, open_store
-from tests.certificates import Authority
-from tests.depth import scaled
-from tests.lab.buckets import fake_credentials, running_bucket_server
-from tests.lab.fake_s3 import Cut, FakeS3, Reject, Slow
+from tests.support.buckets import fake_credentials, running_bucket_server
+from tests.support.certificates import Authority
+from tests.support.depth import scaled
+from tests.support.fake_s3 import Cut, FakeS3, Reject, Slow
 
 HISTORY = "9f3c2a7be01d4c55"
 PATH = f"{HISTORY}/file"

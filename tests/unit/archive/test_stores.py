@@ -14,9 +14,9 @@ import pytest
 
 from kvstore.member.archive import s3
 from kvstore.member.archive.stores import NotFound, StoreFailed, open_store, redacted
-from tests.depth import scaled
-from tests.lab.buckets import fake_credentials
-from tests.lab.fake_s3 import FakeS3
+from tests.support.buckets import fake_credentials
+from tests.support.depth import scaled
+from tests.support.fake_s3 import FakeS3
 
 HISTORY = "9f3c2a7be01d4c55"
 PATH = f"{HISTORY}/file"

@@ -26,7 +26,7 @@ from kvstore.member.settings.data_dir import DataDir
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, RangeResponse
 from kvstore.shared.author import NOBODY
 from raft import Entry, HardState, SnapshotMeta
-from tests.lab.fixtures.archived_log import Log
+from tests.support.fixtures.archived_log import Log
 from tests.unit.backup.round_trip import settings_for
 from tests.unit.state.harness import open_machine
 from tests.unit.wal.reference_run import CONF, batch_of

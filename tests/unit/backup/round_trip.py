@@ -8,7 +8,7 @@ from kvstore.backup.restore import Choices, configuration, restore
 from kvstore.etcd_db.status import verify_digest
 from kvstore.member.snapshot.export_process import run, save
 from kvstore.member.snapshot.spool import NUMBER
-from kvstore.member.state.backend import DATABASE
+from kvstore.member.state.storage.backend import DATABASE
 from tests.unit.state.harness import MAP_BYTES, open_machine
 
 UNCHANGED = Choices(bump_revisions=0, mark_compacted=False, skip_hash_check=True)

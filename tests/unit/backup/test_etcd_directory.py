@@ -8,7 +8,7 @@ import pytest
 from kvstore.backup.etcd_directory import SAVED, open_beside
 from kvstore.member.server.fatal import MemberFailed, StartAnew
 from kvstore.member.settings.config import load
-from tests.lab.fixtures.etcd_directory import ADD, REMOVE, change, database
+from tests.support.fixtures.etcd_directory import ADD, REMOVE, change, database
 from tests.unit.etcd_db.etcd_log import Writer
 
 

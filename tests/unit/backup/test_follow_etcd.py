@@ -23,8 +23,8 @@ from raft import AppendEntries, Config, RawNode, SnapshotMeta
 from raft import Entry as RaftEntry
 from raft import HardState as RaftState
 from raft.membership import initial
-from tests.lab.fixtures.etcd_directory import ADD, change, database
-from tests.lab.waiting import until
+from tests.support.fixtures.etcd_directory import ADD, change, database
+from tests.support.waiting import until
 from tests.unit.etcd_db.etcd_log import Writer
 
 MEMBERS = (7, 8, 9)

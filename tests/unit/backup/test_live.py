@@ -19,7 +19,7 @@ from kvstore.backup.migration_stores import (
     Change,
     packed,
 )
-from kvstore.cli.migrate import _summary
+from kvstore.cli.commands.backup.migrate import _summary
 from kvstore.client import AuthenticationFailed, PermissionDenied, Unreachable
 from kvstore.client.errors import may_pass
 

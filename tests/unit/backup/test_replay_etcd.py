@@ -13,7 +13,7 @@ from kvstore.pb.authpb_pb2 import Permission
 from kvstore.pb.etcdlog_pb2 import Entry, Request, RequestHeader, V2Request
 from kvstore.pb.internal_pb2 import ConfigContext
 from raft import EntryKind, membership
-from tests.lab.fixtures.etcd_directory import change
+from tests.support.fixtures.etcd_directory import change
 from tests.unit.state.harness import open_machine
 
 

@@ -13,7 +13,7 @@ from kvstore.pb.internal_pb2 import Announce, MemberRecord
 from kvstore.pb.leasepb_pb2 import Lease
 from kvstore.pb.quota_pb2 import QuotaRemoveRequest, QuotaSetRequest
 from raft import ConfState, membership
-from tests.depth import scaled
+from tests.support.depth import scaled
 from tests.unit.archive.life_cycle import random_commands
 from tests.unit.backup.round_trip import database_hash, export, restore_file
 from tests.unit.state.harness import Replica, hash_kv

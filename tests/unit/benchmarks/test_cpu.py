@@ -3,8 +3,8 @@
 import subprocess
 import sys
 
-from benchmarks.cpu import cpu_s
-from tests.lab.waiting import wait_for
+from benchmarks.cases.cpu import cpu_s
+from tests.support.waiting import wait_for
 
 PARENT = """
 import subprocess, sys

@@ -5,7 +5,7 @@ import threading
 import time
 from array import array
 
-from benchmarks.delayed_network import forward
+from benchmarks.harness.delayed_network import forward
 
 DELAY_S = 0.02
 

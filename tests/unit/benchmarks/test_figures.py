@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 from hpack import Decoder
 
-from benchmarks import report
-from benchmarks.figures import Figure, percentile
-from benchmarks.raw_client import _text
-from benchmarks.smoke import regressions
+from benchmarks.cases.smoke import regressions
+from benchmarks.harness.raw_client import _text
+from benchmarks.reports import report
+from benchmarks.reports.figures import Figure, percentile
 
 FASTER = Figure(
     "put", "rate", "/s", {"kvstore": [30.0, 20.0, 40.0], "etcd": [10.0, 10.0, 20.0]}, 1.0, 2.5, 4.0

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.memory import total_memory
+from benchmarks.cases.memory import total_memory
 
 LIBRARY = """\
 7f0000000000-7f0000100000 r-xp 00000000 fe:00 1234    /usr/lib/libone.so

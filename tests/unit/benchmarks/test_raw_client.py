@@ -1,7 +1,7 @@
 """The benchmarks' own client keeps HTTP/2's rules, however long it runs."""
 
-from benchmarks import raw_client
-from benchmarks.raw_client import RawConnection
+from benchmarks.harness import raw_client
+from benchmarks.harness.raw_client import RawConnection
 from kvstore.transport.wire import frames as h2
 
 

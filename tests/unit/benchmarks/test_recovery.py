@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.recovery import CALM_WINDOWS, WINDOW_S, Sample, recovered
+from benchmarks.reports.recovery import CALM_WINDOWS, WINDOW_S, Sample, recovered
 
 KILLED = 100.0
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import ready_to_routed
-from benchmarks.routed import hops, tables
-from benchmarks.routed.rows import Spread, counted, timed
+from benchmarks.cases import ready_to_routed
+from benchmarks.cases.routed import hops, tables
+from benchmarks.cases.routed.rows import Spread, counted, timed
 
 ROOT = Path(__file__).parent.parent.parent.parent
 MS = 1_000_000
@@ -106,5 +106,5 @@ def test_documented_commands_are_valid():
             alone = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
             done = subprocess.run(dry, cwd=ROOT, env=alone, capture_output=True, text=True, check=True)
             words = shlex.split(done.stdout.replace("\\\n", " "))
-        assert words[1:3] == ["-m", "benchmarks.ready_to_routed"]
+        assert words[1:3] == ["-m", "benchmarks.cases.ready_to_routed"]
         ready_to_routed.parsed(words[3:])

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from benchmarks.routed.client import HttpClient, Load, until
+from benchmarks.cases.routed.client import HttpClient, Load, until
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\none"
 REFUSED = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 2\r\nConnection: close\r\n\r\nno"

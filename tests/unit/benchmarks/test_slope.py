@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from benchmarks.slope import quantile, slope
+from benchmarks.reports.slope import quantile, slope
 
 HOURS = [n / 1000 for n in range(100)]
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from benchmarks import trace
-from benchmarks.trace import combine, durations_us, read
+from benchmarks.reports import trace
+from benchmarks.reports.trace import combine, durations_us, read
 
 LEADER = """member a1
 append 5 6 110

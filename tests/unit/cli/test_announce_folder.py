@@ -2,10 +2,10 @@
 
 import pytest
 
-from kvstore.cli.announce_folder import plan_of
+from kvstore.cli.commands.announce.folder import plan_of
 from kvstore.cli.main import main
 from kvstore.cli.options import Settings
-from kvstore.services.readiness.service_file import read_services
+from kvstore.services.readiness.files.service_file import read_services
 
 SERVICE = b"""
 service: web

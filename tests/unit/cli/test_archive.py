@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from kvstore.backup.point_in_time import Moment
-from kvstore.cli.snapshot import next_path, remove_old
+from kvstore.cli.commands.backup.snapshot import next_path, remove_old
 from kvstore.member.archive.stores import Folder
 from kvstore.member.commands import Kind
 from kvstore.pb.etcdserverpb_pb2 import PutRequest
-from tests.lab.programs import run_kvctl
+from tests.support.programs import run_kvctl
 from tests.unit.archive.world import World
 
 KEY, NEW_KEY = bytes(range(32)), bytes(32)

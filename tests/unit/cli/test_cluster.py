@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.lab.programs import program_path
+from tests.support.programs import program_path
 from tests.unit.client.server import Peer, answers, serving
 
 

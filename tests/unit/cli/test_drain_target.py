@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.cli.drain_target import find_instance
+from kvstore.cli.commands.drain_target import find_instance
 from kvstore.cli.failures import CommandFailed
 from kvstore.shared.instance import Instance, drain_key, drain_value, encode
 

@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
-from kvstore.cli.check import PERF, judge
-from kvstore.cli.load import Load, Outcome, Schedule
+from kvstore.cli.commands.check.command import PERF, judge
+from kvstore.cli.commands.check.load import Load, Outcome, Schedule
 
 
 @pytest.mark.parametrize(

@@ -8,13 +8,13 @@ from dataclasses import replace
 import click
 import pytest
 
-from kvstore.cli import quick
 from kvstore.cli.failures import CommandFailed
+from kvstore.cli.fastpath import commands as quick
 from kvstore.cli.main import main, root
 from kvstore.cli.options import DURATIONS, NAMES, SWITCHES, Settings, from_environment
 from kvstore.cli.run import variables
 from kvstore.client import Tls
-from tests.lab.fixtures.cli_options import VERBS, parse
+from tests.support.fixtures.cli_options import VERBS, parse
 
 
 @pytest.mark.parametrize(("name", "command"), VERBS, ids=[name for name, _ in VERBS])

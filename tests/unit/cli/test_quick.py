@@ -1,15 +1,16 @@
 """kvctl's short way for usual calls, without click and an event loop. What is not answered at once is left to the long
-one, unless it may have an effect. tests/conformance/test_etcdctl.py has what it prints."""
+one, unless it may have an effect. tests/compat/conformance/test_etcdctl.py has what it prints."""
 
 import asyncio
 
 import pytest
 
-from kvstore.cli import quick, run
+from kvstore.cli import run
+from kvstore.cli.fastpath import commands as quick
 from kvstore.cli.options import Settings
 from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.errors import OutcomeUnknown
-from kvstore.client.methods import PUT, RANGE
+from kvstore.client.rpc.methods import PUT, RANGE
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.transport.wire import frames as h2
 from tests.unit.client.server import Peer, answers, serving

@@ -9,14 +9,14 @@ from unittest import mock
 
 import click
 
-from kvstore.cli import quick
+from kvstore.cli.fastpath import commands as quick
 from kvstore.cli.main import main
 from kvstore.cli.options import Command, Settings
 from kvstore.cli.text import parse_int
 from kvstore.client.endpoints import parse_endpoints
 from kvstore.testing import running_member
-from tests.depth import scaled
-from tests.lab.programs import run_kvctl
+from tests.support.depth import scaled
+from tests.support.programs import run_kvctl
 
 ENDPOINTS = (
     *("h", "h:1", "http://h.test:2379", "10.0.0.1:65535", "a-b:80"),

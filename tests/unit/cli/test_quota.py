@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from kvstore.cli.commands.quota import limit
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.output import printer
-from kvstore.cli.quota import limit
 from kvstore.pb.quota_pb2 import PrefixQuota, QuotaListResponse
 
 QUOTAS = [

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
+from kvstore.cli.commands.route import shared
 from kvstore.cli.main import main
-from kvstore.cli.routes import shared
 from kvstore.services.routing.proxy_updater import ProxyUpdater
 
 XDS = ["route", "xds", "--service=web", "--listen=127.0.0.1:0"]

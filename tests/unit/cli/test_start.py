@@ -11,7 +11,7 @@ import pytest
 from kvstore.cli import main
 from kvstore.cli.options import Settings
 from kvstore.cli.run import _reach
-from tests.lab.waiting import until
+from tests.support.waiting import until
 from tests.unit.client.server import Peer, serving
 
 PROGRAM = """
@@ -32,7 +32,7 @@ sys.exit(main())
 """
 
 
-@pytest.mark.parametrize("module", ["click", "kvstore.cli.watch"])
+@pytest.mark.parametrize("module", ["click", "kvstore.cli.commands.watch"])
 def test_early_interrupt_ends_kvctl_without_a_traceback(module):
     words = [sys.executable, "-c", PROGRAM, "watch", "key", module]
     done = subprocess.run(words, capture_output=True, text=True)

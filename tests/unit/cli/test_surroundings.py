@@ -14,17 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.txn_parser import read_txn
-from tests.certificates import Authority
-from tests.depth import some
-from tests.lab.fixtures.cli_examples import EXAMPLES, GO_ON
-from tests.lab.members import running_cluster
-from tests.lab.programs import KVCTL, Process, run_kvctl
-
-EXAMPLES["txn"] = ["txn"]
-EXAMPLES["services wait"].append("--timeout=500ms")  # It waits for the store to come back.
-EXAMPLES["top"].append("--once")
-EXAMPLES["make-mirror"] = ["elect", "-l", "primary"]  # that one begins with its destination
+from kvstore.cli.commands.txn_parser import read_txn
+from tests.support.certificates import Authority
+from tests.support.depth import some
+from tests.support.fixtures.cli_examples import EXAMPLES, GO_ON
+from tests.support.members import running_cluster
+from tests.support.programs import KVCTL, Process, run_kvctl
 
 
 def listener(folder: Path, first: bytes = b"", context: ssl.SSLContext | None = None) -> str:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from hpack import Decoder
 
-from kvstore.client.methods import LEASE_KEEP_ALIVE, WATCH
+from kvstore.client.rpc.methods import LEASE_KEEP_ALIVE, WATCH
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.transport.wire import frames as h2
 from kvstore.transport.wire.frames import frame

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from kvstore.client import background_loop
+from kvstore.client.threads import background_loop
 
 
 async def identity(value):

@@ -9,10 +9,6 @@ import pytest
 import uvloop
 
 from kvstore.client import Client
-from kvstore.client.caller import Settings
-from kvstore.client.channel import Channel
-from kvstore.client.connection import Connection
-from kvstore.client.dial import DialFailed, first_of
 from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.errors import (
     ClientClosed,
@@ -25,15 +21,19 @@ from kvstore.client.errors import (
     from_status,
     repeatable,
 )
-from kvstore.client.heads import _rounded
-from kvstore.client.methods import LEASE_KEEP_ALIVE, PUT, RANGE
 from kvstore.client.range_stream import stream_range
+from kvstore.client.rpc.caller import Settings
+from kvstore.client.rpc.methods import LEASE_KEEP_ALIVE, PUT, RANGE
+from kvstore.client.transport.channel import Channel
+from kvstore.client.transport.connection import Connection
+from kvstore.client.transport.dial import DialFailed, first_of
+from kvstore.client.transport.heads import _rounded
 from kvstore.errors import NoDataYet
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.transport.wire import frames as h2
 from kvstore.transport.wire.frames import frame
-from tests.lab.programs import free_ports
-from tests.tcp_server import tcp_server
+from tests.support.programs import free_ports
+from tests.support.tcp_server import tcp_server
 from tests.unit.client.server import Peer, answering, answers, drop_packets, serving
 from tests.unit.client.wire import REQUEST, Recorder, setting
 from tests.unit.wire.fake_loop import FakeTransport

@@ -6,12 +6,13 @@ import gc
 import pytest
 import uvloop
 
-from kvstore.client import Client, Unreachable, background_loop
+from kvstore.client import Client, Unreachable
 from kvstore.client import sync as synchronous
+from kvstore.client.threads import background_loop
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.lab.programs import free_ports
-from tests.lab.waiting import until
-from tests.tcp_server import tcp_server
+from tests.support.programs import free_ports
+from tests.support.tcp_server import tcp_server
+from tests.support.waiting import until
 from tests.unit.client.server import Peer, answering, answers, serving
 
 

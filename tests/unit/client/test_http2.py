@@ -1,18 +1,18 @@
-"""kvstore/client/http2.py: what a server says, frame by frame, and what becomes of the calls."""
+"""kvstore/client/transport/http2.py: what a server says, frame by frame, and what becomes of the calls."""
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.client.endpoints import Endpoint
-from kvstore.client.heads import Heads
-from kvstore.client.http2 import ACKNOWLEDGE_BYTES, ACKS_UNWRITTEN_MAX, STREAM_WINDOW_BYTES, Http2
-from kvstore.client.replies import Delivery, Ending
+from kvstore.client.transport.heads import Heads
+from kvstore.client.transport.http2 import ACKNOWLEDGE_BYTES, ACKS_UNWRITTEN_MAX, STREAM_WINDOW_BYTES, Http2
+from kvstore.client.transport.replies import Delivery, Ending
 from kvstore.rpc import Status
 from kvstore.transport.wire import frames as h2
 from kvstore.transport.wire.frames import ConnectionFault, frame, literal
 from kvstore.transport.wire.limits import Limits
-from tests.depth import scaled
+from tests.support.depth import scaled
 from tests.unit.client.wire import HEAD, TRAILERS, Recorder, Wire, setting
 from tests.unit.wire.peer import CHAT, ECHO, Frame, Peer, framed
 

@@ -3,7 +3,7 @@
 import asyncio
 
 from kvstore.client import LeaseSession, lease
-from kvstore.client.methods import LEASE_GRANT, LEASE_REVOKE
+from kvstore.client.rpc.methods import LEASE_GRANT, LEASE_REVOKE
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 

@@ -1,4 +1,4 @@
-"""kvstore/client/liveness.py: when a connection counts as dead, and what calls make of it."""
+"""kvstore/client/transport/liveness.py: when a connection counts as dead, and what calls make of it."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore.client import Client, OutcomeUnknown, liveness
-from kvstore.client.liveness import Liveness
-from tests.lab.waiting import until
+from kvstore.client import Client, OutcomeUnknown
+from kvstore.client.transport import liveness
+from kvstore.client.transport.liveness import Liveness
+from tests.support.waiting import until
 from tests.unit.client.server import Peer, answers, serving
 from tests.unit.wire.fake_loop import FakeLoop
 

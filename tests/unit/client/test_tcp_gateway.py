@@ -4,8 +4,8 @@ import asyncio
 
 import uvloop
 
-from kvstore.client import liveness
-from kvstore.client.tcp_gateway import Gateway
+from kvstore.client.transport import liveness
+from kvstore.client.transport.tcp_gateway import Gateway
 
 
 def test_no_timer_looks_at_a_closed_connection(monkeypatch):

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.errors import WatchCanceled
-from kvstore.client.methods import AUTHENTICATE
+from kvstore.client.rpc.methods import AUTHENTICATE
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.mvccpb_pb2 import Event, KeyValue
 from tests.unit.client.server import answering, serving

@@ -4,8 +4,8 @@ from dataclasses import dataclass, field
 
 from hpack import Decoder, Encoder
 
-from kvstore.client.http2 import Http2
-from kvstore.client.replies import Ending
+from kvstore.client.transport.http2 import Http2
+from kvstore.client.transport.replies import Ending
 from kvstore.transport.wire import frames as h2
 from kvstore.transport.wire.frames import literal
 from tests.unit.wire.peer import frames_in

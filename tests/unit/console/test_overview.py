@@ -12,7 +12,7 @@ from kvstore.member.settings.config import load
 from kvstore.pb import overview_pb2 as pb
 from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import MemberRecord
-from tests.fakes import FakeCall
+from tests.support.fakes import FakeCall
 from tests.unit.api.harness import ApiHarness, ask
 
 

@@ -11,7 +11,7 @@ from kvstore.etcd_db.pages import HEADER, META_BYTES, PAGE_BYTES, BadDatabase, d
 from kvstore.etcd_db.reader import Database
 from kvstore.etcd_db.status import may_replace, status
 from kvstore.etcd_db.writer import Layout, write_database
-from tests.depth import scaled
+from tests.support.depth import scaled
 
 keys = st.one_of(st.binary(min_size=1, max_size=24), st.binary(min_size=900, max_size=1200))
 values = st.one_of(st.binary(max_size=40), st.integers(0, 9000).map(lambda size: b"v" * size))

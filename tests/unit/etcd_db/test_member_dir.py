@@ -21,7 +21,7 @@ from kvstore.pb.etcdlog_pb2 import (
     V2Request,
 )
 from kvstore.pb.etcdserverpb_pb2 import PutRequest
-from tests.lab.fixtures.etcd_directory import ADD, LEARNER, REMOVE, UPDATE, change, database
+from tests.support.fixtures.etcd_directory import ADD, LEARNER, REMOVE, UPDATE, change, database
 from tests.unit.etcd_db.etcd_log import Writer
 
 

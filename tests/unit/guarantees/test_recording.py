@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.client.errors import OutcomeUnknown
-from kvstore.client.methods import LEASE_GRANT, LEASE_REVOKE, PUT, TXN
+from kvstore.client.rpc.methods import LEASE_GRANT, LEASE_REVOKE, PUT, TXN
 from kvstore.guarantees import all_checkers
 from kvstore.guarantees.history import KeyValue, Violation
 from kvstore.guarantees.recording import Recording

@@ -13,7 +13,7 @@ from multidict import CIMultiDict
 from kvstore.member.http.pages import CONSOLE, Page, Route
 from kvstore.pb.etcdserverpb_pb2 import PutRequest, PutResponse, RangeResponse, WatchRequest, WatchResponse
 from kvstore.rpc import Status, StreamMethod, UnaryMethod
-from tests.lab.waiting import until
+from tests.support.waiting import until
 from tests.unit.http.harness import CONFIG, http_server
 
 MESSAGE_BYTES_MAX = CONFIG["max_request_bytes"] + (512 << 10)

@@ -1,4 +1,4 @@
-"""The gateway's tables: which methods are streams, and HTTP statuses. tests/released has all paths."""
+"""The gateway's tables: which methods are streams, and HTTP statuses. tests/compat/released has all paths."""
 
 from kvstore.member.http.paths import bindings
 from kvstore.member.http.status import HTTP_STATUS, http_status

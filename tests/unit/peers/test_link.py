@@ -12,10 +12,10 @@ from kvstore.member.peers.transport import probe
 from kvstore.pb.internal_pb2 import PeerWelcome
 from raft.log import Entry
 from raft.messages import AppendEntries, Heartbeat
-from tests.lab.fixtures.peers import Member, connected, fake_peer, heartbeat, hello, linked, running
-from tests.lab.fixtures.snapshot_transfer import MESSAGE, Receiving, sender, snapshot
-from tests.lab.programs import free_ports
-from tests.tcp_server import tcp_server
+from tests.support.fixtures.peers import Member, connected, fake_peer, heartbeat, hello, linked, running
+from tests.support.fixtures.snapshot_transfer import MESSAGE, Receiving, sender, snapshot
+from tests.support.programs import free_ports
+from tests.support.tcp_server import tcp_server
 
 
 def unused_url():

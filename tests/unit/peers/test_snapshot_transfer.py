@@ -22,9 +22,9 @@ from kvstore.member.peers.protocol import (
 from kvstore.member.peers.snapshot_transfer import SnapshotFailed
 from kvstore.member.wal.disk import RealDisk
 from kvstore.pb.internal_pb2 import PeerWelcome
-from tests.lab.fixtures.peers import fake_peer, hello, running
-from tests.lab.fixtures.snapshot_transfer import HELLO, MESSAGE, Receiving, by_dialing, sender, snapshot
-from tests.lab.waiting import until
+from tests.support.fixtures.peers import fake_peer, hello, running
+from tests.support.fixtures.snapshot_transfer import HELLO, MESSAGE, Receiving, by_dialing, sender, snapshot
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -12,9 +12,9 @@ from kvstore.transport.tls.acceptor import TlsAcceptor
 from kvstore.transport.tls.dialing import Dialing
 from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.tls.settings import TlsSettings
-from tests.certificates import SERVER_ONLY, Authority, Pair
-from tests.lab.fixtures.peers import Member, connected, heartbeat, hello, linked, running
-from tests.lab.fixtures.snapshot_transfer import HELLO, MESSAGE, Receiving, by_dialing, sender, snapshot
+from tests.support.certificates import SERVER_ONLY, Authority, Pair
+from tests.support.fixtures.peers import Member, connected, heartbeat, hello, linked, running
+from tests.support.fixtures.snapshot_transfer import HELLO, MESSAGE, Receiving, by_dialing, sender, snapshot
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from kvstore.member.peers.transport import probe
 from kvstore.pb.internal_pb2 import PeerHello, PeerWelcome
 from raft.log import Entry
 from raft.messages import AppendEntries
-from tests.lab.fixtures.peers import CLUSTER, Member, fake_peer, heartbeat, hello, linked, running
+from tests.support.fixtures.peers import CLUSTER, Member, fake_peer, heartbeat, hello, linked, running
 
 
 async def test_messages_arrive_in_order_and_one_send_is_one_callback():

@@ -11,8 +11,8 @@ from random import Random
 import raft
 from raft import EntryKind, ProposalDropped
 from raft.invariants import ClusterHistory, check_delta, check_state, observe
-from tests.simulation.node import Disk
-from tests.simulation.trace import describe
+from tests.simulation.raft.node import Disk
+from tests.simulation.raft.trace import describe
 
 
 class ScriptedCluster:

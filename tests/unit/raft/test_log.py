@@ -46,7 +46,7 @@ def test_committed_entries_are_never_truncated():
 
 
 def test_write_of_an_overwritten_entry_does_not_count():
-    """Row 18 of tests/mutants/FOUND.md: another entry has this index now."""
+    """Row 18 of tests/simulation/mutants/FOUND.md: another entry has this index now."""
     raft_log = log(1)
     raft_log.append(entries(2, 1, 1))
     raft_log.next_unwritten()
@@ -67,7 +67,7 @@ def test_conflict_hint_skips_all_entries_of_conflicting_terms():
 
 
 def test_snapshot_replaces_the_whole_log():
-    """Row 29 of tests/mutants/FOUND.md."""
+    """Row 29 of tests/simulation/mutants/FOUND.md."""
     raft_log = log(1, 1, 2, 2, committed=2)
     raft_log.restore(3, 3, CONF)
     assert (raft_log.base, raft_log.base_term, raft_log.last_index, raft_log.committed) == (3, 3, 3, 3)

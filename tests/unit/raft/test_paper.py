@@ -56,7 +56,7 @@ def test_3_5_entries_with_a_gap_or_decreasing_terms_are_ignored():
 
 
 def test_3_5_follower_commits_only_entries_known_to_match():
-    """Row 12 of tests/mutants/FOUND.md."""
+    """Row 12 of tests/simulation/mutants/FOUND.md."""
     cluster = ScriptedCluster(3)
     cluster.step(2, "step", AppendEntries(1, 2, 1, 0, 0, [Entry(1, 1, b"a"), Entry(2, 1, b"b")], 0))
     cluster.step(2, "step", AppendEntries(3, 2, 2, 1, 1, [], 2))
@@ -97,7 +97,7 @@ def test_3_6_2_entries_of_older_terms_are_not_committed_by_counting():
 
 
 def test_6_4_read_waits_for_a_heartbeat_round_that_began_after_it():
-    """Row 23 of tests/mutants/FOUND.md: a response to an older heartbeat does not confirm a newer read."""
+    """Row 23 of tests/simulation/mutants/FOUND.md: a response to an older heartbeat does not confirm a newer read."""
     cluster = led_cluster(3)
     raft = cluster.nodes[1]
     cluster.step(1, "read_index", 70)
@@ -115,7 +115,7 @@ def test_6_4_read_waits_for_a_heartbeat_round_that_began_after_it():
 
 
 def test_6_4_new_leader_serves_no_read_before_its_first_commit():
-    """Row 22 of tests/mutants/FOUND.md."""
+    """Row 22 of tests/simulation/mutants/FOUND.md."""
     cluster = ScriptedCluster(3)
     cluster.step(1, "campaign")
     cluster.deliver(rounds=4)
@@ -136,7 +136,7 @@ def test_6_4_reads_fail_when_leadership_is_lost():
 
 
 def test_9_6_pre_votes_of_an_older_term_do_not_count():
-    """Row 9 of tests/mutants/FOUND.md."""
+    """Row 9 of tests/simulation/mutants/FOUND.md."""
     cluster = ScriptedCluster(3)
     cluster.step(1, "step", Heartbeat(2, 1, 4, 0))
     for _ in range(40):
@@ -149,7 +149,7 @@ def test_9_6_pre_votes_of_an_older_term_do_not_count():
 
 
 def test_isolated_node_with_a_higher_term_rejoins():
-    """Row 5 of tests/mutants/FOUND.md: the leader learns the term from the response to its heartbeat."""
+    """Row 5 of tests/simulation/mutants/FOUND.md: the leader learns the term from the response to its heartbeat."""
     cluster = led_cluster(3)
     cluster.nodes[3].become_follower(7, 0)
     cluster.pump(3)
@@ -161,7 +161,7 @@ def test_isolated_node_with_a_higher_term_rejoins():
 
 
 def test_proposals_are_refused_above_the_uncommitted_limit():
-    """Row 20 of tests/mutants/FOUND.md."""
+    """Row 20 of tests/simulation/mutants/FOUND.md."""
     cluster = led_cluster(3)
     cluster.isolated = {2, 3}
     raw = cluster.nodes[1]
@@ -192,7 +192,7 @@ def test_proposals_are_refused_above_the_uncommitted_limit():
     ids=lambda message: f"{type(message).__name__}-{message.sender}",
 )
 def test_leader_survives_any_message(message):
-    """Row 10 of tests/mutants/FOUND.md: messages of peers are validated, never asserted."""
+    """Row 10 of tests/simulation/mutants/FOUND.md: messages of peers are validated, never asserted."""
     cluster = led_cluster(3)
     cluster.step(1, "step", message)
     raft = cluster.nodes[1]

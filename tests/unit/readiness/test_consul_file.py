@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
-from kvstore.cli.announce_folder import plan_of
+from kvstore.cli.commands.announce.folder import plan_of
 from kvstore.cli.options import Settings
-from kvstore.services.readiness.consul_file import FIELDS, WARNING_IS_SUCCESS, Refused
-from kvstore.services.readiness.service_file import InvalidServiceFile, read_services
+from kvstore.services.readiness.files.consul_file import FIELDS, WARNING_IS_SUCCESS, Refused
+from kvstore.services.readiness.files.service_file import InvalidServiceFile, read_services
 
 HTTP = {"http": "http://h/x"}
 

@@ -5,10 +5,10 @@ import tracemalloc
 
 import pytest
 
-from kvstore.services.readiness.docker import Containers, read_container
-from kvstore.services.readiness.docker_address import Site
+from kvstore.services.readiness.docker.address import Site
+from kvstore.services.readiness.docker.containers import Containers, read_container
 from kvstore.shared.instance import Instance, State
-from tests.lab.fixtures.docker import HOST, document, event, holding, labelled, published, states
+from tests.support.fixtures.docker import HOST, document, event, holding, labelled, published, states
 
 
 @pytest.mark.parametrize(

@@ -6,14 +6,14 @@ import ssl
 import pytest
 from aiohttp import web
 
-from kvstore.services.readiness.docker import Containers
-from kvstore.services.readiness.docker_address import Site
-from kvstore.services.readiness.docker_engine import Engine
-from tests.certificates import Authority
-from tests.lab.fixtures.docker import document
-from tests.lab.waiting import until
-from tests.routing.instances import accepts_and_closes, serving
-from tests.tcp_server import tcp_server
+from kvstore.services.readiness.docker.address import Site
+from kvstore.services.readiness.docker.containers import Containers
+from kvstore.services.readiness.docker.engine import Engine
+from tests.support.certificates import Authority
+from tests.support.fixtures.docker import document
+from tests.support.routing.instances import accepts_and_closes, serving
+from tests.support.tcp_server import tcp_server
+from tests.support.waiting import until
 
 
 class SilentEngine:

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 
 import pytest
 
-from kvstore.services.readiness.docker import Containers
-from kvstore.services.readiness.docker_address import Site
+from kvstore.services.readiness.docker.address import Site
+from kvstore.services.readiness.docker.containers import Containers
 from kvstore.shared.instance import State
-from tests.depth import scaled
-from tests.lab.fixtures.docker import document, event, holding, labelled, published, states
+from tests.support.depth import scaled
+from tests.support.fixtures.docker import document, event, holding, labelled, published, states
 
 HOSTS = {"alpha": "10.0.0.1", "beta": "10.0.0.2"}
 NETWORKS = [

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from kvstore.services.readiness.health import CheckPolicy, Health
+from kvstore.services.readiness.checks.health import CheckPolicy, Health
 from kvstore.shared.instance import State
 
 

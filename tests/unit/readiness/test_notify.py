@@ -8,12 +8,12 @@ from contextlib import closing
 
 import pytest
 
-from kvstore.services.readiness.check_loop import keep_checking
-from kvstore.services.readiness.health import CheckPolicy
-from kvstore.services.readiness.notify import NotifyProbe, NotifyState
+from kvstore.services.readiness.checks.check_loop import keep_checking
+from kvstore.services.readiness.checks.health import CheckPolicy
+from kvstore.services.readiness.checks.notify import NotifyProbe, NotifyState
 from kvstore.services.readiness.service_manager import ServiceManager
 from kvstore.shared.instance import State
-from tests.lab.waiting import until
+from tests.support.waiting import until
 
 
 def said(*messages, watchdog_s=0.0):

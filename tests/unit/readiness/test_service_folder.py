@@ -3,8 +3,8 @@
 import pytest
 
 from kvstore.services.readiness.announcer import Plan
-from kvstore.services.readiness.service_file import InvalidServiceFile, read_services
-from kvstore.services.readiness.service_folder import ServiceFolder
+from kvstore.services.readiness.files.service_file import InvalidServiceFile, read_services
+from kvstore.services.readiness.files.service_folder import ServiceFolder
 from kvstore.shared.instance import Instance
 
 

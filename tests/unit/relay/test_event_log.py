@@ -1,7 +1,7 @@
 """kvstore/relay/event_log.py: what is kept of a watched range, and what is dropped."""
 
 from kvstore.client import KeyValue
-from kvstore.member.state.watch_hub import WatchHub
+from kvstore.member.state.watch.hub import WatchHub
 from kvstore.relay import event_log
 from kvstore.relay.event_log import EventLog
 from kvstore.relay.watch_source import encode

@@ -13,8 +13,8 @@ from kvstore.relay.namespace import Namespace
 from kvstore.relay.upstream import Upstream, repeat
 from kvstore.relay.watch_source import WatchSource
 from kvstore.rpc import Status
-from tests.fakes import FakeCall
-from tests.lab.waiting import until
+from tests.support.fakes import FakeCall
+from tests.support.waiting import until
 
 
 def fail(*_, **__):

@@ -11,7 +11,7 @@ from kvstore.relay.forwarding import Forwarder
 from kvstore.relay.namespace import Namespace
 from kvstore.relay.upstream import Upstream
 from kvstore.rpc import Status, UnaryCall
-from tests.fakes import FakeCall
+from tests.support.fakes import FakeCall
 
 PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
 

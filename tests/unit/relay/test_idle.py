@@ -10,8 +10,8 @@ from kvstore.relay.namespace import Namespace
 from kvstore.relay.range_reads import CACHED_AFTER, RangeReads
 from kvstore.relay.upstream import IDLE_S, Upstream
 from kvstore.relay.watch_streams import WatchRelay
-from tests.fakes import FakeCall
-from tests.lab.fixtures.relay_client import Client
+from tests.support.fakes import FakeCall
+from tests.support.fixtures.relay_client import Client
 
 TOKEN = "t"
 READ = RangeRequest(key=b"a", range_end=b"b", serializable=True).SerializeToString()

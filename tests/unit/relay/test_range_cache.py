@@ -13,9 +13,9 @@ from kvstore.relay.range_reads import RangeCache, RangeReads, can_answer
 from kvstore.relay.upstream import Upstream
 from kvstore.relay.watch_source import WatchSource
 from kvstore.relay.watch_streams import WatchRelay
-from tests.fakes import FakeCall
-from tests.lab.fixtures.relay_client import Client
-from tests.lab.waiting import until
+from tests.support.fakes import FakeCall
+from tests.support.fixtures.relay_client import Client
+from tests.support.waiting import until
 
 
 def event(key, revision, kind="PUT"):

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.member.replication.large_deletions import LargeDeletions
-from kvstore.member.state.deletions import KEPT_S, Selection
+from kvstore.member.state.apply.deletions import KEPT_S, Selection
 from raft import ConfState
 
 ASKED = [Selection(b"a", b"b"), Selection(b"c"), Selection(lease=-7)]

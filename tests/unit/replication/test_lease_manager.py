@@ -8,7 +8,7 @@ import pytest
 from kvstore import errors
 from kvstore.member.commands import Kind
 from kvstore.member.replication.lease_manager import WAITING, LeaseManager, Renewals
-from kvstore.member.state import deletions
+from kvstore.member.state.apply import deletions
 from kvstore.member.state.lessor import CHECKPOINTS_BESIDE_RENEWALS, CHECKPOINTS_MAX, HAS_CHECKPOINT, NO_LEASE
 from kvstore.pb.etcdserverpb_pb2 import LeaseGrantRequest, LeaseRevokeRequest, Member, PutRequest
 from kvstore.pb.internal_pb2 import Announce, LeaseCheckpoint, LeaseExpire, MemberRecord

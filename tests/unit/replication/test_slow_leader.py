@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.member.replication.member_delays import LATE_TICKS, PINGS, MemberDelays
 from kvstore.member.replication.slow_leader import PAUSE_S, REMEMBERED_S, SLOW_INTERVALS, SlowLeader
-from kvstore.member.server.thread_times import thread_times
+from kvstore.member.server.process.thread_times import thread_times
 from kvstore.shared.meters import DISK_SECONDS, Histogram, PeerMeter
 from raft import ConfState
 

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.services.routing.frames import GOING_AWAY, FrameTracker, close_frame
-from kvstore.services.routing.retry import Fault, RetryBudget, may_retry
+from kvstore.services.routing.builtin.frames import GOING_AWAY, FrameTracker, close_frame
+from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
 
 
 def frame(size, *, masked=False):

@@ -3,12 +3,12 @@
 from dataclasses import replace
 from random import Random
 
-from kvstore.services.routing.balance import Algorithm, Candidate, LoadBalancer
-from kvstore.services.routing.ejection import EjectionPolicy
+from kvstore.services.routing.builtin.balance import Algorithm, Candidate, LoadBalancer
+from kvstore.services.routing.builtin.ejection import EjectionPolicy
 from kvstore.services.routing.shift_warnings import shift_warnings
 from kvstore.shared.instance import Instance, State
 from kvstore.shared.shares import Share, weighted
-from tests.depth import scaled
+from tests.support.depth import scaled
 
 TAGS = ("v1", "v2", "v3")
 

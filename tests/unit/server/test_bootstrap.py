@@ -1,9 +1,9 @@
-"""kvstore/member/server/bootstrap.py: what a new member makes of the answers of others, some of which lag."""
+"""kvstore/member/server/startup/bootstrap.py: what a new member makes of the answers of others, some of which lag."""
 
 import pytest
 
-from kvstore.member.server import bootstrap
 from kvstore.member.server.fatal import MemberFailed
+from kvstore.member.server.startup import bootstrap
 from kvstore.member.settings import config
 from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import PeerWelcome

@@ -5,7 +5,7 @@ import pytest
 from kvstore import errors
 from kvstore.member.server import corruption_check
 from kvstore.member.server.corruption_check import UNKNOWN_MEMBER, compute_hash, corrupt_members
-from kvstore.member.state.kv_hash import KvHash, hash_versions
+from kvstore.member.state.mvcc.kv_hash import KvHash, hash_versions
 from kvstore.shared.scheduler import run_to_end
 from tests.unit.state.harness import Replica, hash_kv
 

@@ -1,8 +1,8 @@
-"""kvstore/member/server/dns_bootstrap.py: the initial cluster from SRV records."""
+"""kvstore/member/server/startup/dns_bootstrap.py: the initial cluster from SRV records."""
 
 import pytest
 
-from kvstore.member.server.dns_bootstrap import resolve_members
+from kvstore.member.server.startup.dns_bootstrap import resolve_members
 from kvstore.member.settings.config import ConfigError, load
 from kvstore.shared import srv_records
 

@@ -3,7 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
-from kvstore.member.server.first_election import wait_for_leader
+from kvstore.member.server.startup.first_election import wait_for_leader
 from raft.membership import initial
 
 

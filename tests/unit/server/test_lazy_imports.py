@@ -1,4 +1,4 @@
-"""kvstore/member/server/lazy_imports.py, each in a process of its own: here, pytest has imported everything."""
+"""kvstore/member/server/process/lazy_imports.py, each in a process of its own: here, pytest has imported everything."""
 
 import subprocess
 import sys
@@ -71,6 +71,6 @@ REFUSED = "this process has no TLS settings, so its event loop was imported with
     ],
 )
 def test_what_is_imported_late_still_works(program, printed):
-    begin = "import sys\nfrom kvstore.member.server import lazy_imports\n"
+    begin = "import sys\nfrom kvstore.member.server.process import lazy_imports\n"
     done = subprocess.run([sys.executable, "-c", begin + program], capture_output=True, text=True)
     assert done.stdout.splitlines() == printed, done.stderr

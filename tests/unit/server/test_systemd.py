@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from kvstore.member.server.systemd import Watchdog
+from kvstore.member.server.process.systemd import Watchdog
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from kvstore.member.settings.config import ConfigError, load
 from kvstore.member.settings.flags import ALIASES, REFUSED, WITHOUT_EFFECT
 from kvstore.member.settings.values import FlagError
-from tests.lab.fixtures.etcd_flags import etcd_flags
+from tests.support.fixtures.etcd_flags import etcd_flags
 
 # Flags without which the tested flag has no effect.
 DISCOVERY = ["--discovery-endpoints=http://b:1", "--discovery-token=new"]

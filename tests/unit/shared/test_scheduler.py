@@ -8,7 +8,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.shared.scheduler import PAUSE_ITERATIONS, SLICE_S, Budget, Scheduler, blocking_scheduler
-from tests.lab.fixtures.scheduler import Bench, ended
+from tests.support.fixtures.scheduler import Bench, ended
 
 
 def test_short_jobs_run_immediately_until_the_slice_is_used_up():

@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 
 from kvstore.errors import StoreError
 from kvstore.member.commands import Kind, encode_batch
-from kvstore.member.state.kv_hash import hash_versions
+from kvstore.member.state.encoding.records import FLAGS_AT, bound
 from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.read_view import ReadView
-from kvstore.member.state.records import FLAGS_AT, bound
+from kvstore.member.state.mvcc.kv_hash import hash_versions
+from kvstore.member.state.mvcc.read_view import ReadView
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.mvccpb_pb2 import Event, KeyValue
 from kvstore.shared.scheduler import Budget, Scheduler, run_to_end

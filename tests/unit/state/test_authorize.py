@@ -3,8 +3,8 @@
 import pytest
 
 from kvstore import errors
-from kvstore.member.state.auth import Access
-from kvstore.member.state.authorize import authorize
+from kvstore.member.state.auth.authorize import authorize
+from kvstore.member.state.auth.store import Access
 from kvstore.member.state.lessor import Lessor
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission, Role

@@ -7,13 +7,9 @@ from pathlib import Path
 import pytest
 
 from kvstore.errors import Compacted
-from kvstore.member.state import checksums
-from kvstore.member.state.backend import DATABASE
-from kvstore.member.state.checksums import CHECK_SIZE, SUMS_KEY, Damaged, has_check, with_check
-from kvstore.member.state.mending import mend
-from kvstore.member.state.mvcc import Keyspace
-from kvstore.member.state.reader import Reader
-from kvstore.member.state.records import (
+from kvstore.member.state.encoding import checksums
+from kvstore.member.state.encoding.checksums import CHECK_SIZE, SUMS_KEY, Damaged, has_check, with_check
+from kvstore.member.state.encoding.records import (
     CHECKS,
     HISTORY,
     KEYS,
@@ -27,10 +23,14 @@ from kvstore.member.state.records import (
     place_of,
     records_in,
 )
-from kvstore.member.state.snapshot import install
-from kvstore.member.state.storage_process import open_environment, open_tables
-from kvstore.member.state.tables import APPLIED, APPLIED_KEY, attachment, lease_place
-from kvstore.member.state.write_buffer import WriteBuffer
+from kvstore.member.state.mvcc.keyspace import Keyspace
+from kvstore.member.state.storage.backend import DATABASE
+from kvstore.member.state.storage.process import open_environment, open_tables
+from kvstore.member.state.storage.reader import Reader
+from kvstore.member.state.storage.salvage import mend
+from kvstore.member.state.storage.snapshot import install
+from kvstore.member.state.storage.tables import APPLIED, APPLIED_KEY, attachment, lease_place
+from kvstore.member.state.storage.write_buffer import WriteBuffer
 from tests.unit.state.harness import MAP_BYTES, Replica, hash_kv, read_page, scan
 
 LONG = b"k" * 600

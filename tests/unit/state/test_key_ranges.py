@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.member.state.key_ranges import KeyRanges, key_range
+from kvstore.member.state.encoding.key_ranges import KeyRanges, key_range
 
 KEYS = st.binary(max_size=2).map(lambda raw: bytes(byte % 3 for byte in raw))
 RANGES = st.one_of(

@@ -8,13 +8,13 @@ import pytest
 
 from kvstore.errors import Compacted, FutureRevision
 from kvstore.member.commands import LEVEL, Kind, UnknownState
-from kvstore.member.state.backend import DATABASE
+from kvstore.member.state.encoding.records import META
 from kvstore.member.state.machine import SEAL_RECORDS
-from kvstore.member.state.records import META
-from kvstore.member.state.snapshot import BadSnapshot, install
-from kvstore.member.state.storage_process import lock_folder, open_environment
-from kvstore.member.state.tables import ID, LEVEL_KEY
-from kvstore.member.state.write_buffer import FLUSH_AFTER_S, URGENT_FLUSH_AFTER_S
+from kvstore.member.state.storage.backend import DATABASE
+from kvstore.member.state.storage.process import lock_folder, open_environment
+from kvstore.member.state.storage.snapshot import BadSnapshot, install
+from kvstore.member.state.storage.tables import ID, LEVEL_KEY
+from kvstore.member.state.storage.write_buffer import FLUSH_AFTER_S, URGENT_FLUSH_AFTER_S
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tests.unit.state.harness import Replica, hash_kv
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvstore.member.state.protobuf import last_varint, plain_get, plain_put, varint
+from kvstore.member.state.encoding.protobuf import last_varint, plain_get, plain_put, varint
 from kvstore.pb.etcdserverpb_pb2 import PutRequest, RangeRequest
 from kvstore.pb.mvccpb_pb2 import KeyValue
 

@@ -4,10 +4,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvstore.member.state.mvcc import Keyspace
-from kvstore.member.state.records import ANCHOR_EVERY, KV_AT, bound, key_of, version_at
-from kvstore.member.state.versions import lease_of
-from kvstore.member.state.write_buffer import WriteBuffer
+from kvstore.member.state.encoding.records import ANCHOR_EVERY, KV_AT, bound, key_of, version_at
+from kvstore.member.state.mvcc.keyspace import Keyspace
+from kvstore.member.state.mvcc.versions import lease_of
+from kvstore.member.state.storage.write_buffer import WriteBuffer
 
 
 class EmptyStore:

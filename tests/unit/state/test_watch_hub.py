@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvstore.pb.mvccpb_pb2 import Event
 from kvstore.shared.scheduler import STEP_BULK_ITEMS, STEP_ITEMS
-from tests.depth import scaled
+from tests.support.depth import scaled
 from tests.unit.state.harness import Model, RecordingSink, Replica, matches
 
 KEYS = [b"a", b"a1", b"a2", b"b", b"b\xff", b"c", b"q" * 600, b"q" * 600 + b"1"]

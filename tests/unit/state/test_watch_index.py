@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from kvstore.member.state import watch_index
-from kvstore.member.state.watch_hub import Watcher
+from kvstore.member.state.watch import index as watch_index
+from kvstore.member.state.watch.hub import Watcher
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -7,7 +7,7 @@ import pytest
 import uvloop
 
 from kvstore.transport.tls.settings import TlsSettings
-from tests.certificates import Authority, Pair
+from tests.support.certificates import Authority, Pair
 
 
 def pytest_asyncio_loop_factories(config, item):

@@ -14,8 +14,8 @@ from dns import resolver
 
 from kvstore.transport.tls.acceptor import TlsAcceptor
 from kvstore.transport.tls.reloader import CertificateReloader
-from tests.certificates import trusting
-from tests.lab.waiting import until
+from tests.support.certificates import trusting
+from tests.support.waiting import until
 
 BIG = bytes(range(256)) * 4096 * 16  # 16 MiB
 
@@ -116,7 +116,7 @@ def client(authority, pair=None):
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 async def test_with_client_certificates(mutual, authority, stranger, alice, version, logged):
-    """tests/conformance/test_tls.py has more that are refused."""
+    """tests/compat/conformance/test_tls.py has more that are refused."""
     async with serving(mutual) as it:
         shown, none, other = (client(authority, each) for each in (alice, None, stranger.issue("other")))
         shown.maximum_version = none.maximum_version = version

@@ -10,14 +10,14 @@ import pytest
 
 from kvstore.client import Client, Tls
 from kvstore.client.errors import ClientError, Unreachable
-from kvstore.client.methods import STATUS
+from kvstore.client.rpc.methods import STATUS
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import UnaryMethod
 from kvstore.shared import srv_records
 from kvstore.transport.tls.acceptor import TlsAcceptor
 from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.wire.server import serve
-from tests.certificates import Authority
+from tests.support.certificates import Authority
 
 
 def who(call, data):

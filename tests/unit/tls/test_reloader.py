@@ -12,8 +12,8 @@ from kvstore.transport.tls.contexts import load
 from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.tls.settings import TlsSettings
-from tests.certificates import Pair, trusting
-from tests.lab.fixtures.tls_handshake import shake_hands
+from tests.support.certificates import Pair, trusting
+from tests.support.fixtures.tls_handshake import shake_hands
 
 
 def settings_of(pair, **more):

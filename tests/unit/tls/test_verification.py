@@ -16,8 +16,8 @@ from kvstore.client.tls import Tls
 from kvstore.transport.tls.contexts import load
 from kvstore.transport.tls.settings import TlsSettings
 from kvstore.transport.tls.verification import https_context, with_rules_of_go
-from tests.certificates import BOTH, SERVER_ONLY, Authority
-from tests.lab.fixtures.tls_handshake import shake_hands
+from tests.support.certificates import BOTH, SERVER_ONLY, Authority
+from tests.support.fixtures.tls_handshake import shake_hands
 
 ANY = (ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE,)
 CLIENT_ONLY = (ExtendedKeyUsageOID.CLIENT_AUTH,)
@@ -58,7 +58,7 @@ def test_no_other_module_makes_contexts_for_clients():
         str(path.relative_to(package)) for path in package.rglob("*.py") if made.search(path.read_text())
     }
     # The second for HTTP alone.
-    assert found == {"transport/tls/verification.py", "services/routing/upstreams.py"}
+    assert found == {"transport/tls/verification.py", "services/routing/builtin/upstreams.py"}
 
 
 def server_context(pair, ca):

@@ -7,8 +7,8 @@ import pytest
 
 from kvstore.member.wal.log import Wal, WalFailed, WalLocked
 from raft.log import Entry, HardState
-from tests.crash.power_cuts import cut_everywhere
-from tests.depth import scaled
+from tests.integration.crash.power_cuts import cut_everywhere
+from tests.support.depth import scaled
 from tests.unit.wal.reference_run import DIRECTORY, Model, batch_of, execute, new_log, plan, recover_and_check
 from tests.unit.wal.simulated_disk import SimulatedDisk
 

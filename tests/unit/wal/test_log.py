@@ -25,8 +25,8 @@ from kvstore.member.wal.format import (
 from kvstore.member.wal.log import Wal, WalCorrupt, WalError
 from raft.log import Entry, EntryKind, HardState
 from raft.types import SnapshotMeta
-from tests.depth import some
-from tests.lab.fixtures.raft_messages import confs, u64
+from tests.support.depth import some
+from tests.support.fixtures.raft_messages import confs, u64
 from tests.unit.wal.reference_run import (
     CONF,
     DIRECTORY,

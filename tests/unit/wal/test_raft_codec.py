@@ -12,8 +12,8 @@ from kvstore.member.wal.raft_codec import PeerProtocolError, decode_message, enc
 from raft import messages as m
 from raft.log import Entry, EntryKind
 from raft.types import SnapshotMeta
-from tests.depth import scaled
-from tests.lab.fixtures.raft_messages import confs, u64
+from tests.support.depth import scaled
+from tests.support.fixtures.raft_messages import confs, u64
 
 SENDER, TO = 0xA1, 0xB2
 VALUES = {

@@ -16,7 +16,7 @@ from kvstore.member.wal.writer import (
     WalWriter,
 )
 from raft import Entry, HardState, Ready
-from tests.lab.waiting import until
+from tests.support.waiting import until
 from tests.unit.wal.reference_run import CONF, DIRECTORY, METADATA, new_log
 
 

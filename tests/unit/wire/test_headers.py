@@ -12,7 +12,7 @@ from kvstore.rpc import Status
 from kvstore.transport.wire.frames import COMPRESSION_ERROR, ConnectionFault
 from kvstore.transport.wire.headers import HeadReader, literal, refusal, trailers
 from kvstore.transport.wire.limits import Limits
-from tests.depth import scaled
+from tests.support.depth import scaled
 from tests.unit.wire.peer import CHAT, ECHO, Service
 
 METHODS = Service().methods()

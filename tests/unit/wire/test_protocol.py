@@ -16,7 +16,7 @@ from kvstore.transport.wire.protocol import (
     THROTTLE_DELAY_S,
     THROTTLE_ONLY_IF_OTHERS_WITHIN_S,
 )
-from tests.lab.fixtures.wire_protocol import START, sides
+from tests.support.fixtures.wire_protocol import START, sides
 from tests.unit.wire.peer import CHAT, ECHO, HOLD, framed
 
 __all__ = ["sides"]

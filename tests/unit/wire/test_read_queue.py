@@ -13,7 +13,7 @@ from kvstore.transport.wire.protocol import (
     ReadQueue,
     WriteScheduler,
 )
-from tests.lab.fixtures.wire_protocol import START, sides
+from tests.support.fixtures.wire_protocol import START, sides
 from tests.unit.wire.fake_loop import FakeLoop
 from tests.unit.wire.peer import HOLD
 

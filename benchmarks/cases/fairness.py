@@ -1,0 +1,172 @@
+"""Measures what one call costs everybody else: how long it keeps the leader's event loop busy in one turn, and how long
+a client with one small put at a time waits beside it.
+
+Turns are measured in CPU time, by members that measure themselves (metered_member.py), so other load on the machine
+changes little. The wait is real time, of usual members, and compares with etcd. The calls (fairness_calls.py) meet
+ordinary amounts of data, and ten times as much.
+"""
+
+import asyncio
+import contextlib
+import math
+import re
+import struct
+import sys
+import time
+from statistics import median
+
+from benchmarks.cases.fairness_calls import (
+    CALLS,
+    KV,
+    LIMIT_S,
+    MAINTENANCE,
+    PUT_OP,
+    TENFOLD,
+    USUAL,
+    Scene,
+    fill,
+    lead_again,
+    move_leader,
+)
+from benchmarks.harness.bench import leader_of
+from benchmarks.harness.light_client import LightClient
+from benchmarks.harness.load import LoadFailed
+from benchmarks.harness.raw_client import CallFailed, RawConnection
+from benchmarks.reports.figures import KVSTORE, Figure
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tools.programs import Programs
+
+REPEATS, REPEATED_S = 11, 6.0
+"""A short call is repeated, and the median counts: a single one may meet a sync of the database, in either server."""
+TURN_MS_MAX, CLUSTERS_MAX = 25.0, 3
+LOG_LINES = 12  # of each member, beside an election that nobody asked for
+
+
+async def measure(bench):
+    figures = []
+    for sizes in bench.size((USUAL, TENFOLD), (USUAL,))[: 1 + (bench.keys >= TENFOLD.keys)]:
+        busy = {}
+        waits = {}
+        calls = [call for call in CALLS if re.search(bench.rows, call.name)]
+        for server in bench.alternate():
+            # Members that measure themselves are slower, so others show how long a client waits.
+            if server == KVSTORE:
+                for name, busy_ms in (await longest_turns(bench, sizes, calls)).items():
+                    busy.setdefault(name, []).append(busy_ms)
+            bench.say(f"{server}: {sizes}")
+            its_calls = [call for call in calls if server == KVSTORE or call.on_etcd]
+            async for name, _, wait_ms in measure_calls(bench, bench.program(server), sizes, its_calls, None):
+                waits.setdefault(name, {}).setdefault(server, []).append(wait_ms)
+        group = f"{sizes.keys:,} keys"
+        figures += [Figure(f"busy, {group}", name, "ms", {KVSTORE: each}) for name, each in busy.items()]
+        figures += [Figure(f"wait, {group}", name, "ms", each) for name, each in waits.items()]
+    return figures
+
+
+async def longest_turns(bench, sizes, calls):
+    """In milliseconds, by name. A virtual machine that stands still counts that as CPU time, which makes a turn longer
+    but never shorter. So a call with a long turn is made again in a new cluster, and the shorter one counts."""
+    found = {}
+    for _ in range(bench.size(CLUSTERS_MAX, 1)):
+        bench.say(f"{KVSTORE}: {sizes}, turns")
+        meters = Meters(bench.folder)
+        async for name, busy_ms, _ in measure_calls(bench, str(meters.program), sizes, calls, meters):
+            if found.get(name, math.inf) > TURN_MS_MAX:
+                found[name] = min(busy_ms, found.get(name, math.inf))
+        long = [call for call in calls if found.get(call.name, 0.0) > TURN_MS_MAX]
+        if not long:
+            break
+        calls = [call for call in calls[: calls.index(long[-1]) + 1] if call.once or call in long]
+    return found
+
+
+async def start(bench, program, programs):
+    folder = bench.folder / f"fairness-{len(list(bench.folder.iterdir()))}"
+    folder.mkdir()
+    members, quota = bench.size(3, 1), f"--quota-backend-bytes={8 << 30}"
+    return await bench.place.start(program, folder, programs, members, [quota], "http")
+
+
+class Meters:
+    """The longest turn of any member of a cluster."""
+
+    def __init__(self, folder):
+        self._folder = folder
+        self.program = folder / "metered-member"
+        self.program.write_text(
+            f'#!/bin/sh\nexec {sys.executable} -m benchmarks.harness.metered_member {folder}/$$.turn "$@"\n'
+        )
+        self.program.chmod(0o755)
+
+    def reset(self):
+        for path in self._folder.glob("*.turn"):
+            with path.open("r+b") as file:
+                file.write(bytes(8))
+
+    def longest_ms(self):
+        return 1e3 * max(struct.unpack("d", path.read_bytes())[0] for path in self._folder.glob("*.turn"))
+
+
+async def measure_calls(bench, program, sizes, calls, meters):
+    """Fills a new cluster. Yields for each call its name, the longest turn and the longest wait, in milliseconds."""
+    async with Programs() as programs:
+        cluster = await start(bench, program, programs)
+        leader = await leader_of(cluster)
+        scene = Scene(leader.endpoint, await RawConnection.connect(leader.endpoint), sizes, cluster)
+        await fill(bench, scene)
+        beside = LightClient(leader.endpoint)
+        await beside.start()
+        for call in calls:
+            if len(cluster.members) > 1 or not call.needs_followers:
+                yield call.name, *await measure_call(bench, call, scene, beside, meters)
+        await beside.stop()
+
+
+async def measure_call(bench, call, scene, beside, meters):
+    members = scene.cluster.members
+    if meters is not None:
+        meters.reset()
+    logged = [len(member.program.lines) for member in members]
+    waits_ms, elections, until = [], 0, time.monotonic() + REPEATED_S
+    for _ in range(1 if call.once or meters is not None else bench.size(REPEATS, 1)):
+        term = await term_of(scene)
+        async with beside:
+            await run(bench, call, scene)
+        waits_ms.append(1e3 * beside.longest_s)
+        busy_ms = meters.longest_ms() if meters is not None else 0.0
+        elections += await term_of(scene) - term
+        if len(members) > 1:
+            await lead_again(scene)
+        if time.monotonic() > until:
+            break
+    bench.say(
+        f"{call.name:<45}{busy_ms:9.1f} ms busy {median(waits_ms):9.1f} ms wait"
+        + (f"  {elections} elections" if elections else "")
+    )
+    if elections and call.work is not move_leader:
+        for member, first in zip(members, logged):
+            for line in member.program.lines[first : first + LOG_LINES]:
+                bench.say(f"  {member.name}: {line}")
+    return busy_ms, median(waits_ms)
+
+
+async def run(bench, call, scene):
+    try:
+        await call.work(scene)
+    except (CallFailed, LoadFailed, TimeoutError) as problem:
+        bench.say(f"{call.name}: {type(problem).__name__}: {problem}")
+        await until_it_writes(scene)
+    await asyncio.sleep(0.2)
+
+
+async def until_it_writes(scene):
+    """A server may go on with a call that has timed out, and the next row must not pay for that."""
+    async with asyncio.timeout(LIMIT_S):
+        while True:
+            with contextlib.suppress(CallFailed):
+                return await scene.ask(KV + "Put", PUT_OP.request_put, pb.PutResponse)
+            await asyncio.sleep(0.1)
+
+
+async def term_of(scene):
+    return int((await scene.ask(MAINTENANCE + "Status", pb.StatusRequest(), pb.StatusResponse)).raftTerm)

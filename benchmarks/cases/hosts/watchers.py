@@ -1,0 +1,147 @@
+"""Thousands of hosts that watch a service through relays, on kvstore and on etcd.
+
+One member, and two relays in front of it: `kvstore grpc-proxy`, or `etcd grpc-proxy`. Every host has one instance, and
+a connection of its own to one of the relays. An instance of the watched service changes, and every host must hear of
+it. The other instances belong to another service, because etcd's relay has the member count the keys of the watched
+range for every new watch. The hosts are played by two processes (watching_hosts.py), which share the cores with the
+servers.
+"""
+
+import asyncio
+import contextlib
+import json
+import sys
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+
+from rich.table import Table
+
+from benchmarks.cases.hosts.costs import Server, rate_of, start_relay
+from benchmarks.cases.hosts.instances import instance
+from benchmarks.cases.memory import memory_of
+from benchmarks.cases.routed.testbed import LineProcess
+from benchmarks.harness.raw_client import RawConnection
+from benchmarks.harness.unary import PUT
+from kvstore.pb.etcdserverpb_pb2 import PutRequest
+from kvstore.shared.instance import encode
+from tools.cluster import LocalCluster
+from tools.programs import Programs
+
+RELAYS = 2
+TTL_S = 3600  # so that few renewals fall into the measurements
+PAUSE_S = 0.1  # between two changes
+RENEWALS_S = 3.0  # to measure what renewals cost the member meanwhile
+START_S = 120.0
+
+
+@dataclass(frozen=True, slots=True)
+class Watched:
+    """CPU times and memory are of the servers named."""
+
+    server: str
+    hosts: int
+    instance_us: float  # CPU of the member for each announcement
+    instance_kib: float  # memory of the member for each instance
+    member_ms: float  # CPU of the member for a change
+    relays_us: float  # CPU of the relays for a change, for each host
+    relays_kib: float  # memory of the relays for each host
+    opened_s: float  # until all hosts watch
+    last_ms: float  # from the put until the last host hears of it; the median change
+    worst_ms: float  # the slowest change
+
+
+async def measure(server, program, hosts, changes):
+    """server: kvstore or etcd. program: its path."""
+    async with contextlib.AsyncExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-watchers-"))
+        programs = await stack.enter_async_context(Programs())
+        cluster = await LocalCluster.start(program, Path(folder), programs, count=1)
+        started = cluster.members[0].program
+        member = Server(started.pid, cluster.endpoints[0])
+        relays = [await start_relay(program, programs, member.endpoint) for _ in range(RELAYS)]
+
+        cpu_s, memory = member.cpu_s(), memory_of(member.pid).anonymous
+        announcing = {"role": "announce", "server": server, "endpoints": [member.endpoint], "count": hosts}
+        announcers = await _start_worker(
+            stack, "benchmarks.cases.routed.crowd_worker", {**announcing, "number": 1, "ttl_s": TTL_S}
+        )
+        await announcers.request("begin", START_S)
+        instance_us = 1e6 * (member.cpu_s() - cpu_s) / hosts
+        instance_kib = 1024 * (memory_of(member.pid).anonymous - memory) / hosts
+
+        memory = sum(memory_of(relay.pid).anonymous for relay in relays)
+        opening_at = time.monotonic()
+        watching = [
+            await _start_worker(
+                stack,
+                "benchmarks.cases.hosts.watching_hosts",
+                {"endpoint": relay.endpoint, "count": hosts // RELAYS},
+            )
+            for relay in relays
+        ]
+        for each in watching:
+            await each.read_line(START_S)
+        opened_s = time.monotonic() - opening_at
+        relays_memory = sum(memory_of(relay.pid).anonymous for relay in relays)
+
+        writer = await RawConnection.connect(member.endpoint)
+        await _change(writer, watching, 0)  # the first one is slower
+        renewing = await rate_of(member, RENEWALS_S)
+        cpu_s, relays_cpu_s = member.cpu_s(), sum(relay.cpu_s() for relay in relays)
+        times, changing_at = [], time.monotonic()
+        for number in range(1, changes + 1):
+            await asyncio.sleep(PAUSE_S)
+            times.append(await _change(writer, watching, number))
+        relays_cpu_s = sum(relay.cpu_s() for relay in relays) - relays_cpu_s
+        cpu_s = member.cpu_s() - cpu_s - renewing * (time.monotonic() - changing_at)
+    return Watched(
+        server=server,
+        hosts=hosts,
+        instance_us=instance_us,
+        instance_kib=instance_kib,
+        member_ms=1e3 * cpu_s / changes,
+        relays_us=1e6 * relays_cpu_s / changes / hosts,
+        relays_kib=1024 * (relays_memory - memory) / hosts,
+        opened_s=opened_s,
+        last_ms=1e3 * median(times),
+        worst_ms=1e3 * max(times),
+    )
+
+
+async def _change(writer, watching, number):
+    """Changes an instance. Returns the seconds until the last host has heard of it."""
+    text = f"change-{number:06}"
+    for each in watching:
+        each.send(text)
+    changed = instance(0, 0, tags=(text,))
+    started = time.monotonic()
+    await writer.ask(PUT, PutRequest(key=changed.key, value=encode(changed)).SerializeToString())
+    return max([float(await each.read_line(START_S)) for each in watching]) - started
+
+
+async def _start_worker(stack, module, options):
+    worker = await LineProcess.run(sys.executable, "-m", module, json.dumps(options))
+    stack.push_async_callback(worker.close)
+    return worker
+
+
+ROWS = (
+    ("from a change until the last host hears of it", lambda each: f"{each.last_ms:,.0f} ms"),
+    ("… the slowest change", lambda each: f"{each.worst_ms:,.0f} ms"),
+    ("a change: CPU of the relays, for each host", lambda each: f"{each.relays_us:.0f} µs"),
+    ("… and CPU of the member", lambda each: f"{each.member_ms:.1f} ms"),
+    ("until all hosts watch", lambda each: f"{each.opened_s:.1f} s"),
+    ("memory of the relays, for each host", lambda each: f"{each.relays_kib:.0f} KiB"),
+    ("an instance: memory of the member", lambda each: f"{each.instance_kib:.1f} KiB"),
+    ("… and CPU to announce it", lambda each: f"{each.instance_us:,.0f} µs"),
+)
+
+
+def show(found, console):
+    table = Table("", *(f"{each.hosts:,} hosts, {each.server}" for each in found))
+    for name, text in ROWS:
+        table.add_row(name, *(text(each) for each in found))
+    console.print(table)

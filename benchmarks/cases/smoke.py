@@ -1,0 +1,83 @@
+"""Compares a few figures with their record, to find out whether something became slower.
+
+The servers are measured in many short turns, and the medians are compared, because other load on a shared machine
+usually disturbs only single turns.
+"""
+
+import json
+from statistics import median
+
+from benchmarks.cases.put import memory, memory_figures
+from benchmarks.harness import rows
+from benchmarks.harness.load import Shape, put_request
+from benchmarks.harness.rows import Row
+from benchmarks.reports.report import COMPILED, DEFAULT, FOLDER, build, show
+
+RECORDS = {COMPILED: FOLDER / "smoke.json", DEFAULT: FOLDER / "smoke-default.json"}
+TURNS = 9
+WORSE = 0.8
+ATTEMPTS = 3
+
+
+# Each row takes kvstore a third of a second, and etcd two to three times as long. These rows have nearly the same
+# ratio when the machine is slow. A single get and puts of 4 KiB have not, so they are not here.
+ROWS = (
+    Row("put, 1 x 1 in flight", rows.PUT, put_request(), Shape(1, 1, 400)),
+    Row("put, 32 x 1 in flight", rows.PUT, put_request(), Shape(32, 1, 4_000)),
+    Row("put, 8 x 32 in flight", rows.PUT, put_request(), Shape(8, 32, 15_000)),
+    Row("linearizable get, 8 x 32 in flight", rows.RANGE, rows.GET, Shape(8, 32, 25_000)),
+    Row("range of 1,000 keys, 4 x 1 in flight", rows.RANGE, rows.THOUSAND, Shape(4, 1, 300)),
+)
+
+
+async def measure(bench):
+    figures = await rows.measure(bench, "smoke", ROWS, TURNS)
+    after = {server: memory(cluster) for server, cluster in bench.clusters.items()}
+    return figures + memory_figures("smoke", "memory of a member afterwards", after)[:1]
+
+
+def main(run, options, console):
+    """Compares the figures with their record. Returns exit status 1 if one is worse than WORSE times its record in
+    each of ATTEMPTS runs: a single bad run may be due to other load on the machine. run: measures on new clusters.
+    With options.record, the medians of ATTEMPTS runs become the record."""
+    record_file = RECORDS[build()]
+    if options.record:
+        runs = [advantages(run(), console) for _ in range(ATTEMPTS)]
+        if not all(runs):
+            return 1  # the error is printed already
+        ratios = {name: round(median(one[name] for one in runs), 2) for name in runs[0]}
+        record_file.write_text(json.dumps(ratios, indent=1) + "\n")
+        return 0
+    if not record_file.exists():
+        console.print(f"there is no {record_file} yet: python -m benchmarks --smoke --record makes it")
+        return 1
+    record = json.loads(record_file.read_text())
+    best = {}
+    for attempt in range(1, ATTEMPTS + 1):
+        for name, ratio in advantages(run(), console).items():
+            best[name] = max(best.get(name, 0.0), ratio)
+        late = regressions(best, record)
+        if not late:
+            console.print(f"{len(record)} figures are as recorded, or better than {WORSE:g} of it")
+            return 0
+        for line in late:
+            console.print(f"attempt {attempt} of {ATTEMPTS}: {line}")
+    return 1
+
+
+def advantages(figures, console):
+    """Returns how many times better than etcd each figure is."""
+    show(figures, console)
+    return {figure.name: figure.advantage for figure in figures if figure.advantage is not None}
+
+
+def regressions(measured, recorded):
+    """Returns a line for each figure that is missing, or more than a fifth worse than recorded."""
+    found = []
+    for name, was in recorded.items():
+        now = measured.get(name)
+        if now is None:
+            found.append(f"{name}: not measured")
+        elif now < WORSE * was:
+            found.append(f"{name}: {now:.2f} times as good as etcd, recorded {was:.2f}")
+    return found

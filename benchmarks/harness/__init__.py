@@ -1,0 +1,1 @@
+"""Clusters, networks and load generators that the cases share."""

@@ -1,0 +1,96 @@
+"""The environment of every benchmark: a folder, the clusters to compare, and the number of rounds."""
+
+import contextlib
+import sys
+import tempfile
+import time
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from benchmarks.harness.place import Loopback, Machines
+from benchmarks.reports.figures import ETCD, KVSTORE
+from kvstore.client import Client
+from kvstore.client.tls import Tls
+from tools.cluster import LocalCluster, MemberProcess, server_program
+from tools.programs import Programs
+
+
+@dataclass
+class Bench:
+    """turns: how often each server is measured in each case, in turns. quick: small loads, for a look and for CI.
+    place: where all clusters stand that ask for no other. has_machines: whether members can stand on machines of their
+    own. clusters: three members of each server, shared by the cases that leave them intact."""
+
+    folder: Path
+    programs: Programs
+    turns: int = 3
+    quick: bool = False
+    etcd: str = "etcd"
+    keys: int = 1_000_000
+    rows: str = ""
+    place: Loopback | Machines = field(default_factory=Loopback)
+    has_machines: bool = False
+    scheme: str = "http"
+    clusters: dict[str, LocalCluster] = field(default_factory=dict)
+    leaders: dict[str, MemberProcess] = field(default_factory=dict)
+
+    def program(self, server):
+        return server_program(self.etcd if server == ETCD else server)
+
+    def only(self, servers):
+        """Returns the same environment with only these servers."""
+        clusters = {server: self.clusters[server] for server in servers}
+        return replace(self, clusters=clusters, leaders={server: self.leaders[server] for server in servers})
+
+    def say(self, text):
+        print(f"{time.strftime('%H:%M:%S')} {text}", file=sys.stderr, flush=True)
+
+    async def start(self, servers=(KVSTORE, ETCD)):
+        quota = f"--quota-backend-bytes={8 << 30}"  # large values fill the default quota after five turns
+        for server in servers:
+            self.clusters[server] = await self.cluster(server, self.programs, flags=[quota])
+            self.leaders[server] = await leader_of(self.clusters[server])
+
+    @contextlib.asynccontextmanager
+    async def anew(self, *, place=None, scheme="http", servers=(KVSTORE, ETCD)):
+        """Yields the same environment with new clusters, and stops them afterwards."""
+        async with Programs() as programs:
+            other = replace(
+                self,
+                programs=programs,
+                place=place or self.place,
+                scheme=scheme,
+                clusters={},
+                leaders={},
+            )
+            await other.start(servers)
+            yield other
+
+    async def cluster(self, server, programs, members=3, flags=()):
+        """Starts a separate cluster in its own folder. It stops when `programs` ends."""
+        folder = Path(tempfile.mkdtemp(prefix=f"{server}-", dir=self.folder))
+        return await self.place.start(self.program(server), folder, programs, members, flags, self.scheme)
+
+    @contextlib.asynccontextmanager
+    async def apart(self, server, members=3, flags=()):
+        """Starts a cluster for one measurement, and stops it afterwards."""
+        async with Programs() as programs:
+            yield await self.cluster(server, programs, members, flags)
+
+    def alternate(self, turns=None, servers=(KVSTORE, ETCD)):
+        """Returns the servers in the order of measurement: A B, B A, A B."""
+        for turn in range(turns or self.turns):
+            yield from servers if turn % 2 == 0 else reversed(servers)
+
+    def size(self, whole, quick):
+        return quick if self.quick else whole
+
+
+def client_of(cluster):
+    endpoints = [f"{cluster.scheme}://{endpoint}" for endpoint in cluster.endpoints]
+    return Client(endpoints, tls=Tls(insecure_skip_verify=True) if cluster.scheme == "https" else None)
+
+
+async def leader_of(cluster):
+    async with client_of(cluster) as client:
+        return await cluster.leader(client)

@@ -1,0 +1,55 @@
+"""Loads of one repeated unary call, several of them in each turn."""
+
+import asyncio
+from typing import NamedTuple
+
+from google.protobuf.message import Message
+
+from benchmarks.harness.bench import client_of
+from benchmarks.harness.load import Shape, run_h2load, write_request
+from benchmarks.harness.unary import PUT, RANGE, TXN
+from benchmarks.reports.figures import Figure
+from kvstore.pb.etcdserverpb_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
+
+__all__ = ["CREATE_OR_CHANGE", "GET", "KEYS", "PUT", "RANGE", "THOUSAND", "TXN", "Row", "measure"]
+
+KEYS = 1_000
+GET = RangeRequest(key=b"range/00000007")
+THOUSAND = RangeRequest(key=b"range/", range_end=b"range0")
+_KEY = b"k" * 8
+CREATE_OR_CHANGE = TxnRequest(
+    compare=[Compare(key=_KEY, target=Compare.VERSION, result=Compare.GREATER, version=0)],
+    success=[RequestOp(request_put=PutRequest(key=_KEY, value=b"v" * 256))],
+    failure=[RequestOp(request_put=PutRequest(key=_KEY, value=b"v" * 256))],
+)
+
+
+class Row(NamedTuple):
+    """method: the path of the gRPC method. is_latency: the result is the median time of a call, not calls a second.
+    at_least, aim: as in Figure."""
+
+    name: str
+    method: str
+    request: Message
+    shape: Shape
+    is_latency: bool = False
+    at_least: float | None = None
+    aim: float | None = None
+
+
+async def measure(bench, group, rows, turns):
+    """Writes the keys that GET and THOUSAND read, and returns a figure for each row."""
+    for cluster in bench.clusters.values():
+        async with client_of(cluster) as client:
+            await asyncio.gather(*(client.put(f"range/{n:08}", "v" * 256) for n in range(KEYS)))
+    bodies = [write_request(bench.folder, row.request) for row in rows]
+    values = [{server: [] for server in bench.clusters} for _ in rows]
+    for server in bench.alternate(turns):
+        endpoint = f"{bench.clusters[server].scheme}://{bench.leaders[server].endpoint}"
+        for row, request, found in zip(rows, bodies, values, strict=True):
+            result = await run_h2load(endpoint + row.method, row.shape, request, log=row.is_latency)
+            found[server].append(result.p50_ms if row.is_latency else result.per_s)
+    return [
+        Figure(group, row.name, "ms" if row.is_latency else "/s", found, at_least=row.at_least, aim=row.aim)
+        for row, found in zip(rows, values, strict=True)
+    ]

@@ -1,0 +1,191 @@
+"""Writes the results as tables: to the terminal, those of the case summary to docs/performance.md, and the others to
+docs/performance/tables.md.
+
+There are two tables. One compares kvstore with etcd. The other compares more servers, with a row for each, and says
+what their answers guarantee.
+"""
+
+import json
+import os
+import platform
+import re
+from dataclasses import replace
+from pathlib import Path
+
+from rich.table import Table
+
+from benchmarks.cases.summary import GROUPS
+from benchmarks.reports import plots
+from benchmarks.reports.figures import ETCD, KVSTORE, Figure
+
+FOLDER = Path("docs/performance")
+PAGE = Path("docs/performance.md")
+TABLES, FIGURES = FOLDER / "tables.md", FOLDER / "figures.json"
+COMPILED, DEFAULT = "compiled", "not compiled"
+SUMMARIES = {COMPILED: FOLDER / "summary.json", DEFAULT: FOLDER / "summary-default.json"}
+BEGIN, END = "<!-- figures: begin -->", "<!-- figures: end -->"
+SERVERS = (KVSTORE, ETCD)
+PEERS_HEAD = ("", "server", "median", "kvstore to it", "what its answer stands for")
+
+
+def machine():
+    return f"{len(os.sched_getaffinity(0))} cores, {platform.machine()}, CPython {platform.python_version()}"
+
+
+def show(figures, console):
+    with_etcd, with_peers = _split_by_table(figures)
+    if with_etcd:
+        _show_etcd_table(with_etcd, console)
+    if with_peers:
+        _show_peers_table(with_peers, console)
+
+
+def _split_by_table(figures):
+    """Returns the figures of the table that compares with etcd, and those of the table with other servers."""
+    return [one for one in figures if not one.stated], [one for one in figures if one.stated]
+
+
+def _show_etcd_table(figures, console):
+    title = f"three members each, fsync on a majority before every answer; {machine()}"
+    table = Table("", *SERVERS, "ratio", "wanted", title=title)
+    group = ""
+    for figure in figures:
+        if figure.group != group:
+            group = figure.group
+            table.add_section()
+            table.add_row(f"[bold]{group}")
+        colour = {True: "[green]", False: "[red]", None: ""}[figure.reached]
+        values = (figure.text(server) if server in figure.values else "" for server in SERVERS)
+        table.add_row(f"  {figure.name}", *values, colour + figure.ratio_text(), figure.wanted_text())
+    console.print(table)
+
+
+def _show_peers_table(figures, console):
+    table = Table(
+        *PEERS_HEAD, title=f"three members each, asked by a client in Python, no h2load; {machine()}"
+    )
+    for figure in figures:
+        table.add_section()
+        for row in peer_rows(figure):
+            table.add_row(*row)
+    console.print(table)
+
+
+def peer_rows(figure):
+    """Returns a row for each server of a figure."""
+    rows = []
+    for server in figure.values:
+        ratio = "" if server == KVSTORE else figure.ratio_text(server)
+        name = "" if rows else f"{figure.group}: {figure.name}"
+        rows.append((name, server, figure.text(server), ratio, figure.stated.get(server, "")))
+    return rows
+
+
+def markdown(figures, drawn, when, turns):
+    """Returns the content of tables.md."""
+    with_etcd, with_peers = _split_by_table(figures)
+    lines = [
+        "# Every figure",
+        "",
+        f"Written by `make bench PUBLISH=1`. Measured {when} on {machine()}, compiled; {turns} runs in turns, "
+        "medians, the spread of the ratios in brackets. [performance.md](../performance.md) says how.",
+        "",
+        "![how many times better than etcd](overview.svg)",
+        "",
+        f"| | {' | '.join(SERVERS)} | ratio | wanted |",
+        "|---" * (3 + len(SERVERS)) + "|",
+    ]
+    for figure in with_etcd:
+        cells = (
+            f"{figure.group}: {figure.name}",
+            *(figure.text(server) if server in figure.values else "" for server in SERVERS),
+            figure.ratio_text(),
+            figure.wanted_text() + {True: " ✓", False: " ✗", None: ""}[figure.reached],
+        )
+        lines.append(f"| {' | '.join(cells)} |")
+    if with_peers:
+        lines += ["", f"| {' | '.join(PEERS_HEAD)} |", "|---" * len(PEERS_HEAD) + "|"]
+        lines += [f"| {' | '.join(row)} |" for figure in with_peers for row in peer_rows(figure)]
+    lines.append("")
+    for path in drawn:
+        if path.stem != "overview":
+            lines.append(f"![{path.stem}]({path.name})")
+    return "\n".join(lines) + "\n"
+
+
+def build():
+    """Returns which build was measured: the Makefile sets SERVER_PROGRAM for the compiled one."""
+    return COMPILED if os.environ.get("SERVER_PROGRAM") else DEFAULT
+
+
+def summary(records):
+    """Returns the table of docs/performance.md, with a column for each recorded build."""
+    builds = [name for name in (DEFAULT, COMPILED) if name in records]
+    found = {
+        name: {(one["group"], one["name"]): Figure.from_json(one) for one in records[name]["figures"]}
+        for name in builds
+    }
+    measured = "; ".join(
+        f"{name}: {_days(list(found[name].values()))}, {records[name]['machine']}" for name in builds
+    )
+    lines = [f"| | {' | '.join(builds)} | etcd |", "|---" * (2 + len(builds)) + "|"]
+    previous = ""
+    names = dict.fromkeys(key for figures in found.values() for key in figures)
+    for group, name in sorted(names, key=lambda key: GROUPS.index(key[0])):
+        if group != previous:
+            previous = group
+            lines.append(f"| **{group}** |" + " |" * (1 + len(builds)))
+        figures = {each: found[each][group, name] for each in builds if (group, name) in found[each]}
+        cells = [_summary_cell(figures.get(each)) for each in builds]
+        theirs = list(figures.values())[-1].text(ETCD)
+        lines.append(f"| {name} | {' | '.join(cells)} | {theirs} |")
+    return "\n".join([*lines, "", f"Medians, and the ratio to etcd in the same run. Measured {measured}."])
+
+
+def _days(figures):
+    days = sorted({one.when for one in figures})
+    return " to ".join(dict.fromkeys((days[0], days[-1]))) if days else "never"
+
+
+def _summary_cell(figure):
+    """Empty for a build whose record does not have this figure."""
+    return f"{figure.text(KVSTORE)}, {figure.ratio_text().partition(' (')[0]}" if figure else ""
+
+
+def publish(figures, when, turns):
+    """Records the figures, and updates the pages that show them: those of the summary for each build, all others for
+    the compiled one. Groups of the summary that were not measured stay as they are. Raises ValueError if a page has no
+    markers."""
+    figures = [replace(one, when=when) for one in figures]
+    main = [one for one in figures if one.group in GROUPS]
+    others = [one for one in figures if one.group not in GROUPS]
+    if main:
+        path = SUMMARIES[build()]
+        before = json.loads(path.read_text())["figures"] if path.exists() else []
+        measured = {one.group for one in main}
+        main += [one for one in map(Figure.from_json, before) if one.group not in measured]
+        _record(path, sorted(main, key=lambda one: GROUPS.index(one.group)), when, turns)
+        records = {name: json.loads(path.read_text()) for name, path in SUMMARIES.items() if path.exists()}
+        rewrite(PAGE, summary(records))
+    if others and build() == COMPILED:
+        _record(FIGURES, others, when, turns)
+        TABLES.write_text(markdown(others, plots.draw(others, FOLDER), when, turns))
+
+
+def _record(path, figures, when, turns):
+    record = {
+        "when": when,
+        "machine": machine(),
+        "turns": turns,
+        "figures": [one.to_json() for one in figures],
+    }
+    path.write_text(json.dumps(record, indent=1) + "\n")
+
+
+def rewrite(page, figures):
+    """Replaces the text between the markers of a page. Raises ValueError if there are none."""
+    text = page.read_text()
+    found = re.search(f"{BEGIN}.*{END}", text, re.DOTALL)
+    if found is None:
+        raise ValueError(f"{page} has no {BEGIN} … {END}")
+    page.write_text(f"{text[: found.start()]}{BEGIN}\n{figures}\n{END}{text[found.end() :]}")

@@ -1,0 +1,1 @@
+"""kvctl's commands. main.py loads each on first use."""

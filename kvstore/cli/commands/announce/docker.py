@@ -1,0 +1,90 @@
+"""kvctl announce docker: registers the containers that have labels for it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import socket
+from functools import partial
+from typing import Any
+
+import click
+
+from kvstore.cli.commands.announce.options import announce_options, client_maker, plan_fields
+from kvstore.cli.failures import CommandFailed
+from kvstore.cli.options import Command, Settings, duration, flag, switch
+from kvstore.services.readiness import console
+from kvstore.services.readiness.announcer import Plan
+from kvstore.services.readiness.docker.address import Site
+from kvstore.services.readiness.docker.containers import Containers
+from kvstore.shared.instance import LOOPBACK, InvalidInstance, split_address
+
+MISSING = "this needs aiodocker: pip install aiodocker"
+MAX_LINGER_S = 3600
+SCHEMES = ("unix://", "tcp://", "http://", "https://", "ssh://")
+EXAMPLES = """\b
+Examples:
+  kvctl announce docker
+  docker run -d -p 8080:80 -l kvstore.service=web -l kvstore.port=80 nginx
+
+\b
+  # Proxies reach published ports at this address:
+  kvctl announce docker --host 10.0.0.5 --interval 1s
+
+\b
+  # Another Docker engine:
+  DOCKER_HOST=unix:///run/user/1000/docker.sock kvctl announce docker
+"""
+
+
+@click.command("docker", cls=Command, epilog=EXAMPLES)
+@flag(
+    "--engine URL",
+    "Docker engine: unix:///PATH or tcp://HOST:PORT.  [default: DOCKER_HOST, or this machine's]",
+)
+@flag(
+    "--host ADDRESS",
+    "Address at which proxies reach published ports.  [default: the address from which this machine reaches "
+    "the store]",
+)
+@switch(
+    "--local-addresses",
+    "Send traffic to loopback and bridge network addresses although other hosts can reach the store. Use it only "
+    "if all proxies run on this host.",
+)
+@duration(
+    "--linger",
+    "10s",
+    "How long ready containers stay registered after SIGTERM, so that the announcer can be restarted; 0: withdraw "
+    "them immediately, as SIGINT does.",
+)
+@announce_options
+@click.pass_obj
+def docker(settings: Settings, /, **options: Any) -> int:
+    """Announce all containers with the label kvstore.service=NAME.
+
+    A container is announced while it runs and its health check, if it has one, passes. Other labels:
+    kvstore.port, .network, .id, .protocol, .weight, .zone, .tags, .check. While the Docker engine is
+    unavailable, nothing changes.
+    """
+    console.configure(settings.debug)
+    try:
+        from kvstore.services.readiness.docker.announcer import run
+    except ImportError:
+        raise CommandFailed(MISSING) from None
+    if options["engine"] and not options["engine"].startswith(SCHEMES):
+        raise click.BadParameter(
+            f"{options['engine']!r} is neither unix:///PATH nor tcp://HOST:PORT", param_hint="'--engine'"
+        )
+    try:
+        split_address(f"{options['host'] or LOOPBACK}:1")
+        make_plan = partial(Plan, **plan_fields(options))
+    except InvalidInstance as problem:
+        raise click.BadParameter(problem.reason, param_hint="'--host'") from None
+    except ValueError as problem:
+        raise click.UsageError(str(problem)) from None
+    if options["linger"] > MAX_LINGER_S:
+        raise click.BadParameter("must be at most 1h", param_hint="'--linger'")
+    site = Site(options["host"], socket.gethostname(), allows_local_addresses=options["local_addresses"])
+    linger_ms = math.ceil(options["linger"] * 1000)
+    return asyncio.run(run(options["engine"], Containers(site), make_plan, client_maker(settings), linger_ms))

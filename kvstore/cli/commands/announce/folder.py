@@ -1,0 +1,125 @@
+"""kvctl announce folder: registers all services of a machine, from a folder of files."""
+
+from __future__ import annotations
+
+import asyncio
+import difflib
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from kvstore.cli.commands.announce.instance import announce, make_plan
+from kvstore.cli.commands.announce.options import announce_options, client_maker
+from kvstore.cli.failures import CommandFailed
+from kvstore.cli.options import Command, Settings, switch
+from kvstore.services.readiness import console
+from kvstore.services.readiness.announcer import Plan, validate
+from kvstore.services.readiness.checks.probe import InvalidCheck
+from kvstore.services.readiness.files.service_file import InvalidServiceFile, ServiceDefinition, read_services
+
+EXAMPLES = """\b
+Examples:
+  kvctl announce folder /etc/kvstore/services
+
+\b
+  # /etc/kvstore/services/web.yaml, for a program that is running:
+  service: web
+  address: :8080
+  check: /healthz
+  tags: [blue]
+
+\b
+  # /etc/kvstore/services/api.yaml, for one that is started:
+  service: api
+  address: :8081
+  command: /usr/bin/api-server --port 8081
+
+\b
+  # Only look for mistakes:
+  kvctl announce folder /etc/kvstore/services --validate
+"""
+
+
+@click.command("folder", cls=Command, epilog=EXAMPLES)
+@click.argument("path", metavar="FOLDER", type=click.Path(path_type=Path))
+@switch("--validate", "Read the files, report mistakes, and end.", to="only_validate")
+@announce_options
+@click.pass_obj
+def folder(settings: Settings, /, path: Path, only_validate: bool, **defaults: Any) -> int:
+    """Announce the services that the files of FOLDER describe (*.yaml, *.yml, *.json).
+
+    Their words are `service`, `command` and the flags of `kvctl announce` without --. The flags below are for all
+    files that do not say otherwise. New, changed and removed files take effect within a second. A file with a mistake
+    is reported and changes nothing. All services share one connection to the store. Service definitions of Consul's
+    agent are read, too (*.json, *.hcl); a field that cannot mean here what it means there is reported.
+    """
+    from kvstore.services.readiness.files.service_folder import ServiceFolder, run
+
+    if not path.is_dir():
+        raise click.BadParameter(f"there is no folder {str(path)!r}", param_hint="'FOLDER'")
+    console.configure(settings.debug)
+
+    def read(file: Path) -> list[Plan]:
+        found = read_services(file.read_bytes(), is_json=file.suffix == ".json", is_hcl=file.suffix == ".hcl")
+        return [plan_of(service, settings, defaults) for service in found]
+
+    services = ServiceFolder(path, read)
+    if only_validate:
+        plans = services.scan()
+        if services.problems:
+            raise CommandFailed(None)
+        for plan in plans.values():
+            click.echo(f"{plan.instance.service}/{plan.instance.id}")
+        return 0
+    return asyncio.run(run(services, client_maker(settings)))
+
+
+def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[str, Any]) -> Plan:
+    """Reads the definition as if its words were flags of `kvctl announce`. defaults: by the flag's parameter. Raises
+    InvalidServiceFile."""
+    flags = {
+        option.opts[0].removeprefix("--"): option
+        for option in announce.params
+        if isinstance(option, click.Option) and not option.hidden
+    }
+    arguments = []
+    for word, setting in service.settings.items():
+        flag = word if word in flags else word.removesuffix("s")  # tags: a list of --tag
+        if flag not in flags or (flag != word and not flags[flag].multiple):
+            near = difflib.get_close_matches(word, ["service", "command", *flags], 1)
+            hint = f"; did you mean {near[0]}?" if near else ""
+            raise InvalidServiceFile(setting.line, f"{word}: there is no such word{hint}")
+        if len(setting.values) != 1 and not flags[flag].multiple:
+            raise InvalidServiceFile(setting.line, f"{word}: this is not a single value")
+        arguments += [f"--{flag}={value}" for value in setting.values]
+    try:
+        context = announce.make_context(
+            "announce",
+            [*arguments, "--", service.service, *service.command],
+            obj=settings,
+            default_map=dict(defaults),
+        )
+        options = dict(context.params)
+        plan = make_plan(settings, options.pop("service"), options.pop("command"), options)
+        validate(plan)
+    except click.MissingParameter as missing:
+        name = missing.param.opts[0].removeprefix("--") if missing.param else "a word"
+        raise InvalidServiceFile(service.line, f"there is no '{name}'") from None
+    except click.UsageError as problem:
+        named = problem.param.opts[0] if isinstance(problem, click.BadParameter) and problem.param else ""
+        raise _mistake(service, named, problem.message) from None
+    except InvalidCheck as problem:
+        raise _mistake(service, "check", str(problem)) from None
+    return plan
+
+
+def _mistake(service: ServiceDefinition, named: str, text: str) -> InvalidServiceFile:
+    """The error with the line of the word that it is about: `named`, or the first of the text."""
+    first = re.match(r"(?:--)?([\w-]+)", named or text)
+    word = first[1] if first else ""
+    setting = service.settings.get(word) or service.settings.get(f"{word}s")
+    prefix = f"{word}: " if named and not text.startswith(word) else ""
+    return InvalidServiceFile(setting.line if setting else service.line, f"{prefix}{text}")

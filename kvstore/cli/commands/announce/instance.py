@@ -1,0 +1,215 @@
+"""kvctl announce: registers an instance while it is ready, and can run its command."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import socket
+from typing import Any, ClassVar
+
+import click
+
+from kvstore.cli.commands.announce.options import announce_options, client_maker, plan_fields
+from kvstore.cli.failures import CommandFailed
+from kvstore.cli.options import DURATION, Command, Parsed, Settings, duration, flag, setting, switch
+from kvstore.services.readiness import console
+from kvstore.services.readiness.announcer import Plan, run
+from kvstore.services.readiness.checks.probe import InvalidCheck
+from kvstore.services.readiness.own_address import local_host
+from kvstore.services.readiness.process import CommandNotStarted
+from kvstore.services.readiness.shutdown import HANDLED
+from kvstore.services.readiness.traefik_schema import SCHEMES, Route
+from kvstore.shared.instance import (
+    DEFAULT_WEIGHT,
+    LOOPBACK,
+    MAX_WEIGHT,
+    Instance,
+    at_host,
+    check,
+    check_name,
+    default_id,
+)
+
+EXAMPLES = """\b
+Examples:
+  # Start a web server, and announce it when its health page answers:
+  kvctl announce web --address 10.0.0.5:8080 --check /healthz -- ./server --port 8080
+
+\b
+  # Announce a program that is already running on this machine:
+  kvctl announce web --address :8080
+
+\b
+  # A program that reports its state as to systemd:
+  kvctl announce api --address :8080 --check notify --watchdog 5s -- ./api-server
+
+\b
+  # Also for Traefik, with a rule:
+  kvctl announce web --address :8080 --traefik 'Host(`web.example`)' -- ./server --port 8080
+
+\b
+  # As the first process of a container (ENTRYPOINT), ready when a command succeeds:
+  kvctl announce db --address :5432 --check 'cmd:pg_isready -q' -- postgres
+
+\b
+  # Java prints its threads on SIGQUIT and goes on, so only SIGTERM stops it:
+  kvctl announce api --address :8080 --stop-signal TERM -- java -jar api.jar
+
+\b
+  # All containers of this machine that have labels for it:
+  kvctl announce docker
+
+
+  # All services of this machine, from the files of a folder:
+  kvctl announce folder /etc/kvstore/services
+"""
+
+
+def stop_signal(text: str) -> signal.Signals:
+    """One that kvctl handles, with or without SIG. Raises ValueError."""
+    found = {one.name.removeprefix("SIG"): one for one in HANDLED}
+    name = text.upper().removeprefix("SIG")
+    if name not in found:
+        raise ValueError(f"{text!r} is not one of {', '.join(sorted(found))}")
+    return found[name]
+
+
+class Announce(Command):
+    """`kvctl announce SERVICE`. If the first argument is a name in reserved(), it is a subcommand instead."""
+
+    subcommands: ClassVar[dict[str, click.Command]] = {}
+    """Filled by command.py, because `announce folder` reads its files with this command's flags."""
+
+    def reserved(self) -> dict[str, click.Command]:
+        return self.subcommands
+
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
+    ) -> click.Context:
+        if args and args[0] in self.subcommands:
+            command = self.subcommands[args[0]]
+            return command.make_context(f"{info_name} {args[0]}", args[1:], parent, **extra)
+        return super().make_context(info_name, args, parent, **extra)
+
+
+@click.command("announce", cls=Announce, epilog=EXAMPLES)
+@click.argument("service")
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@flag(
+    "--address [HOST]:PORT",
+    "Address at which proxies reach the instance. Without HOST: the address from which this machine reaches "
+    "the store, or its members if a member runs here.",
+    required=True,
+)
+@flag(
+    "--check CHECK",
+    "Health check: tcp or tcp:HOST:PORT (accepts connections), /PATH or http(s)://… (answers 2xx or 3xx), "
+    "grpc[:[HOST:PORT][/SERVICE]] (SERVING), file:PATH (exists), cmd:COMMAND (exits with 0), notify (COMMAND "
+    "sends READY=1 as to systemd), none, or several joined by &&.",
+    to="check_text",
+    default="tcp",
+    show_default=True,
+)
+@flag(
+    "--watchdog",
+    "With --check notify: withdraw the instance if no WATCHDOG=1 arrives for this long.",
+    type=DURATION,
+    default=0.0,
+    show_default="none",
+)
+@flag("--id", "Name of the instance, unique in the service.  [default: its address]", to="name", default=None)
+@switch("--take-over", "Take over the name if another announcer has it, instead of waiting until it is free.")
+@announce_options
+@setting(
+    "--weight",
+    click.IntRange(0, MAX_WEIGHT),
+    DEFAULT_WEIGHT,
+    "Share of the traffic, relative to the other instances; 0: none.",
+)
+@setting("--protocol", str, "http", "Protocol of the instance, for proxies.")
+@flag("--zone", "Zone of the instance, for proxies that prefer their own.")
+@flag("--tag", "Tag for your own use; can be repeated.", to="tags", multiple=True)
+@duration("--drain", "50ms", "Time between withdrawing the instance and stopping COMMAND.")
+@flag(
+    "--stop-signal SIGNAL",
+    "Signal that stops COMMAND. The instance is withdrawn first; signals other than this one, TERM and INT are "
+    "passed on at once.  [default: the one received: TERM, INT, QUIT, or WINCH without a terminal]",
+    type=Parsed("signal", stop_signal),
+    default=None,
+)
+@duration("--stop-timeout", "10s", "Kill COMMAND if it takes longer than this to stop.")
+@flag(
+    "--traefik RULE",
+    "Also register the instance for Traefik's etcd provider, with this rule, for example "
+    "'Host(`web.example`)'.",
+    to="traefik_rule",
+)
+@flag(
+    "--traefik-entrypoint NAME",
+    "Traefik entry point; can be repeated.  [default: Traefik's default entry points]",
+    to="traefik_entrypoints",
+    multiple=True,
+)
+@click.pass_obj
+def announce(settings: Settings, /, service: str, command: tuple[str, ...], **options: Any) -> int:
+    """Announce (register) an instance of SERVICE while it is ready.
+
+    With COMMAND, kvctl starts it, announces it when it passes its check, and withdraws it before stopping it
+    or when it exits. Signals are passed on to COMMAND, and kvctl exits with its exit status. While the store
+    is unavailable, COMMAND keeps running and kvctl keeps trying.
+    """
+    console.configure(settings.debug)
+    plan = make_plan(settings, service, command, options)
+    try:
+        return asyncio.run(run(plan, client_maker(settings)))
+    except (InvalidCheck, ValueError) as problem:
+        raise click.UsageError(str(problem)) from None
+    except CommandNotStarted as problem:
+        raise CommandFailed(str(problem), problem.exit_status) from None
+
+
+def make_plan(settings: Settings, service: str, command: tuple[str, ...], options: dict[str, Any]) -> Plan:
+    """options: the values of the command's flags. Raises UsageError."""
+    address = options["address"]
+    try:
+        check_name("service", service)
+        instance = Instance(
+            service=service,
+            id=default_id(address) if options["name"] is None else options["name"],
+            address=address,
+            protocol=options["protocol"],
+            weight=options["weight"],
+            zone=options["zone"],
+            tags=options["tags"],
+            host=socket.gethostname(),
+        )
+        check(at_host(instance))
+        return Plan(
+            instance=instance,
+            check=options["check_text"],
+            watchdog_s=options["watchdog"],
+            drain_s=options["drain"],
+            stop_signal=options["stop_signal"],
+            stop_timeout_s=options["stop_timeout"],
+            take_over=options["take_over"],
+            command=command,
+            traefik=_traefik_route(instance, options),
+            host=local_host(settings.endpoints[0]) if address.startswith(":") else LOOPBACK,
+            **plan_fields(options),
+        )
+    except ValueError as problem:
+        raise click.UsageError(str(problem)) from None
+
+
+def _traefik_route(instance: Instance, options: dict[str, Any]) -> Route | None:
+    """None without --traefik. Raises UsageError and InvalidInstance."""
+    rule, names = options["traefik_rule"].strip(), options["traefik_entrypoints"]
+    if not rule:
+        if names:
+            raise click.UsageError("--traefik-entrypoint needs --traefik RULE")
+        return None
+    if instance.protocol not in SCHEMES:
+        raise click.UsageError(
+            f"--traefik works only with --protocol {', '.join(SCHEMES)}, not with {instance.protocol!r}"
+        )
+    return Route(rule, tuple(check_name("traefik-entrypoint", name) for name in names))

@@ -1,0 +1,82 @@
+"""What `kvctl announce`, `… docker` and `… folder` share: options and clients."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.cli.options import Settings, all_of, duration, setting, switch
+from kvstore.services.readiness.checks.health import CheckPolicy
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+MIN_TTL_MS = 500  # the store rejects a shorter one
+JITTER = 0.1  # of the pause between checks
+MAX_HOLD_S = 300.0
+announce_options = all_of(
+    duration("--ttl", "2s", "How long the instance stays registered if its machine is cut off."),
+    duration(
+        "--grace",
+        "500ms",
+        "How long the instance stays registered if this process dies or its connection breaks; 0: not at all.",
+    ),
+    switch(
+        "--show-unready",
+        "Register the instance also while it is starting or has failed, so that `kvctl services` shows "
+        "why. It gets no traffic then. =false: only while it is ready.  [default: true]",
+        default=True,
+    ),
+    duration("--interval", "200ms", "Time between two checks, ±10 %."),
+    duration("--timeout", "1s", "Time limit for one check."),
+    setting("--rise", click.IntRange(1), 1, "Successful checks in a row until the instance is ready."),
+    setting("--fall", click.IntRange(1), 2, "Failed checks in a row until it is withdrawn."),
+    setting(
+        "--flips",
+        click.IntRange(0),
+        5,
+        "Flap damping: withdraw the instance for --hold if it fails more often than this within --flip-window; "
+        "0: off.",
+    ),
+    duration("--flip-window", "60s", "Time window for --flips."),
+    duration("--hold", "5s", "First flap damping time. It doubles with each further failure, up to 5m."),
+    switch(
+        "--check-insecure",
+        "Do not verify the server's certificate when an https:// URL is checked. To trust a CA, name its "
+        "file in SSL_CERT_FILE.",
+    ),
+)
+"""How an instance is checked, and in which states and how long it stays registered."""
+
+
+def plan_fields(options: dict[str, Any]) -> dict[str, Any]:
+    """The fields of a Plan that these options describe. Raises ValueError."""
+    policy = CheckPolicy(
+        rise=options["rise"],
+        fall=options["fall"],
+        interval_s=options["interval"],
+        jitter=JITTER,
+        max_flips=options["flips"],
+        flip_window_s=options["flip_window"],
+        hold_s=options["hold"],
+        max_hold_s=max(MAX_HOLD_S, options["hold"]),
+    )
+    return {
+        "policy": policy,
+        "check_timeout_s": options["timeout"],
+        "verify_check": not options["check_insecure"],
+        "ttl_ms": max(MIN_TTL_MS, math.ceil(options["ttl"] * 1000)),
+        "grace_ms": math.ceil(options["grace"] * 1000),
+        "show_unready": options["show_unready"],
+    }
+
+
+def client_maker(settings: Settings) -> Callable[[], Client]:
+    """Makes clients that start at a random endpoint, which spreads many announcers and routers over the members."""
+    shuffled = random.sample(settings.endpoints, len(settings.endpoints))
+    return replace(settings, endpoints=tuple(shuffled)).client

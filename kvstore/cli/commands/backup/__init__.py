@@ -1,0 +1,1 @@
+"""`kvctl snapshot`, `kvctl archive` and `kvctl migrate`."""

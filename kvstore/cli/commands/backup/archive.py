@@ -1,0 +1,162 @@
+"""The commands `kvctl archive list` and `kvctl archive verify`."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import click
+
+from kvstore.cli.commands.backup.archive_options import history_flag, key_flag, open_archive
+from kvstore.cli.commands.backup.archive_recover import recover
+from kvstore.cli.failures import CommandFailed
+from kvstore.cli.lazy import archives, output, restoring
+from kvstore.cli.options import CommandGroup, Settings, flag, switch, takes
+from kvstore.cli.progress import progress
+from kvstore.cli.run import write
+from kvstore.cli.text import human_bytes
+from kvstore.shared.instance import format_time
+
+if TYPE_CHECKING:
+    from kvstore.member.archive.layout import Span
+    from kvstore.member.archive.repository import Described
+
+COLUMNS = ("History", "From", "To", "Revisions", "Size", "Name", "Keys", "Parent")
+
+
+@click.group("archive", cls=CommandGroup)
+def archive() -> None:
+    """Inspect the continuous backup that members write to --archive-url, and recover keys from it."""
+
+
+archive.add_command(recover)
+
+
+@archive.command("list", example="archive list file:///backup/kv -w table")
+@takes("URL", "archive list requires a URL as its argument")
+@history_flag
+def list_(settings: Settings, url: str, history: str) -> None:
+    """List the histories in an archive and the ranges that can be restored.
+
+    A history with a gap has one row for each range. The command needs no key and does not check the files.
+    """
+    printer = settings.printer(table=True, fields=False, protobuf=False)
+    try:
+        _, catalog = open_archive(url, history).open()
+    except archives.NotArchived as error:
+        raise CommandFailed(str(error)) from None
+    _print(printer, catalog.values())
+
+
+@archive.command("verify", example="archive verify file:///backup/kv --restore")
+@takes("URL", "archive verify requires a URL as its argument")
+@history_flag
+@key_flag
+@switch("--restore", "Also restore the newest state of each history into a temporary directory.")
+@flag("--temp-dir DIR", "The parent of that directory.  [default: $TMPDIR or /tmp]", default=None)
+def verify(
+    settings: Settings,
+    url: str,
+    history: str,
+    archive_key_file: tuple[str, ...],
+    restore: bool,
+    temp_dir: str | None,
+) -> None:
+    """Read every file of an archive, and list the ranges that can be restored.
+
+    Corrupt files and gaps are reported on stderr, and the exit status is then 1.
+    """
+    from kvstore.backup import archive_verify
+
+    printer = settings.printer(table=True, fields=False, protobuf=False)
+    source = open_archive(url, history, archive_key_file)
+    try:
+        with progress() as advance:
+            verified, problems = archive_verify.verify(
+                source, lambda done, whole: advance("Reading", done, whole)
+            )
+    except archives.NotArchived as error:
+        raise CommandFailed(str(error)) from None
+    _print(printer, verified)
+    for each in verified if restore else ():
+        try:
+            click.echo(_try_restore(replace(source, history=each.id), temp_dir), err=True)
+        except restoring.RestoreFailed as error:
+            problems.append(f"{each.id}: the test restore failed: {error}")
+    for problem in problems:
+        click.echo(problem, err=True)
+    if problems:
+        raise CommandFailed(f"found {len(problems)} problem{'s' * (len(problems) > 1)} in {source.location}")
+
+
+def _try_restore(source: archives.Archive, temp_dir: str | None) -> str:
+    """Creates and removes a data directory, and returns a line about it. Raises RestoreFailed."""
+    from kvstore.backup.point_in_time import Moment
+
+    try:
+        temporary = tempfile.TemporaryDirectory(prefix="kvctl-verify-", dir=temp_dir)
+    except OSError as error:
+        raise CommandFailed(
+            f"cannot create a directory in {temp_dir or tempfile.gettempdir()}: {error.strerror}"
+        ) from None
+    with temporary as directory, progress() as advance:
+        config = restoring.configuration(
+            name="default",
+            data_dir=os.path.join(directory, "data"),
+            initial_cluster="",
+            token="verify",
+            peer_urls="http://localhost:2380",
+        )
+        restored = restoring.restore(
+            Moment(source),
+            config,
+            restoring.Choices(),
+            lambda step, done, whole: advance("Restoring", done, whole),
+        )
+    loaded = restored.loaded
+    return f"Restored history {source.history} as a test: revision {loaded.revision}, {loaded.keys} keys"
+
+
+def _print(printer: output.Printer, histories: Iterable[Described]) -> None:
+    rows, records = [], []
+    for each in histories:
+        size, parent = sum(file.size for file in each.history.files), each.identity.parent
+        spans: list[Span | None] = [*each.history.spans()]
+        for span in spans or [None]:
+            since = until = first = last = None
+            if span is not None:
+                first, last = span.base.revision, span.end.revision
+                if span.covers_time:
+                    since, until = format_time(span.base.time_ms), format_time(span.end.time_ms)
+            keys = each.header.key_count if span is None or span is spans[-1] else None
+            revisions = None if span is None else f"{first}-{last}"
+            cells = (
+                each.id,
+                since,
+                until,
+                revisions,
+                human_bytes(size),
+                each.identity.name,
+                keys,
+                archives.parent_text(each),
+            )
+            rows.append(["-" if cell in (None, "") else str(cell) for cell in cells])
+            records.append(
+                {
+                    "history": each.id,
+                    "archive": each.id,  # the released name of this field
+                    "from": since,
+                    "to": until,
+                    "firstRevision": first,
+                    "lastRevision": last,
+                    "size": size,
+                    "name": each.identity.name,
+                    "keys": keys,
+                    "parent": None if parent is None else parent.id,
+                    "encrypted": each.is_encrypted,
+                }
+            )
+    write(printer.rows(COLUMNS, rows, records))

@@ -1,0 +1,266 @@
+"""kvctl archive recover: writes keys from an archive back into the running cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import signal
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore import client as aio
+from kvstore.cli import review
+from kvstore.cli.commands.backup.archive_options import describe, target, target_flags
+from kvstore.cli.failures import CommandFailed, bad_arguments
+from kvstore.cli.lazy import archives
+from kvstore.cli.options import Command, Settings, flag, switch, takes
+from kvstore.cli.process import as_bytes
+from kvstore.cli.progress import progress
+from kvstore.cli.revision_list import format_revisions
+from kvstore.cli.run import explain, with_client
+
+if TYPE_CHECKING:
+    from kvstore.backup.guarded_writes import Change, Outcome
+    from kvstore.backup.point_in_time import Moment, Reached
+    from kvstore.backup.recover_keys import Plan, Selection
+
+
+@click.command(
+    "recover",
+    cls=Command,
+    epilog="\b\nExamples:\n"
+    "  kvctl archive recover file:///backup/kv app/ --prefix --at 3h --dry-run\n"
+    "  kvctl archive recover file:///backup/kv app/db --revision 1233\n"
+    "  kvctl archive recover s3://backups/kv app/ --prefix --at 2026-12-20T14:00:00Z --delete-extra --yes\n\n"
+    "Guide: docs/recover-keys.md.",
+)
+@takes("URL KEY", "archive recover requires the URL of an archive and a key as its arguments")
+@switch("--prefix", "Recover all keys that start with KEY.")
+@target_flags
+@switch(
+    "--delete-extra", "Also delete keys that did not exist in the archived state, unless they have a lease."
+)
+@switch(
+    "--make-permanent", "Recover keys whose lease has expired as permanent keys, instead of skipping them."
+)
+@flag(
+    "--temp-dir DIR",
+    "The directory for a temporary copy of the whole database.  [default: $TMPDIR or /tmp]",
+    type=click.Path(exists=True, file_okay=False, writable=True),
+)
+@switch("--dry-run", "Show the diff and write nothing.")
+@switch("--yes", "Write without asking for confirmation.")
+def recover(
+    settings: Settings, url: str, key: str, temp_dir: str | None, dry_run: bool, yes: bool, **flags: Any
+) -> None:
+    """Recover keys from an archive into the running cluster.
+
+    Shows how the current values (-) differ from the archived values (+), and asks before writing. A key that changes
+    after the comparison is never overwritten. Keys that were created after the archived state are kept by default.
+    """
+    from kvstore.backup.recover_keys import Selection
+
+    settings.printer(fields=False, protobuf=False)
+    moment = target(url, flags)
+    selection = Selection(as_bytes(key), flags["prefix"], flags["delete_extra"], flags["make_permanent"])
+    if not key and not selection.prefix:
+        raise bad_arguments('the key is empty: to recover all keys, pass "" with --prefix')
+    # The replay can take minutes, so everything that can fail without it is checked first.
+    if not yes and not dry_run:
+        review.require_terminal()
+    settings = review.with_password(settings)
+    _check_access(settings, selection, write=not dry_run)
+
+    plan, reached = _plan(settings, moment, selection, temp_dir)
+    _show(settings, plan, reached)
+    if not plan.changes:
+        if len(plan.expired) == plan.archived:
+            raise CommandFailed("no key can be recovered, and nothing was written")
+        click.echo("Nothing to write.", err=True)
+    elif dry_run:
+        click.echo("Dry run: nothing was written.", err=True)
+    elif yes or review.is_confirmed():
+        _write(settings, selection, plan.changes, reached)
+    else:
+        raise CommandFailed("canceled: nothing was written")
+
+
+def _check_access(settings: Settings, selection: Selection, *, write: bool) -> None:
+    from kvstore.backup.recover_keys import check_access
+
+    async def check(client: aio.Client) -> None:
+        try:
+            await check_access(client, selection, write=write)
+        except aio.PermissionDenied as error:
+            needed = "read and write" if write else "read"
+            raise CommandFailed(
+                f"{error.message}: the user needs {needed} permission on {_named(selection)}"
+            ) from None
+
+    with_client(settings, check)
+
+
+def _plan(
+    settings: Settings, moment: Moment, selection: Selection, temp_dir: str | None
+) -> tuple[Plan, Reached]:
+    """Replays the archive and compares it with the cluster. The temporary copy is removed before this returns."""
+    import tempfile
+
+    from kvstore.backup.point_in_time import replayed
+    from kvstore.backup.recover_keys import archived_pairs, compare
+
+    folder = temp_dir or tempfile.gettempdir()
+    try:
+        with _sigterm_interrupts(), contextlib.ExitStack() as stack:
+            with progress() as advance:
+                machine, reached = stack.enter_context(
+                    replayed(moment, folder, lambda done, total: advance("Reading the archive", done, total))
+                )
+            for line in describe(reached):
+                click.echo(line, err=True)
+            pairs = archived_pairs(machine, selection.key, prefix=selection.prefix)
+            with progress(of_bytes=False) as advance:
+                plan = with_client(
+                    settings,
+                    lambda client: compare(
+                        client, pairs, selection, lambda done: advance("Comparing", done, 0)
+                    ),
+                )
+            if not plan.archived and not plan.changes:
+                if not selection.prefix and any(archived_pairs(machine, selection.key, prefix=True)):
+                    hint = "pass --prefix to recover the keys that start with it"
+                else:
+                    hint = "check the key, or select an earlier state with --at or --revision"
+                raise CommandFailed(
+                    f"no archived key matches {_named(selection)} at revision {reached.revision}: {hint}"
+                )
+    except archives.NotArchived as problem:
+        raise CommandFailed(str(problem)) from None
+    except OSError as problem:
+        if problem.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+            raise
+        raise CommandFailed(
+            f"{folder} has no room for a temporary copy of the database ({problem.strerror}): "
+            "choose another directory with --temp-dir"
+        ) from None
+    return plan, reached
+
+
+@contextlib.contextmanager
+def _sigterm_interrupts() -> Iterator[None]:
+    """Treats SIGTERM like Ctrl-C, so that the decrypted temporary copy of the database is removed."""
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+
+
+def _show(settings: Settings, plan: Plan, reached: Reached) -> None:
+    """Prints the diff on stdout, and the summary and the keys that are left alone on stderr."""
+    try:
+        if settings.write_out == "json":
+            left = {"expired": plan.expired, "kept": plan.extra + plan.leased}
+            review.write_json(
+                {"revision": reached.revision, "changes": review.records(plan.changes)}
+                | {name: [review.encoded(key) for key in keys] for name, keys in left.items()}
+            )
+        else:
+            review.show_lines(plan.changes, for_review=True)
+    except BrokenPipeError:
+        click.echo("Nothing was written, because the output was closed before the end of the diff.", err=True)
+        raise
+    _list("Skipping {} whose lease has expired (see --make-permanent):", plan.expired)
+    _list("Keeping {} that did not exist in the archived state (see --delete-extra):", plan.extra)
+    _list("Keeping {} with a lease that did not exist in the archived state:", plan.leased)
+    created = sum(change.before is None for change in plan.changes)
+    deleted = sum(change.after is None for change in plan.changes)
+    updated = len(plan.changes) - created - deleted
+    unchanged = plan.archived - created - updated - len(plan.expired)
+    click.echo(
+        f"{created} to create, {updated} to update, {deleted} to delete, {unchanged} unchanged.", err=True
+    )
+
+
+def _write(settings: Settings, selection: Selection, changes: Sequence[Change], reached: Reached) -> None:
+    """Writes the changes and reports what was written. Raises CommandFailed unless all of them were."""
+    from kvstore.backup.guarded_writes import Outcome, write
+    from kvstore.cli.signals import stopping
+
+    outcome = Outcome()
+
+    async def run(client: aio.Client) -> CommandFailed | None:
+        # A signal takes effect between transactions, so that the report is exact.
+        async with stopping() as stop:
+            with progress(of_bytes=False) as advance:
+
+                def proceed() -> bool:
+                    advance("Writing", outcome.written + len(outcome.rejected), len(changes))
+                    return not stop.is_set()
+
+                try:
+                    await write(client, changes, outcome, proceed, skip=True)
+                except aio.ClientError as error:
+                    return CommandFailed(_explained(error, settings))
+        if outcome.written == len(changes):
+            return None
+        if stop.received:
+            return CommandFailed("interrupted", 128 + stop.received)
+        return CommandFailed(f"{review.counted_keys(len(outcome.rejected))} could not be written")
+
+    failure = with_client(settings, run, failing="nothing was written")
+    _report(settings, selection, outcome, len(changes))
+    if failure:
+        raise CommandFailed(
+            f"{failure.message}. To finish, run the command again for the same state (revision {reached.revision})",
+            failure.status,
+        )
+
+
+def _explained(error: aio.ClientError, settings: Settings) -> str:
+    if isinstance(error, aio.NoSpace):
+        return f"{error.message}: free space first, as docs/recovery.md describes"
+    if isinstance(error, aio.QuotaExceeded):
+        return f"{error.message}: raise the limit with `kvctl quota set`, or delete keys"
+    return error.message if isinstance(error, aio.OutcomeUnknown) else explain(error, settings)
+
+
+def _report(settings: Settings, selection: Selection, outcome: Outcome, total: int) -> None:
+    for reason in dict.fromkeys(outcome.rejected.values()):
+        _list(
+            f"Skipped {{}} because {reason}:", [key for key, why in outcome.rejected.items() if why == reason]
+        )
+    revisions = outcome.revisions
+    ends = sorted({*revisions[:1], *revisions[-1:]})
+    where = f" in revision{'s' * (len(ends) > 1)} {' to '.join(map(str, ends))}" if ends else ""
+    click.echo(f"Wrote {outcome.written} of {review.counted_keys(total)}{where}.", err=True)
+    if outcome.unknown:
+        click.echo(
+            f"One more transaction with {review.counted_keys(outcome.unknown)} may have been committed.",
+            err=True,
+        )
+    if ends:
+        # Only the revisions of the recovery are named, because other clients may have written in between.
+        listed = format_revisions(range(revision, revision + 1) for revision in revisions)
+        within = f" --prefix {review.shell_word(selection.key)}" if selection.key else ""
+        click.echo(f"To undo the recovery: kvctl undo --revision {listed}{within}", err=True)
+    if settings.write_out == "json":
+        rejected = [{"key": review.encoded(key), "reason": why} for key, why in outcome.rejected.items()]
+        review.write_json(
+            {
+                "written": outcome.written,
+                "revisions": revisions,
+                "rejected": rejected,
+                "unknown": outcome.unknown,
+            }
+        )
+
+
+def _list(heading: str, keys: Sequence[bytes]) -> None:
+    review.list_keys(heading, keys, ", which -w json lists")
+
+
+def _named(selection: Selection) -> str:
+    return f"the {'prefix' if selection.prefix else 'key'} {review.abbreviated(selection.key)}"

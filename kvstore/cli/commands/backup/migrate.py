@@ -1,0 +1,212 @@
+"""kvctl migrate: migrates from etcd, from a snapshot or a running cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.cli.commands.backup.snapshot import restore_flags, run_restore, summary
+from kvstore.cli.failures import BAD_FEATURE, CommandFailed, bad_arguments
+from kvstore.cli.options import Command, Settings, flag, split_endpoints, switch
+from kvstore.cli.progress import progress
+
+if TYPE_CHECKING:
+    from kvstore.backup.live import Comparison, Migration
+    from kvstore.client import Client
+
+INTERRUPTED_BY_SIGINT = 130
+_WORDS = {"copy": "Copying", "follow": "Following", "compare": "Comparing"}
+
+
+@click.command(
+    "migrate",
+    cls=Command,
+    epilog="\b\nExamples:\n  kvctl migrate --from etcd-snapshot.db --data-dir /var/lib/kvstore\n"
+    "  kvctl migrate --from http://old-etcd:2379 --endpoints http://new:2379 --follow",
+)
+@click.argument("arguments", nargs=-1, metavar="")
+@flag("--from FILE|URLS", "Snapshot file, or endpoints of the running source cluster.", to="source")
+@switch("--follow", "Keep copying changes from the running source until SIGINT or SIGTERM.")
+@switch(
+    "--cutover",
+    "When the target is equal, make the source read-only, copy its last writes, and exit. The source must be "
+    "kvstore. Its members then forward all clients to the address in the file `successor` in their data directory, "
+    "which is first verified to be the target. Without that file they stay read-only until `kvctl alarm disarm`.",
+)
+@switch("--force", "Migrate into a cluster that has data. Keys that the source does not have are DELETED.")
+@flag("--state FILE", "File that records the progress, to resume after an interruption.")
+@flag("--from-cacert FILE", "Verify the source's certificate with this CA.")
+@flag("--from-cert FILE", "Client certificate for the source.")
+@flag("--from-key FILE", "Private key of --from-cert.")
+@flag("--from-user NAME[:PASSWORD]", "User for the source; it needs the role root.")
+@restore_flags
+@click.option("--no-ttl", is_flag=True, hidden=True)
+@click.option("--transformer", hidden=True)
+@click.option("--wal-dir", hidden=True)
+@click.pass_obj
+def migrate(settings: Settings, /, arguments: tuple[str, ...], source: str, **flags: Any) -> None:
+    """Migrate from etcd.
+
+    From a snapshot, or the directory of a stopped etcd: creates a data directory, like `kvctl snapshot restore`, with
+    all users, passwords, revisions and history.
+
+    From a running cluster to the running cluster at --endpoints: copies keys and leases, follows their changes, and
+    compares both clusters at the end. Exits with 0 only if they are equal."""
+    for name in ("no_ttl", "transformer", "wal_dir"):
+        if flags.pop(name):
+            raise bad_arguments(
+                f"--{name.replace('_', '-')} is for stores of etcd 2, which etcdctl 3.4 moves to version 3: "
+                "do that first, then use kvctl migrate --from"
+            )
+    if arguments or not source:
+        raise bad_arguments("migrate needs --from and no arguments")
+    if settings.write_out != "simple":
+        raise CommandFailed("migrate has no other output format than simple", BAD_FEATURE)
+    if "://" not in source and (os.path.exists(source) or ":" not in source):
+        restored = run_restore(source, flags)
+        click.echo("\n".join(summary(source, flags, restored)))
+        return
+    if flags["data_dir"]:
+        raise bad_arguments(
+            "--data-dir is for a snapshot; a running source goes to the cluster at --endpoints"
+        )
+    _live(settings, source, flags)
+
+
+def _live(settings: Settings, source: str, flags: dict[str, Any]) -> None:
+    from kvstore.backup.journal import BadJournal
+    from kvstore.backup.migration_stores import MigrationFailed
+    from kvstore.cli.run import with_client
+
+    from_settings = replace(
+        settings,
+        endpoints=split_endpoints(source),
+        cacert=flags["from_cacert"],
+        cert=flags["from_cert"],
+        key=flags["from_key"],
+        user=flags["from_user"],
+        password="",
+    )
+
+    async def do(target: Client) -> bool:
+        async with from_settings.client() as client:
+            return await _migrate(client, target, flags)
+
+    try:
+        equal = with_client(settings, do)
+    except (MigrationFailed, BadJournal) as problem:
+        raise CommandFailed(str(problem)) from None
+    except (asyncio.CancelledError, KeyboardInterrupt):
+        raise CommandFailed(
+            "interrupted; run the same command again to resume", INTERRUPTED_BY_SIGINT
+        ) from None
+    if not equal:
+        raise CommandFailed("the target differs from the source; run the same command again to compare again")
+
+
+async def _migrate(source: Client, target: Client, flags: dict[str, Any]) -> bool:
+    from kvstore.backup.journal import Journal
+    from kvstore.backup.live import Migration
+    from kvstore.backup.live_leases import KeptLeases
+    from kvstore.backup.migration_stores import (
+        MigrationFailed,
+        MigrationStore,
+        are_one_cluster,
+        snapshot_revision,
+    )
+    from kvstore.client.errors import NoUserName
+
+    from_store, to_store = MigrationStore(source), MigrationStore(target)
+    try:
+        source_id = (await from_store.header()).cluster_id
+    except NoUserName:
+        raise MigrationFailed("the source requires a user: --from-user root:PASSWORD") from None
+    target_id = (await to_store.header()).cluster_id
+    if await are_one_cluster(from_store, to_store):
+        raise MigrationFailed(
+            f"source and target are the same cluster, {source_id:x}"
+            + (": if you resumed an interrupted run, the cutover is complete" if flags["cutover"] else "")
+        )
+    if flags["cutover"] and await from_store.is_etcd():
+        raise MigrationFailed(
+            "--cutover needs a source that is kvstore. To replace an etcd, start kvstore in its data directory"
+        )
+    kept = KeptLeases(from_store, to_store)
+    async with kept.renewed():  # those of a restored target end soon, and comparing it takes a while
+        path = flags["state"] or f"migrate-{source_id:x}-{target_id:x}.json"
+        journal = Journal(path, source_id, target_id)
+        if not journal.resumed and (revision := await snapshot_revision(from_store, to_store)):
+            journal.note(revision=revision, copied=True, continues=True)
+            click.echo(f"The target has the source's data as of revision {revision}: revisions go on")
+        elif not journal.resumed and not flags["force"]:
+            keys, leases = await to_store.count(), len(await to_store.lease_ids())
+            if keys or leases:
+                raise MigrationFailed(
+                    f"the target has {keys} keys and {leases} leases: with --force it is made equal to the source, "
+                    "and what the source does not have is deleted. To keep revisions, restore it from a new snapshot"
+                )
+        click.echo(f"{'Resuming' if journal.resumed else 'Migrating'} from {source_id:x} to {target_id:x}")
+        with progress(of_bytes=False) as advance:
+            migration = Migration(
+                from_store, to_store, kept, journal, lambda what, at, of: advance(_WORDS[what], at, of)
+            )
+            compared = await _run_until_signal(migration, follow=flags["follow"], cutover=flags["cutover"])
+        click.echo("\n".join(_summary(migration, compared)))
+        if compared.equal:
+            journal.remove()
+        return compared.equal
+
+
+async def _run_until_signal(migration: Migration, *, follow: bool, cutover: bool) -> Comparison:
+    """Runs the migration. With follow, the first signal stops following changes and starts the comparison. A signal
+    before that, or a second one, cancels the migration."""
+    stop, task = asyncio.Event(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+
+    def on_signal() -> None:
+        if follow and migration.following and not stop.is_set():
+            stop.set()
+        elif task is not None:
+            task.cancel()
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, on_signal)
+    try:
+        return await migration.run(stop, follow=follow, cutover=cutover)
+    finally:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.remove_signal_handler(number)
+
+
+def _summary(migration: Migration, found: Comparison) -> list[str]:
+    copied = migration.auth
+    lines = [
+        f"Copied {migration.copied_keys} keys, followed {migration.followed_revisions} revisions",
+        f"  source at revision {found.revision}: {found.source_keys} keys, sha256 {found.source_hash}",
+        f"  target: {found.target_keys} keys, sha256 {found.target_hash}",
+        f"  {found.source_leases} leases, {len(found.missing_leases)} of them missing on the target",
+    ]
+    if found.differing:
+        shown = ", ".join(repr(key)[1:] for key in found.differing)
+        lines.append(f"  differing, the first of them: {shown}")
+    if copied.roles or copied.users:
+        names = f": {', '.join(copied.users)}" if copied.users else ""
+        lines.append(
+            f"  {len(copied.roles)} roles, {len(copied.users)} {'' if copied.users else 'new '}users{names}"
+        )
+    if copied.users:
+        lines.append(
+            "  The API does not return password hashes, so these users have no password yet: set each with "
+            "`kvctl user passwd`, then `kvctl auth enable`. A snapshot contains them."
+        )
+    if copied.problem:
+        lines.append(f"  users and roles: {copied.problem}")
+    if migration.forwards_clients:
+        lines.append("  The source now forwards all clients to the target.")
+    lines.append("Equal: keys, values and leases." if found.equal else "NOT equal.")
+    return lines

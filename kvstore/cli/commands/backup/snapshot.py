@@ -1,0 +1,344 @@
+"""kvctl snapshot save, status and restore, for kvstore's and etcd's snapshot files."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore import client as aio
+from kvstore.cli.commands.backup import archive_options
+from kvstore.cli.failures import INTERRUPTED, CommandFailed, bad_arguments
+from kvstore.cli.lazy import etcd_files, restoring
+from kvstore.cli.options import CommandGroup, Settings, all_of, flag, switch, takes
+from kvstore.cli.progress import Advance, progress
+from kvstore.cli.run import with_client, write
+from kvstore.cli.text import human_bytes
+from kvstore.client.endpoints import Endpoint
+
+if TYPE_CHECKING:
+    from kvstore.backup import point_in_time
+
+LARGE_STATE_BYTES = 1 << 30  # half of the quota that a member has by default
+COLUMNS = ("Hash", "Revision", "Total Keys", "Total Size")
+_NAME = re.compile(r"kvstore-\d{8}T\d{6}Z\.db")
+
+
+@click.group("snapshot", cls=CommandGroup)
+def snapshot() -> None:
+    """Save, check and restore snapshots. The file format is etcd's: each can restore the other's."""
+
+
+@snapshot.command(
+    "save",
+    epilog="\b\nExamples:\n  kvctl snapshot save backup.db\n"
+    "  kvctl snapshot save --keep 24 /var/backups/kvstore\n"
+    "  kvctl snapshot save backup.db --data-dir /var/lib/etcd",
+)
+@takes("FILE", "snapshot save expects one argument")
+@flag(
+    "--data-dir DIR",
+    "Read the data directory of a stopped etcd, or of a kvstore that cannot start, instead of asking a server.",
+    default=None,
+)
+@flag("--wal-dir DIR", "Write-ahead log directory of that etcd.  [default: in --data-dir]")
+@flag(
+    "--keep COUNT",
+    "FILE is a directory: name the snapshot after the time, and keep the newest COUNT of them.",
+    type=click.IntRange(min=1),
+)
+def save(settings: Settings, path: str, data_dir: str | None, wal_dir: str, keep: int | None) -> None:
+    """Save a snapshot of one server to FILE.
+
+    With several --endpoints it is the first that has every write acknowledged until now, and the next one
+    if the connection breaks.
+    FILE is created only when the snapshot is complete and its checksum is right. There is no time limit
+    unless you give --command-timeout.
+    """
+    if keep is None:
+        _save(settings, path, data_dir, wal_dir)
+        return
+    if not os.path.isdir(path):
+        raise CommandFailed(f"{path} is no directory, which --keep needs", INTERRUPTED)
+    _save(settings, next_path(path, datetime.now(UTC)), data_dir, wal_dir)
+    try:
+        for removed in remove_old(path, keep):
+            click.echo(f"Removed {removed}")
+    except OSError as problem:
+        raise CommandFailed(f"{problem.filename}: {problem.strerror}", INTERRUPTED) from None
+
+
+def next_path(directory: str, now: datetime) -> str:
+    """The path of a snapshot taken at now (with a time zone)."""
+    return os.path.join(directory, f"{now.astimezone(UTC):kvstore-%Y%m%dT%H%M%SZ}.db")
+
+
+def remove_old(directory: str, keep: int) -> list[str]:
+    """Removes all snapshots but the newest `keep` (at least 1), and returns their paths. Other files stay. Raises
+    OSError."""
+    names = sorted(name for name in os.listdir(directory) if _NAME.fullmatch(name))
+    old = [os.path.join(directory, name) for name in names[:-keep]]
+    for path in old:
+        os.unlink(path)
+    return old
+
+
+def _save(settings: Settings, path: str, data_dir: str | None, wal_dir: str) -> None:
+    _check_may_replace(path)
+    if data_dir is not None:
+        _save_offline(data_dir, path, wal_dir)
+        return
+
+    async def do(client: aio.Client) -> None:
+        limit_s = settings.command_timeout_s
+        try:
+            async with asyncio.timeout(None if limit_s == Settings().command_timeout_s else limit_s):
+                with progress() as advance:
+                    await _receive(client, path, advance)
+        except TimeoutError:
+            raise CommandFailed(f"no snapshot within {limit_s:g} s", INTERRUPTED) from None
+
+    try:
+        with_client(settings, do)
+    except OSError as problem:
+        raise CommandFailed(f"{path}: {problem.strerror}", INTERRUPTED) from None
+    except CommandFailed as failed:
+        raise CommandFailed(failed.message, INTERRUPTED) from None
+    click.echo(f"Snapshot saved at {path}")
+
+
+def _check_may_replace(path: str) -> None:
+    try:
+        is_allowed = etcd_files.may_replace(path)
+    except OSError as problem:
+        raise CommandFailed(f"{path}: {problem.strerror}", INTERRUPTED) from None
+    if not is_allowed:
+        raise CommandFailed(f"{path} exists and is not a snapshot: it is not overwritten", INTERRUPTED)
+
+
+def _save_offline(data_dir: str, path: str, wal_dir: str) -> None:
+    from kvstore.backup.offline import SaveFailed
+    from kvstore.backup.offline import save as run
+
+    try:
+        with progress() as advance:
+            warning = run(
+                data_dir, path, wal_dir, lambda what, done, whole: advance(f"Reading {what}", done, whole)
+            )
+    except SaveFailed as problem:
+        raise CommandFailed(str(problem)) from None
+    if warning:
+        click.echo(f"Warning: {warning}", err=True)
+    click.echo(f"Snapshot saved at {path}")
+
+
+async def _receive(client: aio.Client, path: str, advance: Advance) -> None:
+    from kvstore.client.snapshot import save_latest
+
+    def chosen(endpoint: Endpoint, is_current: bool) -> None:
+        if not is_current:
+            click.echo(
+                f"Warning: {endpoint.name} reaches no majority of the members: acknowledged writes may be missing",
+                err=True,
+            )
+
+    await save_latest(client.caller, path, lambda done, whole: advance("Receiving", done, whole), chosen)
+
+
+@snapshot.command("status", example="snapshot status backup.db -w table")
+@takes("FILE", "snapshot status requires exactly one argument")
+def status(settings: Settings, path: str) -> None:
+    """Check a snapshot and print its hash, revision, number of keys and size."""
+    printer = settings.printer(table=True, protobuf=False)
+    from kvstore.etcd_db.pages import BadDatabase
+
+    try:
+        size = os.stat(path).st_size
+        with progress() as advance:
+            etcd_files.verify_digest(path, lambda done: advance("Checking", done, size))
+        with progress(of_bytes=False) as advance:
+            found = etcd_files.status(path, lambda done: advance("Reading", done, 0))
+    except BadDatabase as problem:
+        raise CommandFailed(str(problem)) from None
+    except OSError as problem:
+        raise CommandFailed(f"stat {path}: {(problem.strerror or str(problem)).lower()}") from None
+    numbers = (found.hash, found.revision, found.total_keys, found.total_size)
+    if settings.write_out == "fields":
+        names = ("Hash", "Revision", "Keys", "Size")
+        write("".join(f'"{name}" : {number}\n' for name, number in zip(names, numbers)).encode())
+        return
+    row = [f"{found.hash:x}", str(found.revision), str(found.total_keys), human_bytes(found.total_size)]
+    write(printer.rows(COLUMNS, [row], dict(zip(("hash", "revision", "totalKey", "totalSize"), numbers))))
+
+
+restore_flags = all_of(
+    flag("--data-dir DIR", "Directory to create; it must not exist, or be empty.  [default: NAME.etcd]"),
+    flag("--name NAME", "Name of the member.  [default: default]", default="default"),
+    flag("--initial-cluster LIST", "All members of the new cluster: NAME=PEER-URL,NAME=PEER-URL."),
+    flag(
+        "--initial-cluster-token TEXT",
+        "Token of the new cluster.  [default: etcd-cluster]",
+        default="etcd-cluster",
+    ),
+    flag(
+        "--initial-advertise-peer-urls LIST",
+        "Peer URLs of this member.  [default: http://localhost:2380]",
+        default="http://localhost:2380",
+    ),
+    switch("--skip-hash-check", "Accept a file with a wrong checksum or none, such as member/snap/db."),
+    flag(
+        "--bump-revision N",
+        "Increase the revision by N, so that no client sees a revision twice.  [default: 1000000000]",
+        type=click.IntRange(min=0),
+    ),
+    switch(
+        "--mark-compacted",
+        "Make reads and watches of older revisions fail.  [default: true with --bump-revision > 0]",
+        default=None,
+    ),
+    switch(
+        "--new-cluster-id",
+        "Give the cluster a new ID; =false: compute it from URLs and token, as etcd does.  [default: true]",
+        default=True,
+    ),
+)
+"""The flags that `snapshot restore` and `migrate` share."""
+
+
+@snapshot.command(
+    "restore",
+    epilog="\b\nExample:\n  kvctl snapshot restore backup.db --name n1 --data-dir /var/lib/kvstore \\\n"
+    "    --initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380 \\\n"
+    "    --initial-advertise-peer-urls http://10.0.0.1:2380\n"
+    "  kvctl snapshot restore --archive file:///backup/kv --at 2026-12-20T14:03:10Z --data-dir /var/lib/kvstore",
+)
+@click.argument("arguments", nargs=-1, metavar="[FILE]")
+@flag("--archive URL", "Restore from the archive of --archive-url instead of FILE.", default=None)
+@archive_options.target_flags
+@restore_flags
+@flag("--wal-dir DIR", "Directory for the write-ahead log.  [default: in --data-dir]")
+@click.option("--initial-memory-map-size", hidden=True)
+@click.pass_obj
+def restore(
+    settings: Settings,
+    /,
+    arguments: tuple[str, ...],
+    initial_memory_map_size: str | None,
+    archive: str | None,
+    **flags: Any,
+) -> None:
+    """Create a member's data directory from a snapshot, or from a point in time in an archive.
+
+    FILE is a snapshot made by kvctl or etcdctl, or the file member/snap/db of an etcd. Run this command for
+    each member of the new cluster, with that member's --name, --data-dir and URLs. Give every member the same
+    FILE, or the --position that the first restore from the archive printed.
+    """
+    source: str | point_in_time.Moment
+    if archive is not None:
+        if arguments:
+            raise bad_arguments("snapshot restore takes either a FILE or --archive")
+        source = archive_options.target(archive, flags)
+    elif any(flags[name] not in (None, "", ()) for name in archive_options.TARGET_FLAGS):
+        raise bad_arguments("--at, --revision, --position, --history and --archive-key-file need --archive")
+    elif len(arguments) != 1:
+        raise bad_arguments("snapshot restore requires exactly one argument")
+    else:
+        source = arguments[0]
+    if initial_memory_map_size is not None:
+        click.echo(
+            "--initial-memory-map-size has no meaning here and is ignored: the database grows by itself",
+            err=True,
+        )
+    restored = run_restore(source, flags)
+    click.echo(
+        "\n".join(summary(source if isinstance(source, str) else source.archive.location, flags, restored))
+    )
+
+
+def run_restore(source: str | point_in_time.Moment, flags: dict[str, Any]) -> restoring.Restored:
+    flags["data_dir"] = flags["data_dir"] or f"{flags['name']}.etcd"
+    try:
+        config = restoring.configuration(
+            name=flags["name"],
+            data_dir=flags["data_dir"],
+            initial_cluster=flags["initial_cluster"],
+            token=flags["initial_cluster_token"],
+            peer_urls=flags["initial_advertise_peer_urls"],
+            wal_dir=flags.get("wal_dir", ""),
+        )
+        with progress() as advance:
+            words = {"replay": "Reading the archive", "check": "Checking", "load": "Loading"}
+            return restoring.restore(
+                source, config, _choices(flags), lambda what, done, whole: advance(words[what], done, whole)
+            )
+    except restoring.RestoreFailed as problem:
+        raise CommandFailed(str(problem)) from None
+
+
+def _choices(flags: dict[str, Any]) -> restoring.Choices:
+    """--mark-compacted and --bump-revision need each other, as in etcdutl 3.6."""
+    bump = restoring.BUMP_REVISIONS if flags["bump_revision"] is None else flags["bump_revision"]
+    mark = flags["mark_compacted"]
+    if mark is None:
+        mark = bump > 0
+    if bump > 0 and not mark:
+        raise CommandFailed("--mark-compacted required if --bump-revision > 0")
+    if mark and not bump:
+        raise CommandFailed("--mark-compacted cannot be used without --bump-revision > 0")
+    return restoring.Choices(
+        bump_revisions=bump,
+        mark_compacted=mark,
+        new_cluster_id=flags["new_cluster_id"],
+        skip_hash_check=flags["skip_hash_check"],
+    )
+
+
+def summary(path: str, flags: dict[str, Any], restored: restoring.Restored) -> list[str]:
+    """The lines to print: what was restored, what was not, and what to do next."""
+    loaded = restored.loaded
+    lines = [f"Restored {path} to {flags['data_dir']}"]
+    if restored.reached is not None:
+        lines += (f"  {line}" for line in archive_options.describe(restored.reached))
+    lines += [
+        f"  {loaded.keys} keys in {loaded.versions} versions, {loaded.leases} leases with {loaded.attached} keys"
+    ]
+    if loaded.users or loaded.roles:
+        state = "on" if loaded.auth_enabled else "off"
+        lines.append(
+            f"  {len(loaded.users)} users with their passwords, {len(loaded.roles)} roles; "
+            f"authentication is {state}"
+        )
+    if loaded.quotas:
+        lines.append(f"  {loaded.quotas} quotas on prefixes")
+    if restored.revision == loaded.revision:
+        lines.append(f"  revision {restored.revision}, history from {restored.compact_revision} on")
+    else:
+        lines.append(
+            f"  revision {loaded.revision} became {restored.revision}; what came before it is compacted, so "
+            "watches and reads at older revisions fail, and clients read again"
+        )
+    lines.append(
+        f"  member {restored.member_id:x} of cluster {restored.cluster_id:x}; the old cluster's "
+        f"{loaded.members} members and {loaded.alarms} alarms are left out"
+    )
+    if restored.state_bytes > LARGE_STATE_BYTES:
+        lines.append(
+            f"The state takes {human_bytes(restored.state_bytes)} of the quota, which is 2 GiB by default: start "
+            f"members with --quota-backend-bytes={2 * restored.state_bytes} or so."
+        )
+    if restored.reached is not None:
+        lines.append(
+            f"Restore the other members of the new cluster with --position {restored.reached.position}"
+        )
+    lines.append("Leases start again with their whole time to live.")
+    if os.geteuid() == os.stat(flags["data_dir"]).st_uid == 0:
+        lines.append(
+            f"The files belong to root. For a member of another user: chown -R USER {flags['data_dir']}"
+        )
+    if restored.warning:
+        lines.append(f"Warning: {restored.warning}.")
+    return lines

@@ -1,0 +1,1 @@
+"""`kvctl check`."""

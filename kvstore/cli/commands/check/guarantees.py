@@ -1,0 +1,121 @@
+"""kvctl check guarantees: test whether the cluster keeps what etcd's API promises."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from dataclasses import dataclass, replace
+from random import Random
+
+import click
+
+from kvstore import client as aio
+from kvstore.cli.commands.check.load import require_empty_prefix
+from kvstore.cli.failures import CommandFailed
+from kvstore.cli.options import Settings
+from kvstore.cli.progress import progress
+from kvstore.guarantees.all_checkers import find_violations
+from kvstore.guarantees.history import History, Violation
+from kvstore.guarantees.recording import Recording, RevisionLog
+from kvstore.guarantees.session import Session, until_done
+from kvstore.guarantees.shortest import shortest
+from kvstore.guarantees.traffic import Traffic
+
+CALLS_AT_A_TIME = 80
+QUIET_LIMIT_S = 30.0
+"""After the load, watches and members must have everything within this time."""
+VIOLATIONS_SHOWN = 3
+
+
+@dataclass(frozen=True)
+class GuaranteeCheck:
+    """One run of the check."""
+
+    settings: Settings
+    duration_s: float
+    calls_per_second: int
+    prefix: bytes
+    compacts: bool
+
+    async def perform(self, client: aio.Client) -> bool:
+        """Returns whether there was no violation."""
+        first = await require_empty_prefix(client, self.prefix) + 1
+        log, think_s = RevisionLog(self.prefix, first), CALLS_AT_A_TIME / self.calls_per_second
+        traffic = Traffic(Random(), log, think_s, self.prefix, self.compacts, compacted=first)
+        session = Session(traffic, Recording(), self._connect)
+        try:
+            found = await self._run(session)
+        finally:
+            await session.close()
+            await self._clean_up(client)
+        history = session.recording.history(log.revisions, shared=True)
+        return self._report(history, found, elections=len(session.recording.terms) - 1)
+
+    def _connect(self, *endpoints: str) -> aio.Client:
+        return replace(self.settings, endpoints=endpoints or self.settings.endpoints).client(
+            wait_for_endpoints=True
+        )
+
+    def _client(self, number: int) -> aio.Client:
+        """Clients ask the endpoints in the given order: each begins with another one."""
+        endpoints = self.settings.endpoints
+        at = number % len(endpoints)
+        return self._connect(*endpoints[at:], *endpoints[:at])
+
+    async def _run(self, session: Session) -> list[Violation]:
+        """Returns the violation that shows before the history is complete, if any."""
+        clock = asyncio.get_running_loop().time
+        begun = clock()
+        try:
+            with progress(of_bytes=False) as advance:
+                await session.begin(self._client)
+                while (elapsed_s := clock() - begun) < self.duration_s:
+                    session.check()
+                    calls = len(session.recording.operations)
+                    advance(f"{calls:,} calls, seconds", int(elapsed_s), int(self.duration_s))
+                    await asyncio.sleep(min(1.0, self.duration_s - elapsed_s))
+                advance("reading the history again", 0, 0)
+                await session.end(await self._reachable(), QUIET_LIMIT_S)
+        except Violation as violation:
+            return [violation]
+        return []
+
+    async def _reachable(self) -> list[str]:
+        """The endpoints that answer. Names the others."""
+        found = []
+        for endpoint in self.settings.endpoints:
+            try:
+                async with self._connect(endpoint) as client:
+                    await client.get(self.prefix)
+                found.append(endpoint)
+            except aio.ClientError as error:
+                click.echo(
+                    f"{endpoint} does not answer, and is left out at the end: {error.message}", err=True
+                )
+        return found
+
+    async def _clean_up(self, client: aio.Client) -> None:
+        try:
+            await until_done(lambda: client.delete(self.prefix, prefix=True), QUIET_LIMIT_S)
+        except aio.ClientError as error:
+            shown = self.prefix.decode("utf-8", "replace")
+            text = f"the keys of the check are still there ({error.message}): kvctl del --prefix {shown}"
+            click.echo(text, err=True)
+
+    def _report(self, history: History, found: list[Violation], elections: int) -> bool:
+        counts = Counter[str]()
+        found = [*found, *find_violations(history, counts)]
+        for violation in found[:VIOLATIONS_SHOWN]:
+            click.echo(f"VIOLATION: {violation}")
+            lines = shortest(history, violation)
+            if lines:
+                click.echo(
+                    "The shortest history that shows it; numbers in brackets are moments, in their order:"
+                )
+                click.echo("".join(f"  {line}\n" for line in lines))
+        answered = sum(each.succeeded for each in history.operations)
+        if not answered:
+            raise CommandFailed("no call succeeded, so nothing was checked")
+        outcome = f"{len(found)} violation{'s' * (len(found) > 1)}" if found else "no violation"
+        click.echo(f"{answered:,} operations, {elections} election{'s' * (elections != 1)}, {outcome}")
+        return not found

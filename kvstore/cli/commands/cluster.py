@@ -1,0 +1,281 @@
+"""kvctl endpoint status, health, hashkv; alarm list, disarm; defrag; downgrade validate, enable, cancel."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, TypeVar
+
+import click
+
+from kvstore import client as aio
+from kvstore.cli.commands.member import members_of
+from kvstore.cli.failures import ERROR, CommandFailed, bad_arguments
+from kvstore.cli.lazy import methods, output, pb
+from kvstore.cli.options import INT64, Command, CommandGroup, Settings, flag, switch, takes
+from kvstore.cli.run import WRONG_LOGIN, At, ask, read_plainly, with_client, write
+from kvstore.client.endpoints import Endpoint, parse_endpoints
+
+Result = TypeVar("Result")
+SILENT_AFTER_S = 0.5
+LEADER_WITHIN_S = 1.0
+CLUSTER = "kvctl.cluster"  # in click's context: whether --cluster was given before the subcommand
+
+cluster_option = switch("--cluster", "Use all members of the cluster instead of --endpoints.")
+
+
+@click.group("endpoint", cls=CommandGroup)
+@cluster_option
+@click.pass_context
+def endpoint(context: click.Context, cluster: bool) -> None:
+    """Check each server in --endpoints."""
+    context.meta[CLUSTER] = cluster
+
+
+@endpoint.command("status", example="endpoint status --cluster -w table")
+@takes("")
+@cluster_option
+def status(settings: Settings, cluster: bool) -> None:
+    """Print the version, database size, role and Raft index of each server."""
+    printer = settings.printer(table=True, protobuf=False)
+
+    async def get(at: At, target: Endpoint) -> output.EndpointStatus:
+        return output.EndpointStatus(target.name, await at(target, methods.STATUS, pb.StatusRequest()))
+
+    _ask_each(settings, cluster, get, printer.endpoint_status, "Failed to get the status of endpoint")
+
+
+@endpoint.command("hashkv", example="endpoint hashkv --cluster")
+@takes("")
+@cluster_option
+@flag("--rev", "Hash the history up to this revision.  [default: all]", type=INT64, default=0)
+def hashkv(settings: Settings, cluster: bool, rev: int) -> None:
+    """Print a hash of each server's data and history. Members with the same data print the same hash."""
+    printer = settings.printer(table=True, protobuf=False)
+
+    async def get(at: At, target: Endpoint) -> output.EndpointHash:
+        return output.EndpointHash(
+            target.name, await at(target, methods.HASH_KV, pb.HashKVRequest(revision=rev))
+        )
+
+    _ask_each(settings, cluster, get, printer.endpoint_hashkv, "Failed to get the hash of endpoint")
+
+
+@endpoint.command("health", example="endpoint health --cluster")
+@takes("")
+@cluster_option
+def health(settings: Settings, cluster: bool) -> None:
+    """Check that each server answers a linearizable read. Exit status 1 if one does not."""
+    printer = settings.printer(table=True, protobuf=False)
+
+    async def get(at: At, target: Endpoint) -> output.EndpointHealth:
+        started = time.monotonic()
+        try:
+            problem = await _problem(at, target)
+        except aio.ClientError as error:
+            problem = _short(error, settings)
+        return output.EndpointHealth(target.name, not problem, time.monotonic() - started, problem)
+
+    found = _ask_each(settings, cluster, get, printer.endpoint_health, "")
+    sick = [each for each in found if not each.healthy]
+    if settings.write_out == "simple":
+        for each in sick:
+            click.echo(f"{each.endpoint} is unhealthy: failed to commit proposal: {each.error}", err=True)
+    if sick:
+        raise CommandFailed("unhealthy cluster")
+
+
+@click.group("alarm", cls=CommandGroup)
+def alarm() -> None:
+    """List and disarm alarms: a member is out of space, or its data is corrupt."""
+
+
+@alarm.command("list", example="alarm list")
+@takes("", "alarm list command accepts no arguments")
+def alarm_list(settings: Settings) -> None:
+    """List all alarms."""
+    printer = settings.printer()
+    write(printer.alarms(ask(settings, methods.ALARM, pb.AlarmRequest(action="GET"), write=False)))
+
+
+@alarm.command("disarm", example="alarm disarm")
+@takes("", "alarm disarm command accepts no arguments")
+def alarm_disarm(settings: Settings) -> None:
+    """Disarm all alarms and print them."""
+    printer = settings.printer()
+
+    async def do(client: aio.Client) -> pb.AlarmResponse:
+        disarmed = pb.AlarmResponse()
+        raised = await client.caller.read(methods.ALARM, pb.AlarmRequest(action="GET"))
+        for each in raised.alarms:
+            request = pb.AlarmRequest(action="DEACTIVATE", memberID=each.memberID, alarm=each.alarm)
+            disarmed.alarms.extend((await client.caller.write(methods.ALARM, request)).alarms)
+        return disarmed
+
+    write(printer.alarms(with_client(settings, do)))
+
+
+@click.command(
+    "defrag",
+    cls=Command,
+    epilog="\b\nExamples:\n  kvctl defrag\n  kvctl defrag --cluster --command-timeout 1m",
+)
+@takes("")
+@cluster_option
+@click.option("--data-dir", default="", hidden=True)
+def defrag(settings: Settings, cluster: bool, data_dir: str) -> None:
+    """Free unused disk space, one server after another. etcd does not serve requests meanwhile; kvstore does."""
+    if data_dir:
+        raise bad_arguments(
+            "--data-dir is not supported: start the member and leave the flag out; for etcd's files there is "
+            "etcdutl defrag"
+        )
+
+    async def one_by_one(client: aio.Client) -> bool:
+        complete = True
+        for target in await _targets(client, cluster):
+            try:
+                await client.caller.at(target, methods.DEFRAGMENT, pb.DefragmentRequest(), write=True)
+            except aio.ClientError as error:
+                if error.message == WRONG_LOGIN:
+                    raise
+                complete = False
+                why = _short(error, settings)
+                click.echo(f"Failed to defragment etcd member[{target.name}] ({why})", err=True)
+            else:
+                click.echo(f"Finished defragmenting etcd member[{target.name}]")
+        return complete
+
+    if not with_client(settings, one_by_one, anyway=True):
+        raise CommandFailed(None, ERROR)
+
+
+@click.group("downgrade", cls=CommandGroup)
+def downgrade() -> None:
+    """Downgrade a cluster of etcd to the previous minor version. kvstore refuses it: restore a snapshot
+    instead."""
+
+
+@downgrade.command("validate", example="downgrade validate 3.5")
+@click.argument("arguments", nargs=-1, metavar="VERSION")
+@click.pass_obj
+def validate(settings: Settings, arguments: tuple[str, ...]) -> None:
+    """Check whether the cluster can be downgraded to VERSION. kvstore refuses every VERSION."""
+    _downgrade(settings, "VALIDATE", _version(arguments))
+
+
+@downgrade.command("enable", example="downgrade enable 3.5")
+@click.argument("arguments", nargs=-1, metavar="VERSION")
+@click.pass_obj
+def enable(settings: Settings, arguments: tuple[str, ...]) -> None:
+    """Allow members of VERSION to join. kvstore refuses every VERSION; etcd allows its previous minor
+    version."""
+    _downgrade(settings, "ENABLE", _version(arguments))
+
+
+@downgrade.command("cancel", example="downgrade cancel")
+@takes("")
+def cancel(settings: Settings) -> None:
+    """Cancel a downgrade."""
+    _downgrade(settings, "CANCEL", "")
+
+
+def _downgrade(settings: Settings, action: Any, version: str) -> None:
+    printer = settings.printer(fields=False)
+    request = pb.DowngradeRequest(action=action, version=version)
+    response: pb.DowngradeResponse = ask(settings, methods.DOWNGRADE, request)
+    done = f"Downgrade {action.lower()} success, cluster version {response.version}"
+    write(printer.reply(response, done))
+
+
+def _version(arguments: tuple[str, ...]) -> str:
+    if not arguments:
+        raise bad_arguments("TARGET_VERSION not provided")
+    if len(arguments) > 1:
+        raise bad_arguments("too many arguments")
+    if not arguments[0]:
+        raise bad_arguments("target version not provided")
+    return arguments[0]
+
+
+async def _problem(at: At, target: Endpoint) -> str:
+    """The server's alarm, or "" if it has none. Raises ClientError if it does not answer a linearizable read.
+    "Permission denied" counts as an answer."""
+    try:
+        await at(target, methods.RANGE, pb.RangeRequest(key=b"health"))
+        answer = await at(target, methods.ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET))
+    except aio.PermissionDenied:
+        return ""
+    names = "".join(f"{pb.AlarmType.Name(each.alarm)} " for each in answer.alarms)
+    return f"Active Alarm(s): {names}" if names else ""
+
+
+def _ask_each(
+    settings: Settings,
+    cluster: bool,
+    ask: Callable[[At, Endpoint], Awaitable[Result]],
+    shown: Callable[[list[Result]], bytes],
+    failing: str,
+) -> list[Result]:
+    """Asks all servers at the same time, and prints their answers in the order of the servers. Where each answer is a
+    line, those of silent servers come later. Errors are printed to stderr; then it raises CommandFailed at the end."""
+    cluster = cluster or click.get_current_context().meta[CLUSTER]
+    if not cluster and (answer := read_plainly(settings, ask)) is not None:
+        write(shown([answer]))
+        return [answer]
+
+    async def one(client: aio.Client, target: Endpoint) -> Result | None:
+        try:
+            return await ask(client.caller.at, target)
+        except aio.ClientError as error:
+            if error.message == WRONG_LOGIN:
+                raise
+            click.echo(f"{failing} {target.name} ({_short(error, settings)})", err=True)
+            return None
+
+    async def all_(client: aio.Client) -> tuple[list[Result], bool]:
+        import asyncio
+
+        targets = await _targets(client, cluster)
+        asked = [asyncio.ensure_future(one(client, target)) for target in targets]
+        await asyncio.wait(asked, timeout=SILENT_AFTER_S)
+        silent = [each for each in asked if not each.done()]
+        if silent and sys.stderr.isatty():
+            names = [target.name for target, each in zip(targets, asked, strict=True) if each in silent]
+            click.echo(f"waiting for {', '.join(names)} ...", err=True)
+        answered = [each for each in asked if each not in silent]
+        found: list[Result] = []
+        for part in (answered, silent) if settings.write_out == "simple" else (asked,):
+            answers = await asyncio.gather(*part)
+            some = [answer for answer in answers if answer is not None]
+            write(shown(some))
+            found += some
+        return found, len(found) == len(asked)
+
+    found, is_complete = with_client(settings, all_, anyway=True)
+    if not is_complete:
+        raise CommandFailed(None, ERROR)
+    return found
+
+
+async def _targets(client: aio.Client, cluster: bool) -> Sequence[Endpoint]:
+    """The servers in --endpoints, or with cluster all members."""
+    if not cluster:
+        return client.caller.choice.endpoints
+    try:
+        limit_s = min(LEADER_WITHIN_S, client.caller.settings.timeout_s)
+        listed = await members_of(client, timeout_s=limit_s)
+    except (aio.NoLeader, aio.RequestTimeout):
+        # That is what the command is to explain, so any member's list will do.
+        listed = await members_of(client, linearizable=False)
+    return parse_endpoints([url for each in listed.members for url in each.clientURLs])
+
+
+def _short(error: aio.ClientError, settings: Settings) -> str:
+    """The error without the name of the server, which the caller prints."""
+    if isinstance(error, aio.Unreachable) and error.by_tls:
+        return "; ".join(error.reasons.values())
+    if isinstance(error, aio.RequestTimeout):
+        return f"no answer within {settings.command_timeout_s:g} s"
+    return error.message

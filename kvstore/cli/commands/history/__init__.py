@@ -1,0 +1,1 @@
+"""`kvctl history`, `log`, `diff` and `undo`."""

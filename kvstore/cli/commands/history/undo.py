@@ -1,0 +1,207 @@
+"""kvctl diff and undo: compare two states, and revert the changes of some revisions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from kvstore import client as aio
+from kvstore.cli import review
+from kvstore.cli.commands.history.revisions import changed_keys, readable_scope, revision_at
+from kvstore.cli.failures import CommandFailed, bad_arguments
+from kvstore.cli.options import INT64, MOMENT, Command, Parsed, Settings, flag, switch
+from kvstore.cli.process import as_bytes
+from kvstore.cli.progress import progress
+from kvstore.cli.revision_list import format_revisions, parse_revisions
+from kvstore.cli.run import explain, with_client
+from kvstore.cli.text import shown
+
+if TYPE_CHECKING:
+    from kvstore.backup.guarded_writes import Change
+
+prefix_option = flag(
+    "--prefix", "Only keys that start with this.  [default: all keys that the user may read]"
+)
+
+
+@click.command(
+    "diff",
+    cls=Command,
+    epilog="\b\nExamples:\n  kvctl diff --revision 1200 --prefix app/\n  kvctl diff --revision 1200 --revision 1250\n"
+    "  kvctl diff --at 10m --prefix app/              # since ten minutes ago\n"
+    "  kvctl diff --at 2026-12-20T14:00:00Z --at 2026-12-20T15:00:00Z\n\n"
+    "Guide: docs/history.md.",
+)
+@flag(
+    "--revision",
+    "Compare the state at this revision with the current state, or with a second one.",
+    to="revisions",
+    type=INT64,
+    multiple=True,
+)
+@flag("--at", "Like --revision, for a time or an age such as 10m.", to="times", type=MOMENT, multiple=True)
+@prefix_option
+@click.pass_obj
+def diff(settings: Settings, revisions: tuple[int, ...], times: tuple[int, ...], prefix: str) -> None:
+    """Show the keys that differ between two states, with their old (-) and new (+) values."""
+    if not 1 <= len(revisions) + len(times) <= 2:
+        raise bad_arguments("diff command needs --revision or --at once or twice")
+    if min(revisions, default=0) < 0:
+        raise bad_arguments(f"invalid revision {min(revisions)}: a revision cannot be negative")
+    settings.printer(fields=False, protobuf=False)
+
+    async def compare(client: aio.Client) -> list[review.Difference]:
+        scope = await readable_scope(client, as_bytes(prefix))
+        states = [*revisions, *[await revision_at(client, scope, time) for time in times]]
+        first, last = min(states), max(states) if len(states) > 1 else scope.revision
+        found = await changed_keys(client, scope, [range(first + 1, last + 1)], last)
+        return [(key, each.before, each.after) for key, each in found.items()]
+
+    review.show(settings, [each for each in with_client(settings, compare) if _differ(each[1], each[2])])
+
+
+@click.command(
+    "undo",
+    cls=Command,
+    epilog="\b\nExamples:\n  kvctl undo --revision 1234\n  kvctl undo --revision 1234 --prefix app/ --yes\n"
+    "  kvctl undo --revision 1200-1250 --prefix app/   # all changes from 1200 to 1250\n"
+    "  kvctl undo --revision 1234,1240 --skip-changed\n\n"
+    "Guide: docs/history.md.",
+)
+@flag(
+    "--revision",
+    "The revision to undo, or a list such as 7,9-12. Given twice: the first and the last of a range.",
+    to="named",
+    type=Parsed("revisions", parse_revisions),
+    multiple=True,
+)
+@prefix_option
+@switch("--skip-changed", "Leave keys alone that other revisions have changed since.")
+@switch("--overwrite", "Also revert keys that other revisions have changed since.")
+@switch("--yes", "Write without asking for confirmation.")
+@click.pass_obj
+def undo(
+    settings: Settings,
+    named: tuple[list[range], ...],
+    prefix: str,
+    skip_changed: bool,
+    overwrite: bool,
+    yes: bool,
+) -> None:
+    """Undo revisions: restore the previous values and leases of their keys, and delete the keys that they created.
+
+    Shows the diff and asks for confirmation. By default, nothing is written if any of the keys has changed since.
+    """
+    revisions = _revisions(named)
+    if skip_changed and overwrite:
+        raise bad_arguments("--skip-changed and --overwrite exclude each other")
+    settings.printer(fields=False, protobuf=False)
+    settings = review.with_password(settings)
+    wanted = with_client(
+        settings, lambda client: _plan(client, as_bytes(prefix), revisions, skip_changed, overwrite)
+    )
+    review.show(settings, wanted)
+    if not wanted:
+        click.echo("Nothing to write.", err=True)
+    elif yes or review.is_confirmed():
+        with_client(settings, lambda client: _write_back(client, settings, wanted))
+    else:
+        raise CommandFailed("canceled: nothing was written")
+
+
+def _revisions(named: Sequence[list[range]]) -> list[range]:
+    """Returns the revisions that the --revision flags select. Raises CommandFailed."""
+    if len(named) == 2 and all(each[0].start == each[-1][-1] for each in named):
+        first, last = sorted(each[0].start for each in named)
+        named = [[range(first, last + 1)]]
+    if len(named) != 1 or named[0][0].start < 2:
+        raise bad_arguments(
+            "undo command needs --revision with the revision of a change, or with a list such as 7,9-12"
+        )
+    return named[0]
+
+
+async def _plan(
+    client: aio.Client, prefix: bytes, revisions: list[range], skip_changed: bool, overwrite: bool
+) -> list[Change]:
+    """Returns the writes that revert the revisions. Raises CommandFailed for a conflict that no flag resolves."""
+    from kvstore.backup.guarded_writes import Change, Leases, denied_keys
+
+    scope = await readable_scope(client, prefix)
+    found = await changed_keys(client, scope, revisions, max(scope.revision, revisions[-1][-1]))
+    within = f" --prefix {review.shell_word(prefix)}" if prefix else ""
+    if not found:
+        raise CommandFailed(
+            f"revision {format_revisions(revisions)} changed none of the selected keys: "
+            f"see `kvctl log --revision {revisions[0].start}{within}`"
+        )
+    wanted, expired, leases = [], [], Leases(client)
+    for key, each in found.items():
+        if not _differ(each.before, each.after):
+            continue  # for example, because an interrupted undo has already restored the key
+        if each.before and await leases.has_expired(each.before.lease):
+            expired.append(key)
+        else:
+            wanted.append(Change(key, each.after, each.before))
+    denied = set(await denied_keys(client, wanted))
+    conflicts = [
+        key for key, _, _ in wanted if found[key].other_revision and not overwrite and key not in denied
+    ]
+    if conflicts and not skip_changed:
+        if len(conflicts) > 1:
+            review.list_keys("Other revisions have changed {} since:", conflicts)
+        flags = f"--revision {format_revisions(revisions)}{within}"
+        raise CommandFailed(
+            f"{shown(conflicts[0])} was changed again in revision {found[conflicts[0]].other_revision}, so nothing "
+            f"was written. To undo that, too: {flags} --overwrite; to keep later changes: {flags} --skip-changed"
+        )
+    review.list_keys("Skipping {} that changed since:", conflicts)
+    review.list_keys("Skipping {} whose previous lease has expired:", expired)
+    review.list_keys(
+        "Skipping {} that the user may not write, or not attach to the previous lease:", sorted(denied)
+    )
+    skipped = denied.union(conflicts)
+    wanted = [change for change in wanted if change.key not in skipped]
+    if (expired or denied) and not wanted:
+        raise CommandFailed("no key can be restored, and nothing was written")
+    return wanted
+
+
+async def _write_back(client: aio.Client, settings: Settings, wanted: Sequence[Change]) -> None:
+    """Writes the changes. Raises CommandFailed, which says how many keys were written, unless all were."""
+    from kvstore.backup.guarded_writes import TOO_LARGE, Outcome, write
+    from kvstore.cli.signals import stopping
+
+    outcome, problem = Outcome(), "interrupted"
+    # A signal takes effect between transactions, so that the report is exact.
+    async with stopping() as stop:
+        with progress(of_bytes=False) as advance:
+
+            def proceed() -> bool:
+                advance("Writing", outcome.written, len(wanted))
+                return not stop.is_set()
+
+            try:
+                await write(client, wanted, outcome, proceed, skip=False)
+            except aio.ClientError as error:
+                problem = explain(error, settings)
+    written = format_revisions(range(each, each + 1) for each in outcome.revisions)
+    if outcome.written == len(wanted):
+        click.echo(f"undone in revision{'s' * (len(outcome.revisions) > 1)} {written}", err=True)
+        return
+    for key, reason in outcome.rejected.items():
+        subject = review.abbreviated(key) if reason == TOO_LARGE else "a key"
+        problem = f"cannot write {subject} because {reason}"
+    state = f"{outcome.written} of {len(wanted)} keys were written" if written else "nothing was written"
+    if outcome.unknown:
+        state = f"{outcome.written} of {len(wanted)} keys were written, and possibly {outcome.unknown} more"
+    raise CommandFailed(
+        f"{problem}; {state}. Repeating the command is safe", 128 + stop.received if stop.received else 1
+    )
+
+
+def _differ(one: aio.KeyValue | None, other: aio.KeyValue | None) -> bool:
+    """Returns whether two states of a key differ in existence, value or lease."""
+    return (one and (one.value, one.lease)) != (other and (other.value, other.lease))

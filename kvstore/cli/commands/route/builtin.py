@@ -1,0 +1,171 @@
+"""kvctl route builtin: runs the builtin reverse proxy."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from kvstore.cli.commands.route.shared import (
+    check_key_pair,
+    following,
+    keep_empty_option,
+    listen_address,
+    refuse,
+    route_command,
+    service_option,
+    start_server,
+)
+from kvstore.cli.failures import CommandFailed
+from kvstore.cli.options import PERCENT, Settings, duration, flag, setting, switch
+
+ALL_ADDRESSES = "0.0.0.0"
+
+
+@route_command(
+    "builtin",
+    "\b\nExamples:\n"
+    "  kvctl route builtin --service web --listen 0.0.0.0:8000\n"
+    "  kvctl route builtin --service web --listen :443 --tls-cert web.pem --tls-key web.key\n"
+    "  kvctl route builtin --service web --listen :8000 --balance least-requests --zone eu-1\n"
+    "  kvctl route builtin --service web --listen :8000 --status-listen 127.0.0.1:8001\n\n"
+    "Guide: docs/route-builtin.md.",
+)
+@keep_empty_option
+@service_option
+@flag(
+    "--listen [HOST]:PORT",
+    "Address to listen on. Without HOST: all addresses. Port 0: any free port.",
+    required=True,
+)
+@flag("--tls-cert FILE", "Serve HTTPS with this certificate chain (PEM).", default=None)
+@flag(
+    "--tls-key FILE",
+    "Private key of --tls-cert. Changes of both files are picked up without a restart.",
+    default=None,
+)
+@setting(
+    "--balance",
+    click.Choice(["round-robin", "least-requests"]),
+    "round-robin",
+    "round-robin, or the instance with the fewest requests in progress. Both respect weights.",
+)
+@flag(
+    "--zone NAME",
+    "Prefer the instances of this zone while their total weight is at least half of an average zone's.",
+)
+@duration("--connect-timeout", "1s", "Time limit for connecting to an instance; then another one is tried.")
+@duration("--timeout", "60s", "Time limit for the start of an answer, and between two parts of a body.")
+@duration(
+    "--stop-timeout",
+    "10s",
+    "Time that requests in progress get after SIGTERM. Then they are cut off, and websockets are closed with code "
+    "1001.",
+)
+@duration(
+    "--drain-limit", "60s", "Time that websockets stay open when their instance drains or is withdrawn."
+)
+@setting(
+    "--eject-after N",
+    click.IntRange(0),
+    5,
+    "Eject an instance after N failed requests in a row: connection broken, no answer in time, 502, 503 or 504; 0: "
+    "never. One that refuses connections is ejected at once.",
+)
+@duration("--eject-time", "1s", "First ejection time. It doubles each time, up to 30 times this.")
+@setting(
+    "--eject-share",
+    PERCENT,
+    "50%",
+    "Eject at most this share of the instances at a time, not counting those that refuse connections.",
+)
+@setting(
+    "--retry-share",
+    PERCENT,
+    "20%",
+    "Retry at most this share of the requests of the last 10 s, in addition to --retry-min.",
+)
+@setting("--retry-min RATE", click.FloatRange(0), 10.0, "Retries per second that are always allowed.")
+@flag(
+    "--trust NETWORK",
+    "Keep the X-Forwarded-* headers of proxies in this network, for example 10.0.0.0/8; can be repeated. Those "
+    "of other clients are replaced.",
+    multiple=True,
+)
+@setting(
+    "--max-header BYTES",
+    click.IntRange(1024, 1024 * 1024),
+    16384,
+    "Largest header or request line; longer ones are answered with 400.",
+)
+@switch(
+    "--take-over",
+    "Listen although another proxy of this user has the address, to replace it without a failed request. Stop "
+    "the other one afterwards.",
+)
+@flag(
+    "--status-listen [HOST]:PORT",
+    "Serve the proxy's state here: / (JSON), /metrics and /ready. Port 0: any free port.",
+    default=None,
+)
+async def builtin(settings: Settings, /, **options: Any) -> int:
+    """Run the builtin proxy for HTTP/1.1 and websockets. It needs no configuration file."""
+    from kvstore.services.routing.builtin.balance import Algorithm
+    from kvstore.services.routing.builtin.certificates import Certificates
+    from kvstore.services.routing.builtin.ejection import EjectionPolicy
+    from kvstore.services.routing.builtin.headers import TrustedProxies
+    from kvstore.services.routing.builtin.listener import Listener
+    from kvstore.services.routing.builtin.proxy import BuiltinProxy, Options
+    from kvstore.services.routing.builtin.retry import RetryBudget
+    from kvstore.services.routing.builtin.status import StatusServer
+    from kvstore.services.routing.builtin.upstreams import Timeouts
+    from kvstore.services.routing.routed_reporter import RoutedReporter
+    from kvstore.transport.tls.errors import TlsError
+
+    listen, status_listen = options["listen"], options["status_listen"]
+    address = listen_address("--listen", listen, ALL_ADDRESSES)
+    status_address = (
+        listen_address("--status-listen", status_listen, ALL_ADDRESSES) if status_listen else None
+    )
+    check_key_pair(options, "tls_cert", "tls_key")
+    for name in ("timeout", "connect_timeout"):
+        if options[name] <= 0:
+            refuse(f"--{name.replace('_', '-')}", "more than 0")
+    eject_s = options["eject_time"]
+    try:
+        trusted = TrustedProxies(options["trust"])
+        tls = Certificates(options["tls_cert"], options["tls_key"]).context() if options["tls_cert"] else None
+    except ValueError as problem:
+        refuse("--trust", str(problem))
+    except TlsError as problem:
+        raise CommandFailed(str(problem)) from None
+    proxy = BuiltinProxy(
+        options["service"],
+        Options(
+            algorithm=Algorithm(options["balance"]),
+            zone=options["zone"],
+            timeouts=Timeouts(options["connect_timeout"], options["timeout"], options["drain_limit"]),
+            ejection=EjectionPolicy(
+                options["eject_after"], eject_s, 30 * eject_s, options["eject_share"] / 100
+            ),
+            retry_budget=RetryBudget(options["retry_share"] / 100, options["retry_min"]),
+            trusted=trusted,
+        ),
+    )
+    listener = Listener(
+        proxy, *address, options["stop_timeout"], tls, options["max_header"], options["take_over"]
+    )
+    status = StatusServer(proxy, *status_address) if status_address else None
+    reporter = RoutedReporter(proxy.update, settles_at_once=True)
+    try:
+        updates = {options["service"]: reporter.update}
+        async with following(settings, updates, options["keep_empty"], reporter.run) as stopped:
+            if status is not None:
+                await start_server(status, status_listen, "status on")
+            await start_server(listener, listen)
+            await stopped.wait()
+        return 0
+    finally:
+        await listener.stop()
+        if status is not None:
+            await status.stop()

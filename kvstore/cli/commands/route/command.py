@@ -1,0 +1,44 @@
+"""kvctl route: updates a proxy so that it sends traffic to the ready instances.
+
+The module of a subcommand is imported only when that is used, to keep kvctl's start short.
+"""
+
+from __future__ import annotations
+
+import importlib
+
+import click
+
+from kvstore.cli.options import CommandGroup
+
+# Each is a module of kvstore.cli.commands.route with a click command of the same name, "-" written as "_".
+COMMANDS = (
+    "builtin",
+    "caddy",
+    "dns",
+    "haproxy",
+    "template",
+    "xds",
+    "xds-bootstrap",
+)
+
+
+class Routes(CommandGroup):
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(COMMANDS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in COMMANDS:
+            return None
+        name = cmd_name.replace("-", "_")
+        found = getattr(importlib.import_module(f"kvstore.cli.commands.route.{name}"), name)
+        assert isinstance(found, click.Command), f"no command {cmd_name}"
+        return found
+
+
+@click.group("route", cls=Routes)
+def route() -> None:
+    """Route traffic to the instances that are ready.
+
+    While the store is unavailable, the proxy keeps the last known instances.
+    """

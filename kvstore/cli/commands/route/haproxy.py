@@ -1,0 +1,40 @@
+"""kvctl route haproxy: updates a running HAProxy."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvstore.cli.commands.route.shared import proxy_options, route_command, run_updater
+from kvstore.cli.options import DURATION, Settings, duration, flag, setting
+
+
+@route_command(
+    "haproxy",
+    "\b\nExamples:\n"
+    "  kvctl route haproxy --service web --socket /run/haproxy/admin.sock --backend web\n"
+    "  kvctl route haproxy --service web --socket /run/haproxy/admin.sock --backend web "
+    "--server-options 'check inter 1s'\n\n"
+    "HAProxy needs `stats socket PATH level admin` and a backend with a dynamic balance algorithm (roundrobin, "
+    "leastconn, random). The backend may be empty, because kvctl adds servers when they are needed. If it has "
+    "slots, they are used first: `server-template kv 1-20 0.0.0.0:0 check inter 1s disabled`.",
+)
+@proxy_options
+@flag("--socket PATH", "HAProxy's stats socket.", to="socket_path", required=True)
+@flag("--backend", "HAProxy backend to update. kvctl adds and deletes servers in it.", required=True)
+@duration("--interval", "1s", "How often HAProxy's servers are checked and corrected.")
+@flag(
+    "--drain",
+    "Cut connections to a withdrawn instance after this time; 0: at once. Without a limit they end by "
+    "themselves or by HAProxy's timeouts.  [default: no limit, like HAProxy's hard-stop-after]",
+    type=DURATION,
+)
+@flag("--server-options", "Options for added servers, for example 'check inter 1s'.")
+@setting("--slots PREFIX", str, "kv", "Use the slots of `server-template PREFIX` before adding servers.")
+async def haproxy(settings: Settings, /, service: str, zone: str, keep_empty: float, **options: Any) -> int:
+    """Update the servers of a running HAProxy (2.4 or later) through its stats socket, without a reload."""
+    from kvstore.services.routing.haproxy import HaproxyUpdater
+
+    updater = HaproxyUpdater(**options)
+    return await run_updater(
+        settings, updater, service=service, zone=zone, keep_empty=keep_empty, needs_ip=True
+    )

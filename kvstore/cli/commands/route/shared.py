@@ -1,0 +1,194 @@
+"""What the commands of `kvctl route` share: options, listening, and following the store until a signal comes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+
+import click
+
+from kvstore.cli.commands.announce.options import client_maker
+from kvstore.cli.failures import CommandFailed
+from kvstore.cli.options import Command, Settings, all_of, duration, flag
+from kvstore.cli.signals import Stop, stopping, until_any
+from kvstore.services.readiness import console
+from kvstore.services.routing.proxy_updater import ProxyUpdater, Update, merged
+from kvstore.services.routing.view import DEFAULT_KEEP_S
+from kvstore.shared.instance import InvalidInstance, check_name
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+Work = Callable[["Client"], Coroutine[Any, Any, None]]
+
+FIRST_SET_TIMEOUT_S = 2.0
+RESTART_S = 1.0
+
+log = logging.getLogger(__name__)
+
+
+def route_command(
+    name: str, epilog: str
+) -> Callable[[Callable[..., Coroutine[Any, Any, int]]], click.Command]:
+    """Makes a command of a coroutine, which gets the settings and the options, and returns the exit status."""
+
+    def decorate(route: Callable[..., Coroutine[Any, Any, int]]) -> click.Command:
+        @functools.wraps(route)
+        def run(settings: Settings, /, **options: Any) -> int:
+            import uvloop  # a request through the builtin proxy takes a fifth less CPU with it
+
+            # `kvctl announce` cannot use it: uvloop handles SIGCHLD itself, and announce has to reap its children.
+            console.configure(settings.debug)
+            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+                return runner.run(route(settings, **options))
+
+        return click.command(name, cls=Command, epilog=epilog)(click.pass_obj(run))
+
+    return decorate
+
+
+def _check_service(_: click.Context, __: click.Parameter, value: str) -> str:
+    try:
+        return check_name("service", value)
+    except InvalidInstance as problem:
+        raise click.BadParameter(problem.reason) from None
+
+
+def check_services(
+    context: click.Context, parameter: click.Parameter, values: tuple[str, ...]
+) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(_check_service(context, parameter, value) for value in values))
+
+
+def _check_only_service(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> str:
+    names = check_services(context, parameter, values)
+    if len(names) > 1:
+        raise click.BadParameter(f"this proxy has one service: run one {context.command_path} for each")
+    return names[0]
+
+
+keep_empty_option = duration(
+    "--keep-empty",
+    f"{DEFAULT_KEEP_S:g}s",
+    "If the last instances, two or more, disappear at the same moment, keep them for this long; 0: never.",
+)
+services_option = flag(
+    "--service",
+    "Service to route to; can be repeated.",
+    required=True,
+    multiple=True,
+    callback=check_services,
+)
+service_option = flag(
+    "--service", "Service to route to.", required=True, multiple=True, callback=_check_only_service
+)
+zone_option = flag(
+    "--zone", "Use only the instances of this zone while one of them is ready.  [default: all zones]"
+)
+proxy_options = all_of(keep_empty_option, service_option, zone_option)
+"""For each command that updates another program."""
+
+
+def refuse(option: str, reason: str) -> NoReturn:
+    """Raises click.BadParameter."""
+    raise click.BadParameter(reason, param_hint=f"'{option}'") from None
+
+
+def listen_address(option: str, text: str, default_host: str = "") -> tuple[str, int]:
+    """(host, port) of the value of a --listen option, the host without brackets. default_host: used for :PORT; "" if
+    the host must be given. Raises click.BadParameter."""
+    host, _, port = text.rpartition(":")
+    host = host.strip("[]") or default_host
+    if not host or not (port.isascii() and port.isdigit()) or int(port) > 65535:
+        refuse(option, f"{text!r} is not {'[HOST]:PORT' if default_host else 'HOST:PORT'}")
+    return host, int(port)
+
+
+def check_key_pair(options: Mapping[str, Any], cert: str, key: str) -> None:
+    """Raises click.UsageError if only one of the two options is given. cert, key: their names as parameters."""
+    if bool(options[cert]) != bool(options[key]):
+        flags = " and ".join(f"--{name.replace('_', '-')}" for name in (cert, key))
+        raise click.UsageError(f"{flags} belong together: give both or neither")
+
+
+class Server(Protocol):
+    @property
+    def address(self) -> str:
+        """HOST:PORT, once the server has started."""
+
+    async def start(self) -> None: ...
+
+
+async def start_server(server: Server, where: str, label: str = "listening on") -> None:
+    """Starts the server and prints its address. where: the address as the user gave it. Raises CommandFailed."""
+    try:
+        await server.start()
+    except OSError as problem:
+        what = problem.filename or f"cannot listen on {where}"  # or a certificate that cannot be read
+        raise CommandFailed(f"{what}: {problem.strerror or problem}") from None
+    click.echo(f"{label} {server.address}")
+
+
+async def run_updater(
+    settings: Settings,
+    updater: ProxyUpdater,
+    *others: Work,
+    service: str | tuple[str, ...],
+    zone: str,
+    keep_empty: float,
+    needs_ip: bool = False,
+) -> int:
+    """Keeps a proxy up to date until a signal comes. others: see following(). service, zone, keep_empty: the values of
+    proxy_options. needs_ip: the proxy does not accept host names."""
+    from kvstore.services.routing.host_names import ResolvedAddresses
+    from kvstore.services.routing.routed_reporter import RoutedReporter
+
+    async def keep_updating() -> None:
+        while True:
+            try:
+                await updater.run()
+            except Exception:  # the proxy would keep its instances for ever
+                log.exception("internal error; updating the proxy again")
+            await asyncio.sleep(RESTART_S)
+
+    reporter = RoutedReporter(updater.update)
+    updater.on_settled = reporter.settled
+    update = ResolvedAddresses(reporter.update).update if needs_ip else reporter.update
+    updates = merged(update, (service,) if isinstance(service, str) else service, zone)
+    async with following(settings, updates, keep_empty, reporter.run, *others) as stopped:
+        await until_any(keep_updating(), stopped)
+    return 0
+
+
+@contextlib.asynccontextmanager
+async def following(
+    settings: Settings, updates: Mapping[str, Update], keep_s: float, *others: Work
+) -> AsyncIterator[Stop]:
+    """Gives the instances of each service to its function while the block runs. That begins when all have their first
+    set, or after FIRST_SET_TIMEOUT_S. Yields what is set when the process is told to stop. keep_s: the value of
+    --keep-empty. others: what else runs meanwhile, with the same client."""
+    from kvstore.services.routing.instance_watcher import InstanceWatcher
+
+    async with stopping() as stopped:
+        try:
+            async with client_maker(settings)() as client, asyncio.TaskGroup() as group:
+                watchers = [
+                    InstanceWatcher(client, name, update, keep_s=keep_s) for name, update in updates.items()
+                ]
+                tasks = [group.create_task(watcher.run(), name="instances") for watcher in watchers]
+                tasks += [group.create_task(work(client)) for work in others]
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(FIRST_SET_TIMEOUT_S):
+                        for watcher in watchers:
+                            await watcher.listed.wait()
+                yield stopped
+                for task in tasks:
+                    task.cancel()
+        except ExceptionGroup as failed:  # of the tasks
+            raise failed.exceptions[0] from None
+        except ValueError as problem:  # an endpoint that cannot be parsed
+            raise CommandFailed(str(problem)) from None

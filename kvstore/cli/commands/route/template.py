@@ -1,0 +1,136 @@
+"""kvctl route template: writes the configuration file of any proxy."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.cli.commands.route.shared import (
+    check_services,
+    following,
+    keep_empty_option,
+    route_command,
+    run_updater,
+    zone_option,
+)
+from kvstore.cli.failures import CommandFailed
+from kvstore.cli.options import Settings, duration, flag, switch
+from kvstore.cli.signals import until_any
+from kvstore.services.routing.proxy_updater import merged
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+EPILOG = """\b
+Example, for nginx:
+  kvctl route template web.conf.j2 --output /etc/nginx/conf.d/web.conf --service web \\
+      --check 'nginx -t' --reload 'nginx -s reload'
+
+\b
+For a program that has its configuration in the store:
+  kvctl route template app.ini.j2 --output app.ini --keys app/ --reload 'systemctl reload app'
+
+\b
+As a step before the program starts:
+  kvctl route template app.ini.j2 --output app.ini --keys app/ --once
+
+\b
+web.conf.j2 is a Jinja2 template:
+  upstream web {
+  {% for one in instances %}
+    server {{ one.ip_address }} weight={{ one.weight }};
+  {% else %}
+    server 127.0.0.1:9 down;
+  {% endfor %}
+  }
+
+An instance has the fields id, address, protocol, weight, zone, tags and ip_address, which is the address with an IP
+address in place of a host name. The filters `host` and `port` return the parts of an address: `one.address | port`.
+`draining` is the list of draining instances: they should finish their requests and get no new ones. With several
+services, `services.web` or `services['web']` is the list of one, and each instance has the field service.
+
+`keys['app/url']` is the value of a key, and `keys.get('app/url', 'http://localhost')` has a default. The filter
+`parse_json` reads a value that is JSON."""
+
+
+@route_command("template", EPILOG)
+@flag("--service", "Service to write into the file; can be repeated.", multiple=True, callback=check_services)
+@keep_empty_option
+@zone_option
+@flag(
+    "--keys PREFIX",
+    "Keys with this prefix are given to the template, too; can be repeated.",
+    to="prefixes",
+    multiple=True,
+)
+@click.argument("template_path", metavar="TEMPLATE")
+@flag("--output FILE", "File to write. It is replaced in one step.", required=True)
+@flag(
+    "--check COMMAND",
+    "Command that checks the new file; if it fails, the old file is kept. {} stands for a temporary copy; "
+    "without {}, the file is checked in place.",
+)
+@flag("--reload COMMAND", "Command that makes the proxy read the file.")
+@duration("--debounce", "50ms", "Combine changes that come within this time.")
+@switch("--once", "Write the file once and end: with status 1 if a key is missing, or a command fails.")
+async def template(
+    settings: Settings,
+    /,
+    service: tuple[str, ...],
+    zone: str,
+    keep_empty: float,
+    prefixes: tuple[str, ...],
+    template_path: str,
+    output: str,
+    once: bool,
+    **options: Any,
+) -> int:
+    """Write a configuration file from a template when the ready instances or keys change, and reload its program."""
+    if not service and not prefixes:
+        raise click.UsageError("nothing to follow: give --service or --keys")
+    try:
+        from kvstore.services.routing.template import TemplateFailed, TemplateUpdater, load, render
+    except ImportError:
+        raise CommandFailed("templates need Jinja2: pip install Jinja2") from None
+    from kvstore.services.readiness.retry_backoff import RetryBackoff
+
+    path = os.path.realpath(output)
+    folder = os.path.dirname(path)
+    if not os.path.isdir(folder):
+        raise CommandFailed(f"{output}: there is no folder {folder}")
+    if not os.access(folder, os.W_OK) and not os.access(path, os.W_OK):
+        raise CommandFailed(f"{output}: no permission to write it")
+    try:
+        updater = TemplateUpdater(template_path, output, service, prefixes, **options)
+        if not prefixes:  # else the keys would be missing
+            render(load(template_path), service, [], {})  # reports a mistake before the start
+    except TemplateFailed as problem:
+        raise CommandFailed(str(problem)) from None
+
+    async def follow_keys(client: Client, prefix: str) -> None:
+        backoff = RetryBackoff(f"the keys {prefix} stay as they are until then")
+        while True:
+            try:
+                async with client.view(prefix) as view:
+                    backoff.succeeded()
+                    updater.set_keys(prefix, _texts(view))
+                    async for _ in view.changes():
+                        updater.set_keys(prefix, _texts(view))
+            except Exception as problem:
+                await backoff.failed(problem)
+
+    keys = [partial(follow_keys, prefix=prefix) for prefix in prefixes]
+    if not once:
+        return await run_updater(settings, updater, *keys, service=service, zone=zone, keep_empty=keep_empty)
+    async with following(settings, merged(updater.update, service, zone), keep_empty, *keys) as stopped:
+        writing = asyncio.create_task(updater.write_once())
+        return 0 if await until_any(writing, stopped) and writing.result() else 1
+
+
+def _texts(values: Mapping[str, bytes]) -> dict[str, str]:
+    return {key: value.decode(errors="replace") for key, value in values.items()}

@@ -1,0 +1,113 @@
+"""kvctl route xds: runs a control plane for Envoy and gRPC clients."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.cli.commands.route.shared import (
+    check_key_pair,
+    following,
+    keep_empty_option,
+    listen_address,
+    refuse,
+    route_command,
+    services_option,
+    start_server,
+)
+from kvstore.cli.failures import CommandFailed
+from kvstore.cli.options import Settings, flag, switch
+
+if TYPE_CHECKING:
+    from kvstore.services.routing.xds.resources import EnvoyListener
+
+MISSING = "this needs xds-protos: pip install grpcio xds-protos"
+EPILOG = """\b
+Examples:
+  kvctl route xds --service web --listen 127.0.0.1:18000 --envoy-listener web=127.0.0.1:10000
+  kvctl route xds-bootstrap envoy --server 127.0.0.1:18000 > envoy.json
+  envoy -c envoy.json
+
+\b
+  kvctl route xds-bootstrap grpc --server 127.0.0.1:18000 > grpc.json
+  GRPC_XDS_BOOTSTRAP=grpc.json ./client xds:///web
+
+Guides: docs/route-envoy.md, docs/route-grpc.md."""
+
+log = logging.getLogger("kvstore.services.routing.xds")
+
+
+@route_command("xds", EPILOG)
+@services_option
+@keep_empty_option
+@flag("--listen HOST:PORT", "Address for xDS clients. Port 0: any free port.", required=True)
+@flag(
+    "--envoy-listener SERVICE=[tcp://]HOST:PORT",
+    "Give every Envoy a listener for the service at this address: for HTTP, or with tcp:// for any protocol. "
+    "Can be repeated.",
+    to="listeners",
+    multiple=True,
+)
+@switch("--prefer-zone", "Send clients that have a zone to the instances of that zone while one is ready.")
+@flag("--cert-file FILE", "Serve TLS with this certificate.")
+@flag("--key-file FILE", "Private key of --cert-file.")
+@flag("--client-ca-file FILE", "Require client certificates of this CA.")
+async def xds(settings: Settings, /, **options: Any) -> int:
+    """Run an xDS control plane (ADS) for Envoy and gRPC clients.
+
+    Draining instances keep their connections and get no new requests. While the store is unavailable, clients
+    keep the last known instances.
+    """
+    host, port = listen_address("--listen", options["listen"])
+    check_key_pair(options, "cert_file", "key_file")
+    if options["client_ca_file"] and not options["cert_file"]:
+        raise click.UsageError("--client-ca-file is for TLS: it needs --cert-file and --key-file")
+    try:
+        from kvstore.services.routing.xds.catalogue import Catalogue
+    except ImportError:
+        raise CommandFailed(MISSING) from None
+    from kvstore.services.routing.host_names import ResolvedAddresses
+    from kvstore.services.routing.xds.server import Tls, XdsServer
+
+    names = options["service"]
+    catalogue = Catalogue(names, _listeners(options, names), prefers_zone=options["prefer_zone"])
+    tls = None
+    if options["cert_file"]:
+        tls = Tls(options["cert_file"], options["key_file"], options["client_ca_file"])
+    server = XdsServer(catalogue, host, port, tls)
+    # First: clients may connect while the store cannot be reached.
+    await start_server(server, options["listen"])
+    try:
+        updates = {name: ResolvedAddresses(partial(catalogue.put, name)).update for name in names}
+        async with following(settings, updates, options["keep_empty"]) as stopped:
+            if catalogue.unknown_services:
+                log.warning(
+                    "the instances of %s are not known yet; until then clients get no answer and keep what they have",
+                    ", ".join(catalogue.unknown_services),
+                )
+            await stopped.wait()
+        return 0
+    finally:
+        await server.stop()
+
+
+def _listeners(options: dict[str, Any], services: list[str]) -> list[EnvoyListener]:
+    from kvstore.services.routing.xds.resources import parse_listener
+
+    found: dict[str, EnvoyListener] = {}  # by address
+    for text in options["listeners"]:
+        try:
+            listener = parse_listener(text)
+        except ValueError as problem:
+            refuse("--envoy-listener", str(problem))
+        address = listener.name.partition("@")[2]
+        if listener.service not in services:
+            refuse("--envoy-listener", f"{text!r}: there is no --service {listener.service}")
+        if address in found:
+            other = found[address].service
+            refuse("--envoy-listener", f"{text!r}: {address} is already the listener of {other}")
+        found[address] = listener
+    return list(found.values())

@@ -1,0 +1,202 @@
+"""kvctl top: shows members and announced instances on one page, and keeps it up to date.
+
+Instances come from a watch. The status of the members cannot be watched, so it is requested once a second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import click
+
+from kvstore import client as aio
+from kvstore.cli.commands.services import form_of
+from kvstore.cli.commands.top_page import Member, Page, Sample, page_for, print_page, printable
+from kvstore.cli.lazy import methods, pb
+from kvstore.cli.options import Command, Settings, switch
+from kvstore.cli.run import with_client
+from kvstore.cli.signals import stopping, until_any
+from kvstore.client.endpoints import parse_endpoints
+from kvstore.services.readiness.stored import follow, load
+from kvstore.shared.instance import ROOT
+from kvstore.shared.instance_table import InstanceTable
+
+INTERVAL_S: Final = 1.0
+STATUS_TIMEOUT_S: Final = 1.0
+SCROLL: Final = {  # key -> number of rows
+    b"\x1b[A": -1,
+    b"k": -1,
+    b"\x1b[B": 1,
+    b"j": 1,
+    b"\x1b[5~": -10,
+    b"\x1b[6~": 10,
+    b" ": 10,
+}
+QUIT: Final = {b"q", b"Q", b"\x04"}
+
+
+EXAMPLES = """\b
+Examples:
+  kvctl top
+  kvctl top --once
+  kvctl top --once -w json
+
+Keys: q ends it, the arrow keys and Page Up and Down move in the instances."""
+
+
+@click.command("top", cls=Command, epilog=EXAMPLES)
+@switch("--once", "Print the page after one second, and end.")
+@click.pass_obj
+def top(settings: Settings, once: bool) -> None:
+    """Show members, their busiest clients, and announced instances, live.
+
+    Instances that are not ready come first. With -w json there is one object a line each second. In a pipe the page
+    is printed once.
+    """
+    form = form_of(settings)
+
+    async def show(client: aio.Client) -> None:
+        if form == "json" and not once:
+            await _print_lines(client)
+        elif once or form == "json" or not sys.stdout.isatty():
+            page = await _measure(client)
+            click.echo(json.dumps(page.as_json(), ensure_ascii=False)) if form == "json" else print_page(page)
+        else:
+            await _show_live(client)
+
+    with_client(settings, show)
+
+
+async def _measure(client: aio.Client) -> Page:
+    """A page from two samples, which writes_per_second needs."""
+    page = Page()
+    page.add(await ask_members(client))
+    try:
+        page.instances = (await load(client, ROOT.encode()))[0]
+    except aio.ClientError as error:  # such as no leader, which the members explain
+        page.problem = error.message
+    await asyncio.sleep(INTERVAL_S)
+    page.add(await ask_members(client))
+    return page
+
+
+async def ask_members(client: aio.Client) -> Sample:
+    """Requests the status of all members. Raises ClientError if none has the list of members."""
+    from kvstore.cli.commands.member import members_of
+    from kvstore.pb.overview_pb2 import ClientsRequest, ClientsResponse
+
+    async def ask(member: pb.Member) -> Member:
+        status, clients = None, ClientsResponse()
+        if member.clientURLs:  # else it has not started yet
+            target, caller = parse_endpoints(member.clientURLs[0])[0], client.caller
+            with contextlib.suppress(aio.ClientError):
+                status = await caller.at(
+                    target, methods.STATUS, pb.StatusRequest(), timeout_s=STATUS_TIMEOUT_S
+                )
+                clients = await caller.at(
+                    target, methods.CLIENTS, ClientsRequest(), timeout_s=STATUS_TIMEOUT_S
+                )
+        urls = member.clientURLs or member.peerURLs
+        endpoint = urls[0].partition("://")[2] if urls else ""
+        return Member(
+            member.ID, printable(member.name) or f"{member.ID:x}", endpoint, status, clients.clients
+        )
+
+    members = (await members_of(client, linearizable=False)).members
+    return Sample(time.monotonic(), await asyncio.gather(*map(ask, members)))
+
+
+async def _print_lines(client: aio.Client) -> None:
+    """Prints a JSON object after each sample, beginning with the second."""
+    page = Page()
+
+    def write() -> None:
+        if page.before is not None:
+            click.echo(json.dumps(page.as_json(), ensure_ascii=False))
+
+    await _follow(client, page, sampled=write, changed=lambda: None)
+
+
+async def _follow(
+    client: aio.Client, page: Page, *, sampled: Callable[[], None], changed: Callable[[], None]
+) -> None:
+    """Keeps the page up to date until it is cancelled. Calls sampled() after each sample of the members, and
+    changed() when instances have changed."""
+
+    async def follow_members() -> None:
+        while True:
+            try:
+                page.add(await ask_members(client))
+            except aio.ClientError:  # nobody answers: the last members, without their states
+                known = [Member(each.id, each.name, each.endpoint, None) for each in page.now.members]
+                page.add(Sample(time.monotonic(), known))
+            sampled()
+            await asyncio.sleep(INTERVAL_S)
+
+    async def follow_instances() -> None:
+        def on_change(instances: InstanceTable) -> None:
+            page.instances, page.problem = instances, ""
+            changed()
+
+        while True:
+            try:
+                await follow(client, ROOT.encode(), on_change)
+            except aio.PermissionDenied as refusal:
+                page.problem = refusal.message
+                return
+            except aio.ClientError as error:
+                page.problem = error.message
+                await asyncio.sleep(INTERVAL_S)
+
+    await asyncio.gather(follow_members(), follow_instances())
+
+
+async def _show_live(client: aio.Client) -> None:
+    from rich.live import Live
+
+    page = Page()
+    page.add(await ask_members(client))  # raises before the screen is cleared, if the store cannot be reached
+    ended = asyncio.Event()
+    with Live(screen=True, auto_refresh=False) as screen:
+
+        def draw() -> None:
+            screen.update(page_for(page, screen.console), refresh=True)
+
+        def pressed(key: bytes) -> None:
+            if key in QUIT:
+                ended.set()
+            elif key in SCROLL:
+                page.first = max(0, page.first + SCROLL[key])
+                draw()
+
+        async with stopping() as stop:
+            with keys(pressed):
+                draw()
+                await until_any(_follow(client, page, sampled=draw, changed=draw), stop, ended)
+
+
+@contextlib.contextmanager
+def keys(pressed: Callable[[bytes], None]) -> Iterator[None]:
+    """Calls pressed() with each key, without waiting for Enter. Does nothing if stdin is not a terminal."""
+    if not sys.stdin.isatty():
+        yield
+        return
+    import termios
+    import tty
+
+    terminal, loop = sys.stdin.fileno(), asyncio.get_running_loop()
+    before = termios.tcgetattr(terminal)
+    tty.setcbreak(terminal)
+    loop.add_reader(terminal, lambda: pressed(os.read(terminal, 16)))
+    try:
+        yield
+    finally:
+        loop.remove_reader(terminal)
+        termios.tcsetattr(terminal, termios.TCSAFLUSH, before)

@@ -1,0 +1,285 @@
+"""The page of `kvctl top`: its data, as JSON, and as text for a terminal."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.cli.commands.services import COLOURS, cells, records
+from kvstore.cli.lazy import pb
+from kvstore.cli.text import human_bytes
+from kvstore.shared.instance_table import InstanceTable
+
+if TYPE_CHECKING:
+    from rich.console import Console, RenderableType
+    from rich.table import Table
+    from rich.text import Text
+
+    from kvstore.pb.overview_pb2 import ClientUsage
+
+NO_ANSWER: Final = "no answer"
+ROLE_COLOURS: Final = {"leader": "green", NO_ANSWER: "red", "learner": "cyan"}
+INSTANCE_COLUMNS: Final = ("service", "instance", "state", "for", "address", "reason")
+CLIENTS_MAX: Final = 5  # shown in a terminal
+MIN_ROWS: Final = 3  # of instances, however small the terminal is
+RIGHT: Final = {"lag", "calls/s", "CPU", "received/s", "sent/s"}
+CUT: Final = {  # columns whose text may be cut to fit the terminal
+    "member",
+    "client",
+    "user",
+    "endpoint",
+    "service",
+    "instance",
+    "address",
+    "alarm",
+    "reason",
+}
+
+
+@dataclass(frozen=True)
+class Member:
+    id: int
+    name: str
+    endpoint: str
+    status: pb.StatusResponse | None  # None: it did not answer
+    clients: Sequence[ClientUsage] = ()  # empty also if it does not tell this user
+
+
+@dataclass(frozen=True)
+class Sample:
+    """The members at one time."""
+
+    at_s: float  # of time.monotonic()
+    members: Sequence[Member] = ()
+
+    @property
+    def revision(self) -> int:
+        """The highest revision of any member; 0 if none answered."""
+        return max((each.status.header.revision for each in self.members if each.status), default=0)
+
+    @property
+    def leader_id(self) -> int:
+        """The leader according to a member with the highest term; 0 if there is none."""
+        newest = max(
+            (each.status for each in self.members if each.status), key=lambda s: s.raftTerm, default=None
+        )
+        return newest.leader if newest is not None else 0
+
+
+@dataclass
+class Page:
+    """The data to show."""
+
+    now: Sample = field(default_factory=lambda: Sample(0.0))
+    before: Sample | None = None
+    instances: InstanceTable = field(default_factory=InstanceTable)
+    problem: str = ""  # why the instances cannot be read
+    first: int = 0  # index of the first instance that is shown
+
+    def add(self, sample: Sample) -> None:
+        self.before, self.now = self.now if self.now.members else None, sample
+
+    @property
+    def writes_per_second(self) -> float | None:
+        """New revisions per second between the last two samples; None if there is only one."""
+        if self.before is None or not self.before.revision or not self.now.revision:
+            return None
+        return max(0, self.now.revision - self.before.revision) / (self.now.at_s - self.before.at_s)
+
+    def clients(self) -> list[dict[str, Any]]:
+        """What each client used of all members between the last two samples, the busiest first. Figures are per second,
+        cpu in cores. user: only with authentication on."""
+        if self.before is None:
+            return []
+        passed_s = self.now.at_s - self.before.at_s
+        used: dict[tuple[str, str], list[float]] = {}
+        for sign, sample in ((-1, self.before), (1, self.now)):
+            for one in (one for member in sample.members for one in member.clients):
+                total = used.setdefault((one.address, one.user), [0.0] * 4)
+                for at, figure in enumerate((one.cpu_s, one.calls, one.received_bytes, one.sent_bytes)):
+                    total[at] += sign * figure / passed_s
+        names = ("cpu", "calls", "received_bytes", "sent_bytes")
+        return [
+            {
+                "address": address,
+                "user": user,
+                **{n: round(figure, 4) for n, figure in zip(names, total, strict=True)},
+            }
+            for (address, user), total in sorted(used.items(), key=lambda one: -one[1][0])
+            if total[0] > 0  # less than nothing: a member has started again
+        ]
+
+    def as_json(self) -> dict[str, Any]:
+        leader = next((each.name for each in self.now.members if each.id == self.now.leader_id), "")
+        rate = self.writes_per_second
+        return {
+            "leader": leader,
+            "revision": self.now.revision,
+            "writes_per_second": None if rate is None else round(rate, 1),
+            "members": member_records(self.now),
+            "clients": self.clients(),
+            "instances": records(self.instances) or (None if self.problem else []),
+        }
+
+
+def member_records(sample: Sample) -> list[dict[str, Any]]:
+    """lag: log entries that the member has not applied yet; null if it does not answer."""
+    newest = max((each.status.raftIndex for each in sample.members if each.status), default=0)
+    found = []
+    for each in sample.members:
+        status = each.status
+        found.append(
+            {
+                "name": each.name,
+                "id": f"{each.id:x}",
+                "endpoint": each.endpoint,
+                "role": _role(each, sample.leader_id),
+                "version": (status.kvstore_version or f"etcd {status.version}") if status else "",
+                "lag": newest - status.raftAppliedIndex if status else None,
+                "db_size": status.dbSize if status else None,
+                "quota": status.dbSizeQuota if status else None,
+                "errors": list(status.errors) if status else [],
+            }
+        )
+    return found
+
+
+def _role(member: Member, leader_id: int) -> str:
+    if member.status is None:
+        return NO_ANSWER
+    if member.id == leader_id:
+        return "leader"
+    return "learner" if member.status.isLearner else "follower"
+
+
+def print_page(page: Page) -> None:
+    from rich.console import Console
+
+    console = Console(width=None if sys.stdout.isatty() else 100)
+    console.print(
+        _headline(page),
+        "",
+        _members(page.now),
+        "",
+        *_clients(page.clients()[:CLIENTS_MAX]),
+        _instances(page, None),
+        sep="\n",
+    )
+
+
+def page_for(page: Page, console: Console) -> RenderableType:
+    """The page for a terminal. The instances get the rows that the members leave free."""
+    from rich.console import Group
+    from rich.text import Text
+
+    clients = page.clients()[:CLIENTS_MAX]
+    taken = len(page.now.members) + 9 + (len(clients) + 3 if clients else 0)
+    room = max(MIN_ROWS, console.size.height - taken)
+    count = len(records(page.instances))
+    page.first = max(0, min(page.first, count - room))
+    shown = (
+        f"{page.first + 1} to {min(count, page.first + room)} of {count} instances · " if count > room else ""
+    )
+    foot = Text(f"{shown}q ends", style="dim")
+    return Group(
+        _headline(page), "", _members(page.now), "", *_clients(clients), _instances(page, room), "", foot
+    )
+
+
+def _headline(page: Page) -> RenderableType:
+    from rich.text import Text
+
+    now, rate = page.now, page.writes_per_second
+    answering = sum(each.status is not None for each in now.members)
+    states = Counter(record["state"] for record in records(page.instances))
+    leader = next((each.name for each in now.members if each.id == now.leader_id), "")
+    line = Text()
+    line.append(
+        f"{answering} of {len(now.members)} members", "" if answering == len(now.members) else "red bold"
+    )
+    line.append(" · ")
+    line.append(f"leader {leader}" if leader else "no leader", "" if leader else "red bold")
+    line.append(f" · {'–' if rate is None else format(rate, ',.0f')} writes/s")
+    line.append(f" · {states['ready']} of {states.total()} instances ready")
+    return line
+
+
+def _members(sample: Sample) -> Table:
+    from rich.text import Text
+
+    rows = []
+    for record in member_records(sample):
+        size, quota = record["db_size"], record["quota"]
+        used = "" if size is None else human_bytes(size) + (f" of {human_bytes(quota)}" if quota else "")
+        rows.append(
+            {
+                "member": Text(record["name"]),
+                "role": Text(record["role"], ROLE_COLOURS.get(record["role"], "")),
+                "version": Text(record["version"]),
+                "lag": Text("" if record["lag"] is None else f"{record['lag']:,}"),
+                "database": Text(used),
+                "endpoint": Text(record["endpoint"]),
+                "alarm": Text(", ".join(map(printable, record["errors"])), "red"),
+            }
+        )
+    return _table(rows)
+
+
+def _clients(found: Sequence[Mapping[str, Any]]) -> list[RenderableType]:
+    """A table and an empty line; nothing if there are none."""
+    from rich.text import Text
+
+    rows = [
+        {
+            "client": Text(printable(record["address"])),
+            "user": Text(printable(record["user"])),
+            "calls/s": Text(f"{record['calls']:,.0f}"),
+            "CPU": Text(f"{record['cpu']:.1%}"),
+            "received/s": Text(human_bytes(round(record["received_bytes"]))),
+            "sent/s": Text(human_bytes(round(record["sent_bytes"]))),
+        }
+        for record in found
+    ]
+    return [_table(rows), ""] if rows else []
+
+
+def _instances(page: Page, room: int | None) -> RenderableType:
+    """room: number of rows; None: no limit. Instances that are not ready come first."""
+    from rich.text import Text
+
+    found = sorted(records(page.instances), key=lambda record: record["state"] == "ready")
+    if not found:
+        return Text(page.problem or "Nothing is announced: see kvctl announce --help.")
+    rows = []
+    for record in found if room is None else found[page.first : page.first + room]:
+        row = cells(record)
+        if row["address"] == row["instance"]:
+            row["address"] = ""
+        rows.append({name: Text(printable(row[name])) for name in INSTANCE_COLUMNS})
+        rows[-1]["state"].style = COLOURS.get(record["state"], "")
+    return _table(rows)
+
+
+def _table(rows: Sequence[Mapping[str, Text]]) -> Table:
+    """A table with one line for each row. Empty columns are left out. If the terminal is too narrow, the columns in
+    CUT are shortened."""
+    from rich import box
+    from rich.table import Table
+
+    table = Table(box=box.SIMPLE_HEAD, padding=(0, 2, 0, 0), show_edge=False)
+    columns = [name for name in rows[0] if any(row[name] for row in rows)] if rows else []
+    for name in columns:
+        table.add_column(name, no_wrap=name not in CUT, justify="right" if name in RIGHT else "left")
+    for row in rows:
+        for text in row.values():
+            text.no_wrap, text.overflow = True, "ellipsis"
+        table.add_row(*(row[name] for name in columns))
+    return table
+
+
+def printable(text: str) -> str:
+    """The text without control characters, which a terminal would execute."""
+    return "".join(character if character.isprintable() else "\ufffd" for character in text)

@@ -1,0 +1,45 @@
+"""kvctl txn."""
+
+from __future__ import annotations
+
+import io
+import sys
+
+import click
+
+from kvstore.cli.lazy import methods
+from kvstore.cli.options import Command, Settings, switch, takes
+from kvstore.cli.run import ask, write
+
+
+@click.command(
+    "txn",
+    cls=Command,
+    epilog="\b\nExample: create a key, or read it if it exists.\n"
+    "  kvctl txn <<'END'\n"
+    '  version("greeting") = "0"\n'
+    "\n\b\n"
+    "  put greeting hello\n"
+    "\n\b\n"
+    "  get greeting\n"
+    "\n\b\n"
+    "  END",
+)
+@takes("", "txn command does not accept argument")
+@switch("-i --interactive", "Prompt for each block.")
+def txn(settings: Settings, interactive: bool) -> None:
+    """Run a transaction read from stdin.
+
+    It has three blocks, each ended by an empty line: conditions, the operations to run if all of them are
+    true, and the operations to run if not.
+    """
+    printer = settings.printer()
+    from kvstore.cli.commands.txn_parser import read_txn
+    from kvstore.client.compare import is_read_only
+
+    lines = io.TextIOWrapper(sys.stdin.buffer, encoding="utf-8-sig", errors="surrogateescape", newline="\n")
+    try:
+        request = read_txn(iter(lines.readline, ""), click.echo if interactive else lambda text: None)
+    finally:
+        lines.detach()
+    write(printer.txn(ask(settings, methods.TXN, request, write=not is_read_only(request))))

@@ -1,0 +1,147 @@
+"""The text of a transaction: comparisons, operations if they hold, operations if not; a blank line ends each.
+
+    version("greeting") = "0"        target("key") operator "operand"
+                                     targets: version, create, mod, value, lease (hexadecimal), or ver c m val
+    put greeting hello               put, get and del with the flags they have on the command line
+
+    get greeting
+
+Pure: lines in, a request out.
+"""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import click
+
+from kvstore.cli.commands import kv
+from kvstore.cli.failures import INVALID_INPUT, CommandFailed
+from kvstore.cli.options import Settings
+from kvstore.cli.text import parse_int, unquote
+from kvstore.client.compare import Comparable, Compare
+from kvstore.pb import etcdserverpb_pb2 as pb
+
+COMPARES = "compares:"
+SUCCESS = "success requests (get, put, del):"
+FAILURE = "failure requests (get, put, del):"
+
+_TARGETS: dict[str, Callable[[bytes], Comparable]] = {
+    **dict.fromkeys(("ver", "version"), Compare.version),
+    **dict.fromkeys(("c", "create"), Compare.create_revision),
+    **dict.fromkeys(("m", "mod"), Compare.mod_revision),
+    **dict.fromkeys(("val", "value"), Compare.value),
+    "lease": Compare.lease,
+}
+_OPERATORS = {"=": operator.eq, "!=": operator.ne, ">": operator.gt, "<": operator.lt}
+_LITERAL = r'"(?:[^"\\]|\\.)*"|`[^`]*`'
+_REST = re.compile(rf"\s*(?P<key>{_LITERAL})\)\s*(?P<operator>\S+)\s*(?P<operand>{_LITERAL})")
+_WORD = re.compile(r"\"(?:[^\"\\]|\\.)*\"|'[^']*'|[^'\"\s]\S*")
+
+
+def read_txn(lines: Iterator[str], prompt: Callable[[str], None] = lambda text: None) -> pb.TxnRequest:
+    """Reads the three blocks. lines: with their line ends. prompt: called with the name of a block before it
+    is read. Raises CommandFailed for invalid input, and if the text ends before the third empty line."""
+    prompt(COMPARES)
+    compares = [parse_compare(line) for line in _block(lines)]
+    prompt(SUCCESS)
+    success = [parse_operation(line) for line in _block(lines)]
+    prompt(FAILURE)
+    failure = [parse_operation(line) for line in _block(lines)]
+    return pb.TxnRequest(compare=compares, success=success, failure=failure)
+
+
+def parse_compare(line: str) -> pb.Compare:
+    target, parenthesis, rest = line.partition("(")
+    if not parenthesis:
+        raise _invalid(
+            f"malformed comparison: {line}; an empty line has to end the comparisons, if there are any"
+        )
+    match = _REST.match(rest)
+    if match is None:
+        raise _invalid(f'malformed comparison: {line}; expected target("key") operator "operand"')
+    if target not in _TARGETS:
+        raise _invalid(f"malformed comparison: {line} (unknown target {target})")
+    key, operand = _literal(match["key"], line), _literal(match["operand"], line)
+    left, right = _TARGETS[target](key), _operand(target, operand, line)
+    if match["operator"] not in _OPERATORS:
+        raise _invalid(f"malformed comparison: {line} (unknown operator {match['operator']})")
+    compare: pb.Compare = _OPERATORS[match["operator"]](left, right).message
+    return compare
+
+
+def parse_operation(line: str) -> pb.RequestOp:
+    words = split_words(line)
+    if len(words) < 2:
+        raise _invalid(f"invalid txn compare request: {line}")
+    verb, arguments = words[0], words[1:]
+    if verb == "get":
+        return pb.RequestOp(request_range=kv.range_request(**_flags(kv.get, arguments, line)))
+    if verb == "put":
+        put = kv.put_request(**_flags(kv.put, arguments, line), standard_input=False)
+        return pb.RequestOp(request_put=put)
+    if verb == "del":
+        return pb.RequestOp(request_delete_range=kv.delete_request(**_flags(kv.delete, arguments, line)))
+    raise _invalid(f"invalid txn request: {line}")
+
+
+def split_words(line: str) -> list[str]:
+    """Splits at spaces. "..." (with Go's escapes) and '...' (without) are one word. An unclosed quote is
+    skipped."""
+    words = []
+    for match in _WORD.finditer(line):
+        word = match[0]
+        if word[0] == '"':
+            word = _literal(word, line).decode("utf-8", "surrogateescape")
+        elif word[0] == "'":
+            word = word[1:-1]
+        words.append(word)
+    return words
+
+
+def _block(lines: Iterator[str]) -> Iterator[str]:
+    for line in lines:
+        if not line.endswith("\n"):
+            break
+        text = line.strip()
+        if not text:
+            return
+        yield text
+    raise _invalid("EOF")
+
+
+def _operand(target: str, text: bytes, line: str) -> bytes | int:
+    if _TARGETS[target] == Compare.value:
+        return text
+    try:
+        return parse_int(text.decode("utf-8", "surrogateescape"), 16 if target == "lease" else 10)
+    except ValueError:
+        raise _invalid(f"invalid txn compare request: {line}") from None
+
+
+def _literal(word: str, line: str) -> bytes:
+    if word[0] == "`":
+        return word[1:-1].encode("utf-8", "surrogateescape")
+    try:
+        return unquote(word)
+    except ValueError as problem:
+        raise _invalid(f"malformed comparison: {line} ({problem})") from None
+
+
+def _flags(command: click.Command, arguments: list[str], line: str) -> dict[str, Any]:
+    """Parses the arguments as the command itself does, without the common flags."""
+    try:
+        context = command.make_context(command.name, arguments, resilient_parsing=False)
+    except (click.ClickException, click.exceptions.Exit):
+        raise _invalid(f"invalid txn request: {line}") from None
+    if context.obj != Settings():  # the transaction as a whole has them
+        raise _invalid(f"invalid txn request: {line}")
+    with context:
+        return dict(context.params)
+
+
+def _invalid(message: str) -> CommandFailed:
+    return CommandFailed(message, INVALID_INPUT)

@@ -1,0 +1,272 @@
+"""kvctl watch."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+
+import click
+
+from kvstore import client as aio
+from kvstore.cli.commands.txn_parser import split_words
+from kvstore.cli.failures import INTERRUPTED, INVALID_INPUT, CommandFailed, bad_arguments
+from kvstore.cli.lazy import output, pb
+from kvstore.cli.options import INT64, Command, Settings, flag, switch
+from kvstore.cli.run import with_client, write
+from kvstore.cli.text import quote
+
+COMMAND_STOP_S = 1.0
+EXCLUSIVE = "`range_end` and `--prefix` are mutually exclusive"
+
+
+class WatchCommand(Command):
+    """Takes everything after -- as the command to run."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        words = list(args)
+        split = words.index("--") if "--" in words else len(words)
+        rest = super().parse_args(ctx, words[:split])
+        ctx.params["command"] = tuple(words[split + 1 :])
+        if split == len(words) - 1:
+            raise bad_arguments("bad number of arguments (found separator --, but no commands)")
+        return rest
+
+
+@click.command(
+    "watch",
+    cls=WatchCommand,
+    epilog="\b\nExamples:\n  kvctl watch greeting\n  kvctl watch services/ --prefix --rev 1200\n"
+    "  kvctl watch config -- sh -c 'echo $ETCD_WATCH_VALUE'\n"
+    "  kvctl watch -i                    # then type: watch services/ --prefix\n\n"
+    "COMMAND runs once for each event, with ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, "
+    "ETCD_WATCH_KEY and ETCD_WATCH_VALUE (the last three in quotes).",
+)
+@click.argument("arguments", nargs=-1, metavar="KEY [RANGE_END] [-- COMMAND...]")
+@switch("-i --interactive", "Read watch commands from stdin, one per line.")
+@switch("--prefix", "All keys that start with KEY.")
+@flag("--rev", "Start at this revision; earlier changes are printed first.", type=INT64, default=0)
+@switch("--prev-kv", "Also print the previous key and value.")
+@switch("--progress-notify", "Print the current revision from time to time while nothing changes.")
+@click.pass_obj
+def watch(settings: Settings, /, **flags: Any) -> None:
+    """Print every change of KEY, or of all keys from KEY up to, but not including, RANGE_END.
+
+    If the connection is lost, the watch resumes at another endpoint. No change is lost or repeated.
+    """
+    if flags["interactive"]:
+        printer = settings.printer()
+
+        with_client(settings, lambda client: Session(client, printer, watch).run())
+        return
+    watched_range(flags["arguments"], flags["prefix"], os.environ)
+    printer = settings.printer()
+
+    async def run(client: aio.Client) -> None:
+        made = open_watch(client, flags)
+        await follow(made, printer, flags["command"], progress=flags["progress_notify"])
+        raise CommandFailed("watch is canceled by the server", INTERRUPTED)
+
+    with_client(settings, run)
+
+
+def open_watch(client: aio.Client, flags: Mapping[str, Any]) -> aio.Watch:
+    """The watch for the command's flags. It sends nothing before it is read."""
+    key, range_end = watched_range(flags["arguments"], flags["prefix"], os.environ)
+    return client.watch(
+        key,
+        range_end=range_end,
+        prefix=flags["prefix"],
+        start_revision=flags["rev"],
+        prev_kv=flags["prev_kv"],
+    )
+
+
+def watched_range(
+    arguments: tuple[str, ...], prefix: bool, environment: Mapping[str, str]
+) -> tuple[str, str | None]:
+    """(key, range_end) from the arguments, or from ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END."""
+    named = environment.get("KVCTL_WATCH_KEY") or environment.get("ETCDCTL_WATCH_KEY")
+    end = environment.get("KVCTL_WATCH_RANGE_END") or environment.get("ETCDCTL_WATCH_RANGE_END")
+    if named:
+        if arguments:
+            raise bad_arguments("bad number of arguments (found conflicting environment key)")
+        arguments = (named, end) if end else (named,)
+    elif end:
+        raise bad_arguments(f"ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={quote(end)}")
+    if not 1 <= len(arguments) <= 2:
+        raise bad_arguments("bad number of arguments")
+    if len(arguments) == 2 and prefix:
+        raise bad_arguments(EXCLUSIVE)
+    return arguments[0], arguments[1] if len(arguments) == 2 else None
+
+
+def event_environments(batch: aio.WatchBatch) -> list[dict[str, str]]:
+    """The environment of the command, for each event."""
+    return [
+        {
+            "ETCD_WATCH_REVISION": str(batch.header.revision),
+            "ETCD_WATCH_EVENT_TYPE": quote(event.type),
+            "ETCD_WATCH_KEY": quote(event.kv.key),
+            "ETCD_WATCH_VALUE": quote(event.kv.value),
+        }
+        for event in batch.events
+    ]
+
+
+async def follow(
+    made: aio.Watch, printer: output.Printer, command: tuple[str, ...], *, progress: bool
+) -> None:
+    """Prints events until the server ends the watch, and then the reason. Raises other errors."""
+    try:
+        async with made:
+            async for batch in made:
+                if batch.is_progress:
+                    if not progress:
+                        continue
+                    write(b"progress notify: %d\n" % batch.revision)
+                write(printer.watch(output.watch_response(batch)))
+                if command:
+                    await _run_command(command, batch)
+    except (aio.Compacted, aio.WatchCanceled) as ended:
+        click.echo(f"watch was canceled ({ended.message})", err=True)
+        has_begun = isinstance(ended, aio.Compacted) or not ended.refused
+        end = pb.WatchResponse(
+            header=asdict(ended.header) if has_begun else None,
+            compact_revision=ended.compact_revision if isinstance(ended, aio.Compacted) else 0,
+            canceled=True,
+        )
+        write(printer.watch_end(end))
+
+
+async def _wait_for_exit(process: asyncio.subprocess.Process) -> int:
+    """Returns the exit status. If it is cancelled, it gives the process COMMAND_STOP_S to end, because asyncio warns
+    about children that outlive the loop."""
+    ending = asyncio.ensure_future(process.wait())
+    try:
+        return await asyncio.shield(ending)
+    except asyncio.CancelledError:
+        await asyncio.wait({ending}, timeout=COMMAND_STOP_S)
+        raise
+
+
+async def _run_command(command: tuple[str, ...], batch: aio.WatchBatch) -> None:
+    """Runs the command to its end before the next event is read, so that commands run in order and never
+    overlap."""
+    named = "[" + " ".join(quote(word) for word in command) + "]"
+    for variables in event_environments(batch):
+        try:
+            process = await asyncio.create_subprocess_exec(
+                *command, env={**os.environ, **variables}, stdin=subprocess.DEVNULL
+            )
+        except OSError as problem:
+            text = f"exec: {quote(command[0])}: {problem.strerror}"
+            print(f"command {named} error ({text})", file=sys.stderr)
+            raise CommandFailed(None) from None
+        status = await _wait_for_exit(process)
+        if status:
+            ended = f"exit status {status}" if status > 0 else f"signal {-status}"
+            print(f"command {named} error ({ended})", file=sys.stderr)
+            raise CommandFailed(None)
+
+
+# With --interactive, each watch has its own stream and task. As in etcdctl, an error in a line is reported and the next
+# line is read, but a line that cannot be split into words ends the program.
+
+
+class Session:
+    def __init__(self, client: aio.Client, printer: output.Printer, command: click.Command) -> None:
+        """command: `kvctl watch`, to parse the lines with."""
+        self._client = client
+        self._printer = printer
+        self._command = command
+        self._watches: list[aio.Watch] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def run(self) -> None:
+        """Runs until stdin ends, which is an error, or the command of a watch fails."""
+        lines = stdin_lines()
+        try:
+            while True:
+                coming = asyncio.create_task(lines.get())
+                self._tasks.add(coming)  # type: ignore[arg-type]
+                while not coming.done():
+                    done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
+                    self._tasks -= done
+                    for task in done - {coming}:
+                        task.result()
+                self._do(coming.result())
+        finally:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _do(self, line: str | None) -> None:
+        if line is None:
+            raise CommandFailed("error reading watch request line: EOF", INVALID_INPUT)
+        words = split_words(line)
+        match words:
+            case []:
+                _complain(f"Invalid command: {line} (watch and progress supported)")
+            case ["watch"] if not _named_by_environment():
+                _complain(f"Invalid command {line} (command type or key is not provided)")
+            case ["watch", *arguments]:
+                self._watch(line, arguments)
+            case ["progress", *_]:
+                for watch in self._watches:
+                    self._start(watch.request_progress())
+            case _:
+                _complain(f"Invalid command {line} (only support watch)")
+
+    def _watch(self, line: str, arguments: list[str]) -> None:
+        try:
+            with self._command.make_context("watch", arguments) as context:
+                flags = context.params
+        except click.NoSuchOption as unknown:
+            raise bad_arguments(f"unknown flag: {unknown.option_name}") from None
+        except (click.ClickException, click.exceptions.Exit) as wrong:
+            raise bad_arguments(str(wrong)) from None
+        if len(flags["arguments"]) == 2 and flags["prefix"]:
+            _complain(f"Invalid command {line} ({watch.EXCLUSIVE})")
+            return
+        made = open_watch(self._client, flags)
+        self._watches.append(made)
+        self._start(follow(made, self._printer, flags["command"], progress=True))
+
+    def _start(self, work: Any) -> None:
+        self._tasks.add(asyncio.create_task(work))
+
+
+def stdin_lines() -> asyncio.Queue[str | None]:
+    """Lines without their ends, then None at the end of input.
+
+    A thread reads them, as an event loop cannot wait for a file. It is a daemon thread that reads without
+    Python's buffers, because its last read cannot be interrupted at exit.
+    """
+    loop = asyncio.get_running_loop()
+    queue: asyncio.Queue[str | None] = asyncio.Queue()
+
+    def read() -> None:
+        with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as source:
+            rest = b""
+            while data := source.read(65536):
+                *lines, rest = (rest + data).split(b"\n")
+                for line in lines:
+                    loop.call_soon_threadsafe(queue.put_nowait, line.decode("utf-8", "surrogateescape"))
+            loop.call_soon_threadsafe(queue.put_nowait, None)
+
+    threading.Thread(target=read, name="stdin", daemon=True).start()
+    return queue
+
+
+def _named_by_environment() -> bool:
+    return any(os.environ.get(f"{prefix}_WATCH_KEY") for prefix in ("KVCTL", "ETCDCTL"))
+
+
+def _complain(text: str) -> None:
+    click.echo(text, err=True)

@@ -1,0 +1,1 @@
+"""Runs the commands that scripts repeat without loading click and protobuf."""

@@ -1,0 +1,1 @@
+"""Makes each RPC: endpoint selection, authentication tokens and retries."""

@@ -1,0 +1,456 @@
+"""One call with failover. endpoints.py says which endpoint is next, errors.py whether the call may be repeated there.
+
+A request is given only to a channel that is connected. Where none is, it is certain that nothing was sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, replace
+from typing import Any, Generic, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from kvstore.client.arguments import message
+from kvstore.client.endpoints import Endpoint, EndpointChoice
+from kvstore.client.errors import (
+    ClientClosed,
+    ClientError,
+    OutcomeUnknown,
+    RequestTooLarge,
+    Unreachable,
+    from_ending,
+    repeatable,
+)
+from kvstore.client.interceptors import Interceptor, OutgoingCall
+from kvstore.client.rpc.login import Login
+from kvstore.client.rpc.methods import AUTHENTICATE, Method
+from kvstore.client.tls import Tls, TlsContext
+from kvstore.client.transport.channel import Channel
+from kvstore.client.transport.heads import LEADER_METADATA, Metadata
+from kvstore.client.transport.replies import Delivery
+from kvstore.client.transport.stream import Stream
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.rpc import Status
+from kvstore.shared.backoff import Backoff
+
+Request = TypeVar("Request", bound=Message)
+Response = TypeVar("Response", bound=Message)
+
+PAUSE_FIRST_S = 0.02
+PAUSE_LONGEST_S = 0.5
+ATTEMPT_SHORTEST_S = 0.5
+REACH_PAUSE_S = 0.05
+NEXT_ENDPOINT_S = 0.25
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The arguments of Client, whose docstring (client.py) says what each means."""
+
+    endpoints: str | Sequence[str] = "127.0.0.1:2379"
+    _: KW_ONLY
+    timeout_s: float = 5.0
+    dial_timeout_s: float = 2.0
+    wait_for_endpoints: bool = True
+    require_leader: bool = True
+    max_message_bytes: int = 2**31 - 1
+    keepalive_s: float = 10.0
+    keepalive_timeout_s: float = 5.0
+    tls: Tls | None = None
+    user: str = ""
+    password: str | Callable[[], str] = ""
+    token: str | Callable[[], str] = ""
+    max_request_bytes: int | None = None
+    interceptors: Sequence[Interceptor] = ()
+    metadata: Mapping[str, str] | None = None
+    shuffle: bool = True
+    entropy: random.Random | None = None
+
+    def __post_init__(self) -> None:
+        if self.user and self.token:
+            raise ValueError("give a user or a token, not both")
+
+
+@dataclass(slots=True)
+class Question(Generic[Response]):
+    """A unary call, wherever it is sent. write: it may have an effect. leader: a member without one is to refuse."""
+
+    method: Method[Any, Response]
+    request: Message
+    write: bool
+    leader: bool
+    metadata: Metadata = ()
+
+
+class Caller:
+    def __init__(self, choice: EndpointChoice, settings: Settings) -> None:
+        self.choice = choice
+        self.settings = settings
+        self.closed = False
+        self._metadata = tuple((name.lower(), value) for name, value in (settings.metadata or {}).items())
+        self._login = self._new_login()
+        self._given_token = secret(settings.token) if self._login is None else ""
+        self._loop: asyncio.AbstractEventLoop | None = None  # that the channels belong to
+        self._channels: dict[Endpoint, Channel] = {}
+        self.streams: set[Stream[Any, Any]] = set()
+        """The open streams of watches. close() ends them."""
+        self._tls = TlsContext(settings.tls) if settings.tls is not None else None
+
+    def _new_login(self) -> Login | None:
+        given = self.settings
+        if not given.user and not callable(given.token):
+            return None
+        # Without any token, a member that begins to ask for names would take the one in the certificate.
+        return Login(self._authenticate, "none" if given.tls is not None and given.tls.cert_file else "")
+
+    def enter_loop(self) -> None:
+        """Binds this object to the running event loop. Called before each operation that waits. Raises RuntimeError if
+        it is bound to another loop that is still running."""
+        loop = asyncio.get_running_loop()
+        if loop is self._loop:
+            return
+        if self._loop is not None and self._loop.is_running():
+            raise RuntimeError(
+                "this client belongs to another event loop, which is running: make one for each loop"
+            )
+        self.abandon()
+        self._loop = loop
+
+    def abandon(self) -> None:
+        """Lets go of the connections from outside of their event loop, which has ended."""
+        for channel in self._channels.values():
+            channel.abandon()
+        self._channels.clear()
+        self._login = self._new_login()
+
+    def disown(self) -> None:
+        """Called in a forked process: drops the connections, which the parent still uses, without closing them."""
+        for channel in self._channels.values():
+            channel.disown()
+
+    def drop(self, stream: Stream[Any, Any]) -> None:
+        """Ends a stream that was garbage-collected. May be called on any thread."""
+        self.streams.discard(stream)
+        if self._loop is not None and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(stream.cancel)
+
+    def __del__(self) -> None:
+        channels, loop = self.__dict__.get("_channels"), self.__dict__.get("_loop")
+        if channels and loop is not None and not loop.is_closed():
+            for channel in channels.values():
+                loop.call_soon_threadsafe(channel.retire)
+            names = ", ".join(endpoint.name for endpoint in channels)
+            warnings.warn(f"unclosed client of {names}", ResourceWarning, stacklevel=2, source=self)
+
+    async def close(self) -> None:
+        self.closed = True
+        for stream in list(self.streams):
+            await stream.close()
+        self.streams.clear()
+        channels, self._channels = list(self._channels.values()), {}
+        await asyncio.gather(*(channel.close() for channel in channels))
+
+    async def read(
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        *,
+        leader: bool = True,
+        timeout_s: float | None = None,
+        metadata: Metadata = (),
+    ) -> Response:
+        """Repeats the call at other endpoints until one answers or the time is up.
+        leader: have a member without a leader refuse at once; False for what a lone member can answer."""
+        return await self._call(
+            Question(method, request, write=False, leader=leader, metadata=metadata), timeout_s
+        )
+
+    async def write(
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        *,
+        timeout_s: float | None = None,
+        metadata: Metadata = (),
+    ) -> Response:
+        """Repeats the call only while it is certain that no endpoint took it. Raises OutcomeUnknown else."""
+        return await self._call(
+            Question(method, request, write=True, leader=True, metadata=metadata), timeout_s
+        )
+
+    async def at(
+        self,
+        endpoint: Endpoint,
+        method: Method[Request, Response],
+        request: Request,
+        *,
+        write: bool = False,
+        timeout_s: float | None = None,
+    ) -> Response:
+        """One attempt at one endpoint, which need not be one of the client's."""
+        timeout_s = self.settings.timeout_s if timeout_s is None else timeout_s
+        return await self._attempt(endpoint, Question(method, request, write=write, leader=False), timeout_s)
+
+    async def _call(self, question: Question[Response], timeout_s: float | None) -> Response:
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + (self.settings.timeout_s if timeout_s is None else timeout_s)
+        backoff: Backoff | None = None  # created late, because most calls succeed
+        while True:
+            failures: dict[Endpoint, ClientError] = {}
+            waiting = self.choice.order(clock())
+            while waiting:
+                endpoint = (
+                    waiting.pop() if len(waiting) == 1 else await self.take(waiting, deadline - clock())
+                )
+                left_s = deadline - clock()
+                if left_s <= 0 and failures:
+                    break
+                share = 0.5 if waiting and not question.write else 1.0
+                attempt_s = min(left_s, max(left_s * share, ATTEMPT_SHORTEST_S))
+                try:
+                    response = await self._attempt(endpoint, question, attempt_s)
+                except ClientError as error:
+                    self.note(endpoint, error)
+                    if not repeatable(error, write=question.write):
+                        raise
+                    failures[endpoint] = error
+                else:
+                    self.choice.answered(endpoint)
+                    return response
+            backoff = backoff or Backoff(PAUSE_FIRST_S, PAUSE_LONGEST_S)
+            pause_s = backoff.next_s()
+            if self.given_up(failures) or clock() + pause_s >= deadline:
+                raise summary(failures)
+            await asyncio.sleep(pause_s)
+
+    def given_up(self, failures: dict[Endpoint, ClientError]) -> bool:
+        """Whether to give up after all endpoints were tried: none could be reached, and wait_for_endpoints is false."""
+        return not self.settings.wait_for_endpoints and all(
+            isinstance(error, Unreachable) for error in failures.values()
+        )
+
+    def is_secure(self, endpoint: Endpoint) -> bool:
+        if endpoint.secure is None:
+            return self.settings.tls is not None
+        return endpoint.secure
+
+    def note(self, endpoint: Endpoint, error: ClientError) -> None:
+        """Records what a failed attempt says about its endpoint, for the choice of the next."""
+        if error.elsewhere or isinstance(error, OutcomeUnknown):
+            self.choice.failed(endpoint, asyncio.get_running_loop().time())
+            if endpoint in self._channels:
+                self._channels[endpoint].change_address()
+        elif not isinstance(error, ClientClosed):
+            self.choice.answered(endpoint)
+
+    async def _attempt(self, endpoint: Endpoint, question: Question[Response], timeout_s: float) -> Response:
+        """One call at one endpoint, within the interceptors."""
+        shown = OutgoingCall(question.method.path, endpoint.name)
+        with contextlib.ExitStack() as stack:
+            for interceptor in self.settings.interceptors:
+                stack.enter_context(interceptor(shown))
+            if shown.metadata:
+                added = tuple((name.lower(), value) for name, value in shown.metadata.items())
+                question = replace(question, metadata=question.metadata + added)
+            return await self._with_token(endpoint, question, timeout_s)
+        raise AssertionError("an interceptor may not suppress the error of a call")
+
+    async def _with_token(
+        self, endpoint: Endpoint, question: Question[Response], timeout_s: float
+    ) -> Response:
+        """Sends the request. If the token is refused, gets a new one and sends the request again, which is safe because
+        the server did not process it."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout_s
+        await self.connect(endpoint, timeout_s)
+        token = self.token
+        try:
+            return await self._send(endpoint, question, deadline)
+        except ClientError as error:
+            if not await self.renewed(endpoint, error, token, deadline - clock()):
+                raise
+        return await self._send(endpoint, question, deadline)
+
+    async def _send(self, endpoint: Endpoint, question: Question[Response], deadline: float) -> Response:
+        message, method, write = question.request.SerializeToString(), question.method, question.write
+        limit = self.settings.max_request_bytes
+        if limit is None:
+            limit = self.settings.max_message_bytes
+        if len(message) > limit:
+            text = f"CLIENT: Sent message larger than max ({len(message)} vs. {limit})"
+            raise RequestTooLarge(text, code=Status.RESOURCE_EXHAUSTED)
+        leader = LEADER_METADATA if question.leader and self.settings.require_leader else ()
+        shown = (*leader, *self._own_metadata(), *question.metadata)
+        channel, clock = self._channel(endpoint), asyncio.get_running_loop().time
+        ending, answer = await channel.unary(method.path, shown, message, deadline)
+        if ending.delivery is not Delivery.SENT and clock() < deadline:
+            # The server did not look at it, or never got it: once more, over a new connection if need be.
+            await channel.connect(deadline - clock())
+            ending, answer = await channel.unary(method.path, shown, message, deadline)
+        if ending.status is Status.OK:
+            try:
+                return method.response.FromString(answer)
+            except DecodeError as problem:
+                text = f"the answer cannot be read: {problem}"
+                raise (OutcomeUnknown if write else ClientError)(text, code=Status.INTERNAL) from None
+        if self.closed:
+            is_unknown = write and ending.delivery is Delivery.SENT
+            raise (OutcomeUnknown if is_unknown else ClientClosed)("the client was closed")
+        raise from_ending(ending, write=write)
+
+    def open_stream(
+        self,
+        endpoint: Endpoint,
+        method: Method[Request, Response],
+        metadata: Metadata = (),
+        *,
+        require_leader: bool | None = None,
+    ) -> Stream[Request, Response]:
+        """A two-way call at one endpoint; connect() first. Raises Unreachable where that did not last."""
+        if require_leader is None:
+            require_leader = self.settings.require_leader
+        leader = LEADER_METADATA if require_leader else ()
+        shown = (*leader, *self._own_metadata(), *metadata)
+        return Stream(endpoint, self._channel(endpoint), method, shown)
+
+    def open_server_stream(
+        self, endpoint: Endpoint, method: Method[Request, Response], request: Request
+    ) -> Stream[Request, Response]:
+        """A call with one request and many responses; connect() first. Raises Unreachable where that did not last."""
+        return Stream(endpoint, self._channel(endpoint), method, self._own_metadata(), request)
+
+    # The user
+
+    @property
+    def token(self) -> str:
+        return self._given_token if self._login is None else self._login.token
+
+    async def renewed(self, endpoint: Endpoint, error: ClientError, token: str, timeout_s: float) -> bool:
+        """Whether a call that showed this token failed because of it, and there is another one now. Raises
+        AuthenticationFailed, and what any call does."""
+        if self._login is None:
+            return False
+        return await self._login.renew(endpoint, error, token, timeout_s)
+
+    def _own_metadata(self) -> Metadata:
+        token = self.token
+        return (*self._metadata, ("token", token)) if token else self._metadata
+
+    async def _authenticate(self, endpoint: Endpoint, timeout_s: float) -> str:
+        """Returns a new token: the program's, or the server's for the user."""
+        given = self.settings
+        if not given.user:
+            return secret(given.token)
+        request = pb.AuthenticateRequest(name=given.user, password=secret(given.password))
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        question = Question(AUTHENTICATE, request, write=False, leader=True)
+        return (await self._send(endpoint, question, deadline)).token
+
+    # Connections
+
+    def order(self) -> list[Endpoint]:
+        """Every endpoint once, for take()."""
+        return self.choice.order(asyncio.get_running_loop().time())
+
+    async def take(self, waiting: list[Endpoint], timeout_s: float | None = None) -> Endpoint:
+        """Takes the endpoint to connect() to next out of waiting. That is the first, unless it is silent and another
+        accepts or refuses sooner: each is tried NEXT_ENDPOINT_S after the one before, which goes on (RFC 8305)."""
+        if len(waiting) == 1 or self.closed or self._channel(waiting[0]).is_connected:
+            return waiting.pop(0)
+        if timeout_s is None:
+            timeout_s = self.settings.dial_timeout_s
+        tries: dict[asyncio.Task[None], Endpoint] = {}
+        done: set[asyncio.Task[None]] = set()
+        try:
+            for endpoint in waiting:
+                tries[asyncio.create_task(self._channel(endpoint).connect(timeout_s))] = endpoint
+                pause_s = NEXT_ENDPOINT_S if len(tries) < len(waiting) else None
+                done, _ = await asyncio.wait(tries, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
+                if done:
+                    break
+        finally:
+            for each in tries:
+                each.cancel()  # the connection itself goes on
+        await asyncio.gather(*tries, return_exceptions=True)
+        found = next(endpoint for each, endpoint in tries.items() if each in done)
+        waiting.remove(found)
+        return found
+
+    async def connect(self, endpoint: Endpoint, timeout_s: float) -> None:
+        """Afterwards the channel is connected, and with a user there is a token for it. Raises Unreachable, and what
+        authenticating does."""
+        clock = asyncio.get_running_loop().time
+        started = clock()
+        await self._channel(endpoint).connect(timeout_s)
+        if self._login is not None:
+            await self._login.prepare(endpoint, timeout_s - (clock() - started))
+
+    async def reach(self, limit_s: float) -> None:
+        """Waits until one of the endpoints takes a connection, for a program that is started together with its
+        server; calls begin there. Raises Unreachable where none does in time."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + limit_s
+        endpoints = self.choice.endpoints
+        turn_s = limit_s if len(endpoints) == 1 else NEXT_ENDPOINT_S
+        failures: dict[Endpoint, ClientError] = {}
+        while True:
+            for endpoint in endpoints:
+                try:
+                    await self._channel(endpoint).connect(min(turn_s, deadline - clock()), again=True)
+                except Unreachable as error:
+                    if error.by_tls:
+                        return  # that does not pass by itself, and the next call says why
+                    failures[endpoint] = error
+                else:
+                    self.choice.answered(endpoint)
+                    return
+            if clock() + REACH_PAUSE_S >= deadline:
+                raise summary(failures)
+            await asyncio.sleep(REACH_PAUSE_S)
+
+    def _channel(self, endpoint: Endpoint) -> Channel:
+        self.enter_loop()
+        if self.closed:
+            raise ClientClosed("the client is closed")
+        channel = self._channels.get(endpoint)
+        if channel is None:
+            if self.is_secure(endpoint) and self._tls is None:
+                self._tls = TlsContext(Tls())
+            tls = self._tls if self.is_secure(endpoint) else None
+            channel = self._channels[endpoint] = Channel(endpoint, tls, self.settings)
+        return channel
+
+
+class CallerMethods:
+    """Base of the groups of methods that Client consists of."""
+
+    @property
+    def caller(self) -> Caller:
+        raise NotImplementedError
+
+    async def _read(self, method: Method[Any, Response], **fields: Any) -> Response:
+        """Caller.read() with these fields of the request, none of which may be None."""
+        return await self.caller.read(method, message(method.request, **fields))
+
+    async def _write(self, method: Method[Any, Response], **fields: Any) -> Response:
+        return await self.caller.write(method, message(method.request, **fields))
+
+
+def secret(given: str | Callable[[], str]) -> str:
+    return given() if callable(given) else given
+
+
+def summary(failures: dict[Endpoint, ClientError]) -> ClientError:
+    """The one error to raise for a round in which every endpoint failed: the most telling of them."""
+    reached = [error for error in failures.values() if not isinstance(error, Unreachable)]
+    if reached:
+        return reached[-1]
+    found = [error for error in failures.values() if isinstance(error, Unreachable)]
+    reasons = {endpoint.name: error.message for endpoint, error in failures.items()}
+    text = "; ".join(f"{name}: {reason}" for name, reason in reasons.items())
+    return Unreachable(text, reasons=reasons, by_tls=any(error.by_tls for error in found))

@@ -1,0 +1,95 @@
+"""Connections belong to the event loop they were made in: a client has one caller for each loop that uses it.
+
+A process that is forked begins without any: the connections that it inherits are its parent's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import Sequence
+
+from kvstore.client.endpoints import Endpoint, EndpointChoice
+from kvstore.client.rpc.caller import Caller, Settings
+from kvstore.client.threads import forks
+
+
+class Callers:
+    def __init__(self, endpoints: Sequence[Endpoint], settings: Settings) -> None:
+        self.endpoints = list(endpoints)
+        self._settings = settings
+        self._closed = False
+        self._by_loop: dict[asyncio.AbstractEventLoop, Caller] = {}
+        self._last: tuple[asyncio.AbstractEventLoop | None, Caller] = (None, self._make())
+        _everybodys.add(self)
+
+    def __reduce__(self) -> tuple[type[Callers], tuple[Sequence[Endpoint], Settings]]:
+        """Copied or sent to another process, a client makes connections of its own."""
+        return Callers, (self.endpoints, self._settings)
+
+    def current(self) -> Caller:
+        """The Caller of the running event loop. Without a running loop, returns a Caller that the next loop takes
+        over."""
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            loop = None
+        last_loop, caller = self._last
+        if loop is last_loop:
+            return caller
+        return self._find(loop)
+
+    async def close(self) -> None:
+        """Ends them all; those of loops on other threads soon after."""
+        self._closed = True
+        running = asyncio.get_running_loop()
+        own = self.current()
+        for loop, caller in self._by_loop.items():
+            caller.closed = True
+            if loop is running:
+                continue
+            if loop.is_closed():
+                caller.abandon()
+            else:
+                asyncio.run_coroutine_threadsafe(caller.close(), loop)
+        self._by_loop.clear()
+        await own.close()
+
+    def _make(self) -> Caller:
+        made = Caller(EndpointChoice(self.endpoints), self._settings)
+        made.closed = self._closed
+        return made
+
+    def _find(self, loop: asyncio.AbstractEventLoop | None) -> Caller:
+        forks.notice()
+        if loop is None:
+            self._last = (None, self._make())
+            return self._last[1]
+        for ended in [each for each in self._by_loop if each.is_closed()]:
+            self._by_loop.pop(ended).abandon()
+        caller = self._by_loop.get(loop)
+        if caller is None:
+            last_loop, waiting = self._last
+            caller = self._by_loop[loop] = waiting if last_loop is None else self._make()
+        self._last = (loop, caller)
+        return caller
+
+    def begin_anew(self) -> None:
+        """Called in a forked process: replaces all callers, and drops their connections without closing them."""
+        for caller in self._by_loop.values():
+            caller.disown()
+        _inherited.append(self._by_loop)
+        self._by_loop, self._last = {}, (None, self._make())
+
+
+_everybodys: weakref.WeakSet[Callers] = weakref.WeakSet()
+_inherited: list[object] = []
+"""Kept, so that nothing of it is finalized: that would reach for the parent's event loop."""
+
+
+def _after_fork() -> None:
+    for callers in list(_everybodys):
+        callers.begin_anew()
+
+
+forks.in_child(_after_fork)

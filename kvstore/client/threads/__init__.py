@@ -1,0 +1,1 @@
+"""Runs the asyncio client for blocking callers, across threads, forks and greenlets."""

@@ -1,0 +1,110 @@
+"""What makes the synchronous classes (sync.py) out of the asynchronous ones: each method runs on the background loop.
+
+A class lists its methods; their arguments, types and docstrings are those of the asynchronous class.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import re
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
+
+from kvstore.client.requests import Key
+from kvstore.client.threads.background_loop import call, iterate, run
+
+T = TypeVar("T")
+Given = ParamSpec("Given")
+Of = TypeVar("Of")
+Entered = TypeVar("Entered", bound=AbstractAsyncContextManager[Any])
+Made = TypeVar("Made")
+
+
+class LookupWithDefault(Protocol):
+    """The type of methods that return a value or a default. awaited() cannot carry overloads over."""
+
+    @overload
+    def __call__(self, key: Key, default: bytes) -> bytes: ...
+
+    @overload
+    def __call__(self, key: Key, default: bytes | None = None) -> bytes | None: ...
+
+
+class Blocking(Generic[Of]):
+    """Base of the synchronous classes. _of: the asynchronous object that does the work."""
+
+    def __init__(self, of: Of) -> None:
+        self._of = of
+
+    def __init_subclass__(cls, *, of: type | None = None) -> None:
+        """of: the asynchronous class, whose docstrings this one takes over."""
+        super().__init_subclass__()
+        for name, value in vars(cls).items() if of else ():
+            if not name.startswith("_"):
+                value.__doc__ = _synchronous(getattr(of, name, value).__doc__)
+                if inspect.isfunction(value):
+                    value.__qualname__ = f"{cls.__qualname__}.{name}"
+        cls.__doc__ = _synchronous(of.__doc__) if of else cls.__doc__
+
+
+def _synchronous(text: str | None) -> str | None:
+    return text and re.sub(r"\b(async|await) ", "", text)
+
+
+class BlockingContext(Blocking[Entered]):
+    """One that is entered and left."""
+
+    def __enter__(self) -> Self:
+        run(self._of.__aenter__())
+        return self
+
+    def __exit__(self, *raised: Any) -> None:
+        run(self._of.__aexit__(*raised))
+
+
+def shown(attribute: Callable[[Any], T]) -> T:
+    """The property that reads this one of the asynchronous object."""
+    read = cast(property, attribute).fget
+    assert read is not None, "a property can be read"
+    return cast(T, property(functools.wraps(read)(lambda self: read(self._of))))
+
+
+def awaited(
+    method: Callable[Concatenate[Any, Given], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Any, Given], T]:
+    """The method that waits for the result."""
+
+    @functools.wraps(method)
+    def called(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> T:
+        return run(method(self._of, *arguments, **named))
+
+    return called
+
+
+def iterated(
+    method: Callable[Concatenate[Any, Given], AsyncIterator[T]],
+) -> Callable[Concatenate[Any, Given], Iterator[T]]:
+    """The method that waits for each item."""
+
+    @functools.wraps(method)
+    def called(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> Iterator[T]:
+        return iterate(method(self._of, *arguments, **named))
+
+    shown = inspect.signature(method)
+    returned = shown.return_annotation.replace("AsyncIterator", "Iterator")
+    called.__signature__ = shown.replace(return_annotation=returned)  # type: ignore[attr-defined]
+    return called
+
+
+def made(
+    method: Callable[Concatenate[Any, Given], Of], kind: Callable[[Of], Made]
+) -> Callable[Concatenate[Any, Given], Made]:
+    """The method that makes the synchronous object of this kind."""
+
+    @functools.wraps(method)
+    def called(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> Made:
+        return kind(call(method, self._of, *arguments, **named))
+
+    return called

@@ -1,0 +1,1 @@
+"""Connections to members: dialing, HTTP/2 and gRPC streams."""

@@ -1,0 +1,220 @@
+"""One endpoint: its connection, made on first use and kept, and the calls on it.
+
+    idle ── connect() ──► dialing ── the server's settings ──► connected ── lost, GOAWAY ──► idle
+                             └── failed ──► backoff: connect() fails at once, with the error of the last attempt
+
+The backoff is 50 ms at first and doubles to 1 s. A connection that the server is about to close (GOAWAY) is kept for
+the calls on it, and new calls get a new one. A request is written only to a connection whose server has sent its
+settings. Where there is none, the request is certain not to have been sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from kvstore.client.endpoints import Endpoint
+from kvstore.client.errors import ClientClosed, Unreachable
+from kvstore.client.rpc.calls import Call, CallListener
+from kvstore.client.tls import TlsContext
+from kvstore.client.transport.connection import Address, Connection
+from kvstore.client.transport.dial import DialFailed, dial
+from kvstore.client.transport.heads import Heads, Metadata
+from kvstore.client.transport.replies import Delivery, Ending
+from kvstore.rpc import Status
+from kvstore.shared.backoff import Backoff
+
+if TYPE_CHECKING:
+    from kvstore.client.rpc.caller import Settings
+
+BACKOFF_FIRST_S = 0.05
+BACKOFF_LONGEST_S = 1.0
+CLOSED = "the client was closed"
+_LOST = DialFailed("the connection was lost")
+
+
+class _Answer:
+    """The listener of a unary call."""
+
+    __slots__ = ("data", "done", "is_one")
+
+    def __init__(self, done: asyncio.Future[Ending]) -> None:
+        self.done = done
+        self.data: bytes | None = None
+        self.is_one = True
+
+    def message(self, data: bytes) -> None:
+        self.is_one = self.data is None
+        self.data = data
+
+    def ended(self, ending: Ending) -> None:
+        if not self.done.done():
+            self.done.set_result(ending)
+
+    def drained(self) -> None:
+        pass
+
+
+class Channel:
+    def __init__(self, endpoint: Endpoint, tls: TlsContext | None, settings: Settings) -> None:
+        self._endpoint = endpoint
+        self._tls = tls
+        self._settings = settings
+        self._keepalive_s = settings.keepalive_s
+        self._connection: Connection | None = None
+        self._connections: set[Connection] = set()  # those that end, and the one that does not
+        self._dialing: asyncio.Task[None] | None = None
+        self._failure: DialFailed | None = None
+        self._left: Address | None = None  # of a member that could not serve: tried last
+        self._backoff = Backoff(BACKOFF_FIRST_S, BACKOFF_LONGEST_S)
+        self._backoff_until = 0.0
+        self._closed = False
+        self._heads = Heads(endpoint, secure=tls is not None)
+
+    @property
+    def is_connected(self) -> bool:
+        return self._connection is not None and self._connection.takes_calls
+
+    async def connect(self, timeout_s: float, *, again: bool = False) -> None:
+        """Afterwards there is a connection that takes calls. again: without the backoff after a failure. Raises
+        Unreachable, ClientClosed."""
+        if self.is_connected:
+            return
+        if self._closed:
+            raise ClientClosed("the client is closed")
+        loop = asyncio.get_running_loop()
+        if self._dialing is None:
+            if self._failure is not None and not again and loop.time() < self._backoff_until:
+                raise self._unreachable(self._failure)
+            self._dialing = loop.create_task(self._dial(), name=f"dial {self._endpoint.name}")
+        dialing, limit_s = self._dialing, min(timeout_s, self._settings.dial_timeout_s)
+        await asyncio.wait((dialing,), timeout=max(limit_s, 0.0))
+        if self._closed:
+            raise ClientClosed("the client is closed")
+        if self.is_connected:
+            return
+        if not dialing.done():
+            raise self._unreachable(self._failure or self._too_long(limit_s))
+        dialing.result()
+        raise self._unreachable(self._failure or _LOST)
+
+    async def _dial(self) -> None:
+        limit_s = self._settings.dial_timeout_s
+        try:
+            async with asyncio.timeout(limit_s):
+                context = None if self._tls is None else self._tls.current()
+                connection = await dial(self._endpoint, context, self._make, last=self._left)
+        except TimeoutError:
+            self._failed(self._too_long(limit_s))
+        except DialFailed as problem:
+            self._failed(problem)
+        else:
+            self._connection = connection
+            self._connections.add(connection)
+            self._failure = None
+            self._backoff.reset()
+        finally:
+            self._dialing = None
+
+    def _make(self) -> Connection:
+        settings = self._settings
+        return Connection(
+            settings.max_message_bytes, self._keepalive_s, settings.keepalive_timeout_s, self._changed
+        )
+
+    def _failed(self, problem: DialFailed) -> None:
+        self._failure = problem
+        self._backoff_until = asyncio.get_running_loop().time() + self._backoff.next_s()
+
+    def change_address(self) -> None:
+        """Called after a failure that another member may not have. If the endpoint's host name has several addresses,
+        later calls use another one. Calls in progress continue on their connection."""
+        connection = self._connection
+        if connection is not None and connection.has_alternatives:
+            self._left = connection.address
+            connection.retire()
+
+    def _changed(self, connection: Connection) -> None:
+        if self._connection is connection:
+            self._connection = None
+            if connection.too_many_pings:  # as gRPC's keepalive asks of clients
+                self._keepalive_s *= 2
+        if connection.is_gone:
+            self._connections.discard(connection)
+
+    def _too_long(self, limit_s: float) -> DialFailed:
+        # The time may have been spent before.
+        when = f"within {limit_s:.3g} s" if limit_s > 0.01 else "in time"
+        return DialFailed(f"no connection to {self._endpoint.name} {when}")
+
+    def _unreachable(self, problem: DialFailed) -> Unreachable:
+        reasons = {self._endpoint.name: problem.reason}
+        return Unreachable(problem.reason, reasons=reasons, by_tls=problem.by_tls)
+
+    def abandon(self) -> None:
+        """close() from outside of its event loop, which has ended."""
+        self._closed = True
+        self._connection = None
+        for connection in list(self._connections):
+            connection.abort("the event loop has ended")
+
+    def disown(self) -> None:
+        """Called in a forked process: drops the connections, which the parent still uses, without closing them."""
+        for connection in self._connections:
+            connection.disown()
+
+    def retire(self) -> None:
+        """close() that waits for nothing. Calls in progress continue."""
+        self._closed = True
+        if self._dialing is not None:
+            self._dialing.cancel()
+        for connection in list(self._connections):
+            connection.retire()
+
+    async def close(self) -> None:
+        self._closed = True
+        if self._dialing is not None:
+            self._dialing.cancel()
+            await asyncio.wait((self._dialing,))
+        self._connection = None
+        closing = [connection.close(CLOSED) for connection in list(self._connections)]
+        await asyncio.gather(*closing)
+
+    # Calls
+
+    async def unary(
+        self, path: str, metadata: Metadata, message: bytes, deadline: float
+    ) -> tuple[Ending, bytes]:
+        """How the call ended, and the answer where that is OK. deadline: by the loop's clock."""
+        connection, loop = self._connection, asyncio.get_running_loop()
+        if connection is None or not connection.takes_calls:
+            return Ending(Status.UNAVAILABLE, _LOST.reason, Delivery.UNSENT), b""
+        left_s = deadline - loop.time()
+        if left_s <= 0:
+            return Ending(Status.DEADLINE_EXCEEDED, "no time is left for the call", Delivery.UNSENT), b""
+        answer = _Answer(loop.create_future())
+        block = self._heads.block(path, metadata, left_s)
+        call = connection.open(block, answer, message=message, ends=True, deadline=deadline)
+        try:
+            ending = await answer.done
+        except asyncio.CancelledError:
+            connection.cancel(call)
+            raise
+        if ending.status is not Status.OK:
+            return ending, b""
+        if answer.data is None or not answer.is_one:
+            return Ending(Status.INTERNAL, "the server answered with no message, or with several"), b""
+        return ending, answer.data
+
+    def open(
+        self, path: str, metadata: Metadata, listener: CallListener, message: bytes | None = None
+    ) -> tuple[Connection, Call]:
+        """A call of many messages. message: the only one from this side. Raises Unreachable."""
+        connection = self._connection
+        if self._closed:
+            raise ClientClosed("the client is closed")
+        if connection is None or not connection.takes_calls:
+            raise self._unreachable(_LOST)
+        block = self._heads.block(path, metadata)
+        call = connection.open(block, listener, message=message, ends=message is not None, holds=True)
+        return connection, call

@@ -1,0 +1,302 @@
+"""The asyncio half of one connection: what is read feeds the state machine, what it puts out is written.
+
+The first write within an iteration of the event loop is sent at once, as it is most often the only one. What follows in
+the same iteration is joined into one more write, in the next.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import ssl
+from collections.abc import Callable
+from typing import cast
+
+from kvstore.client.rpc.calls import Call, CallListener
+from kvstore.client.transport.http2 import Http2
+from kvstore.client.transport.liveness import Liveness
+from kvstore.transport.wire.frames import ConnectionFault
+
+_PING = b"kvclient"
+CLOSE_TIMEOUT_S = 0.25
+Address = str | tuple[str, int]
+HUNG_UP = "the server closed the connection"
+
+
+class Connection(asyncio.Protocol):
+    """ready is done when the server has sent its settings, or never will: then failure says why. on_change is called
+    when it takes no new calls any more, and when it is gone."""
+
+    def __init__(
+        self,
+        max_message_bytes: int,
+        keepalive_s: float,
+        keepalive_timeout_s: float,
+        on_change: Callable[[Connection], None],
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._machine = Http2(max_message_bytes)
+        self.liveness = Liveness(
+            self._loop, self, ping_after_s=keepalive_s, answer_within_s=keepalive_timeout_s
+        )
+        self._on_change = on_change
+        self._transport: asyncio.Transport | None = None
+        self._was_made = False
+        self._has_written = False  # in this iteration of the loop
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = 0.0
+        self._ending: asyncio.TimerHandle | None = None
+        self.first_bytes = b""
+        """The first from a server that did not begin with HTTP/2 settings."""
+        self.ready: asyncio.Future[None] = self._loop.create_future()
+        self._gone: asyncio.Future[None] = self._loop.create_future()
+        self.failure: str | BaseException = ""
+        """Why it is gone: a text of ours, or what the socket or TLS raised."""
+        self.socket: socket.socket | None = None
+        self.address: Address | None = None
+        """The server's, as the socket module has it."""
+        self.has_alternatives = False
+        """The endpoint's name has other addresses too."""
+
+    @property
+    def takes_calls(self) -> bool:
+        return not self._machine.is_draining and self._transport is not None
+
+    @property
+    def is_gone(self) -> bool:
+        return self._was_made and self._transport is None
+
+    @property
+    def too_many_pings(self) -> bool:
+        return self._machine.too_many_pings
+
+    @property
+    def why(self) -> str:
+        """Why it takes no calls, in plain words."""
+        return self._machine.goaway_text or words(self.failure) or HUNG_UP
+
+    # Calls
+
+    def open(
+        self,
+        block: bytes,
+        listener: CallListener,
+        *,
+        message: bytes | None = None,
+        ends: bool = False,
+        deadline: float | None = None,
+        holds: bool = False,
+    ) -> Call:
+        """Opens a call, like Http2.open(). Without a message, the headers are sent with the first message, or in the
+        next event-loop iteration."""
+        if not self._machine.is_busy:
+            self.liveness.waits()
+        call = self._machine.open(block, listener, message=message, ends=ends, deadline=deadline, holds=holds)
+        if message is not None:
+            self._flush()
+        else:
+            self._flush_later()
+        self._arm()
+        return call
+
+    def send(self, call: Call, message: bytes) -> None:
+        self._machine.send(call, message)
+        self._flush()
+
+    def half_close(self, call: Call) -> None:
+        self._machine.half_close(call)
+        self._flush()
+
+    def taken(self, call: Call, message: bytes) -> None:
+        self._machine.taken(call, message)
+        if self._machine.output:
+            self._flush()
+
+    def cancel(self, call: Call) -> None:
+        self._machine.cancel(call)
+        self._flush()
+        self._close_when_idle()
+
+    # Bytes
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one in all but name
+        self._was_made = True
+        self._flush()
+
+    def data_received(self, data: bytes) -> None:
+        machine, data = self._machine, bytes(data)  # Python 3.11 on Windows passes a bytearray.
+        self.liveness.heard()
+        if not machine.is_ready:
+            self.first_bytes = (self.first_bytes + data)[:64]
+        try:
+            machine.receive(data)
+        except ConnectionFault as fault:
+            self.failure = f"the server broke HTTP/2: {fault.reason}"
+            machine.fail(fault)
+            self._end()
+            return
+        if machine.output:
+            self._flush()
+        if machine.is_ready and not self.ready.done():
+            self.ready.set_result(None)
+        if machine.is_draining:
+            self._on_change(self)
+            self._close_when_idle()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.failure = self.failure or error or HUNG_UP
+        self._transport = None
+        self.liveness.end()
+        for timer in (self._timer, self._ending):
+            if timer is not None:
+                timer.cancel()
+        self._machine.lost(words(self.failure))
+        if not self.ready.done():
+            self.ready.set_result(None)
+        if not self._gone.done():
+            self._gone.set_result(None)
+        self._on_change(self)
+
+    def pause_writing(self) -> None:
+        self._machine.socket_full()
+
+    def resume_writing(self) -> None:
+        self._machine.socket_ready()
+        self._flush()
+
+    def _flush(self) -> None:
+        if self._has_written or not self._machine.output:
+            return
+        if self._transport is None or self._transport.is_closing() or self._loop.is_closed():
+            self._machine.output.clear()
+            return
+        self._has_written = True
+        self._loop.call_soon(self._next_iteration)
+        self._write()
+
+    def _write(self) -> None:
+        assert self._transport is not None, "a write to nobody"
+        if not self._machine.output:
+            return
+        output = self._machine.output
+        data = output[0] if len(output) == 1 else b"".join(output)
+        output.clear()
+        self._transport.write(data)
+        self.liveness.sent()
+
+    def _flush_later(self) -> None:
+        if not self._has_written:
+            self._loop.call_soon(self._next_iteration)
+
+    def _next_iteration(self) -> None:
+        self._has_written = False
+        self._flush()
+
+    # Time
+
+    def _arm(self) -> None:
+        deadline = self._machine.next_deadline
+        if deadline is None or (self._timer is not None and self._timer_at <= deadline):
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = deadline
+        self._timer = self._loop.call_at(deadline, self._expire)
+
+    def _expire(self) -> None:
+        self._timer = None
+        # A loop may call a timer a little early, by the resolution of its clock.
+        self._machine.expire(max(self._loop.time(), self._timer_at))
+        self._flush()
+        self._close_when_idle()
+        self._arm()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether calls wait on it."""
+        return self._machine.is_busy
+
+    def ping(self) -> None:
+        self._machine.ping(_PING)
+        self._flush()
+
+    # Ending
+
+    def retire(self) -> None:
+        """Takes no new calls, and ends with the last one on it."""
+        self._machine.is_draining = True
+        self._on_change(self)
+        self._close_when_idle()
+
+    def _close_when_idle(self) -> None:
+        if self._machine.is_draining and not self._machine.is_busy:
+            self._end()
+
+    def _end(self) -> None:
+        """A server that does not take the last bytes, or does not answer the end of TLS, is not waited for."""
+        if self._transport is None or self._transport.is_closing():
+            return
+        self._write()
+        self._transport.close()
+        self.liveness.end()
+        self._ending = self._loop.call_later(CLOSE_TIMEOUT_S, _abort, self._transport)
+
+    def abort(self, why: str) -> None:
+        """Ends it and every call on it, at once."""
+        self.failure = self.failure or why
+        self._machine.lost(why)
+        if self._transport is None:
+            return
+        if self._loop.is_closed():  # nothing can be scheduled on it any more
+            self._hang_up()
+        else:
+            _abort(self._transport)
+
+    def _hang_up(self) -> None:
+        if self.socket is not None:
+            with contextlib.suppress(OSError):
+                self.socket.shutdown(socket.SHUT_RDWR)
+        self._transport = None
+
+    def disown(self) -> None:
+        """Called in a forked process: closes the socket without ending the parent's connection. The descriptor is
+        replaced by the null device, because the transport may still close it."""
+        if self.socket is not None and self.socket.fileno() >= 0:
+            null = os.open(os.devnull, os.O_RDWR)
+            os.dup2(null, self.socket.fileno())
+            os.close(null)
+
+    async def close(self, why: str) -> None:
+        """Closes the connection, after waiting briefly until everything that was written has been sent."""
+        self.failure = self.failure or why
+        self._machine.lost(why)
+        if self._transport is None:
+            return
+        if not self._transport.is_closing():
+            self._write()
+            self._transport.close()
+        await asyncio.wait((self._gone,), timeout=CLOSE_TIMEOUT_S)
+        if self._transport is not None:
+            self._transport.abort()
+            await asyncio.wait((self._gone,), timeout=CLOSE_TIMEOUT_S)
+
+
+def words(failure: str | BaseException) -> str:
+    """The failure as a short text, such as "Connection reset by peer"."""
+    if isinstance(failure, str):
+        return failure
+    if isinstance(failure, ssl.SSLError):
+        return f"TLS: {(failure.reason or str(failure)).replace('_', ' ').lower()}"
+    if isinstance(failure, OSError) and failure.errno:
+        return os.strerror(failure.errno)
+    return str(failure) or type(failure).__name__
+
+
+def _abort(transport: asyncio.Transport) -> None:
+    """asyncio's TLS transport cannot be aborted once it was closed twice, as it is when a handshake is cancelled: the
+    second time has ended it."""
+    with contextlib.suppress(AttributeError):
+        transport.abort()

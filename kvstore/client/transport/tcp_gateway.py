@@ -1,0 +1,104 @@
+"""Forwards connections to any member that accepts one, as bytes: TLS stays between the client and that member."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Sequence
+from socket import socket as Socket
+
+from kvstore import log
+from kvstore.client.transport.liveness import Liveness, keep_alive
+
+CONNECT_TIMEOUT_S = 5.0
+_READ_BYTES = 1 << 16
+
+
+class Gateway:
+    def __init__(self, endpoints: Sequence[tuple[str, int]], retry_delay_s: float) -> None:
+        self._endpoints = list(endpoints)
+        self._retry_delay_s = retry_delay_s
+        self._retry_at: dict[tuple[str, int], float] = {}  # for endpoints that failed
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serves one client until its connection ends."""
+        try:
+            member = await self.connect()
+            if member is None:
+                log.error(
+                    "no member accepts connections",
+                    endpoints=[address_text(each) for each in self._endpoints],
+                )
+                return
+            with (
+                contextlib.closing(End(member[1])) as to_member,
+                contextlib.closing(End(writer)) as to_client,
+            ):
+                await asyncio.gather(_forward(reader, to_member), _forward(member[0], to_client))
+        finally:
+            writer.close()
+
+    async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter] | None:
+        """Connects to a random endpoint. Those that failed recently are tried last."""
+        now = asyncio.get_running_loop().time()
+        shuffled = random.sample(self._endpoints, len(self._endpoints))
+        for endpoint in sorted(shuffled, key=lambda each: self._retry_at.get(each, 0.0) > now):
+            try:
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                    return await asyncio.open_connection(*endpoint)
+            except (OSError, TimeoutError) as problem:
+                log.warn(
+                    "cannot reach a member", endpoint=address_text(endpoint), error=str(problem) or "timeout"
+                )
+                self._retry_at[endpoint] = now + self._retry_delay_s
+        return None
+
+
+class End:
+    """One of the two connections. It ends when the network has lost it, so that the client can use another member."""
+
+    is_busy = True  # the forwarded bytes do not show whether calls are pending
+
+    def __init__(self, writer: asyncio.StreamWriter) -> None:
+        self.writer = writer
+        if (sock := self.socket) is not None:
+            keep_alive(sock)
+        self.liveness = Liveness(asyncio.get_running_loop(), self, ping_after_s=0, answer_within_s=0)
+        self.liveness.waits()
+
+    @property
+    def socket(self) -> Socket | None:
+        """The connection's socket, or None once it is closing: uvloop raises ValueError for a closed socket."""
+        return None if self.writer.is_closing() else self.writer.get_extra_info("socket")
+
+    def close(self) -> None:
+        self.liveness.end()
+        self.writer.close()
+
+    def ping(self) -> None:
+        """Not in somebody else's connection."""
+
+    def abort(self, why: str) -> None:
+        log.warn(
+            "a connection is lost", address=address_text(self.writer.get_extra_info("peername")), error=why
+        )
+        self.writer.transport.abort()
+
+
+async def _forward(reader: asyncio.StreamReader, end: End) -> None:
+    """Forwards one direction until it ends, and then ends it on the other side too."""
+    writer = end.writer
+    with contextlib.suppress(OSError):
+        while data := await reader.read(_READ_BYTES):
+            writer.write(data)
+            end.liveness.sent()
+            await writer.drain()
+        if writer.can_write_eof():
+            writer.write_eof()
+            return
+    writer.close()
+
+
+def address_text(endpoint: tuple[str, int]) -> str:
+    return "{}:{}".format(*endpoint)

@@ -1,0 +1,1 @@
+"""The gRPC services: etcd's and our own."""

@@ -1,0 +1,220 @@
+"""etcdserverpb.Auth: users, roles, permissions, and logging in with a password for a token.
+
+Passwords do not leave this module: the member that was called computes the hash, and only that is replicated. Changes
+are answered when applied on this member, reads after a read index. The guard checks permissions before the call, and
+reads check them again before they answer, because a change may have been applied in between.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable
+from functools import partial
+
+from google.protobuf.message import Message
+
+from kvstore import errors, log
+from kvstore.errors import fail
+from kvstore.member.api.context import Context, Reply, Then
+from kvstore.member.api.guard import M
+from kvstore.member.api.passwords import Passwords, Run
+from kvstore.member.api.tokens import JwtTokens
+from kvstore.member.commands import Kind
+from kvstore.member.state.auth.store import ROOT, Identity
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.authpb_pb2 import Permission
+from kvstore.pb.internal_pb2 import TokenGrant
+from kvstore.rpc import Methods, UnaryCall, UnaryMethod
+
+_ALL = Permission(permType=Permission.READWRITE, range_end=b"\0")
+"""The permission of the role root, as etcd lists it."""
+
+
+class AuthService:
+    def __init__(self, context: Context, passwords: Passwords, run: Run) -> None:
+        self._context = context
+        self._auth = context.auth
+        self._passwords = passwords
+        self._run = run
+
+    def methods(self) -> Methods:
+        unary = self._context.unary
+        methods: dict[str, UnaryMethod] = {
+            "AuthEnable": self._write(Kind.AUTH_ENABLE, pb.AuthEnableRequest),
+            "AuthDisable": self._write(Kind.AUTH_DISABLE, pb.AuthDisableRequest),
+            "AuthStatus": self._read(pb.AuthStatusRequest, self._status),
+            "Authenticate": unary(pb.AuthenticateRequest, self.authenticate),
+            "UserAdd": unary(pb.AuthUserAddRequest, self.user_add),
+            "UserGet": self._read(pb.AuthUserGetRequest, self._user_get),
+            "UserList": self._read(pb.AuthUserListRequest, self._user_list),
+            "UserDelete": self._write(Kind.USER_DELETE, pb.AuthUserDeleteRequest),
+            "UserChangePassword": unary(pb.AuthUserChangePasswordRequest, self.user_change_password),
+            "UserGrantRole": self._write(Kind.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest),
+            "UserRevokeRole": self._write(Kind.USER_REVOKE_ROLE, pb.AuthUserRevokeRoleRequest),
+            "RoleAdd": self._write(Kind.ROLE_ADD, pb.AuthRoleAddRequest),
+            "RoleGet": self._read(pb.AuthRoleGetRequest, self._role_get),
+            "RoleList": self._read(pb.AuthRoleListRequest, self._role_list),
+            "RoleDelete": self._write(Kind.ROLE_DELETE, pb.AuthRoleDeleteRequest),
+            "RoleGrantPermission": self._write(Kind.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest),
+            "RoleRevokePermission": self._write(
+                Kind.ROLE_REVOKE_PERMISSION, pb.AuthRoleRevokePermissionRequest
+            ),
+        }
+        return {f"/etcdserverpb.Auth/{name}": method for name, method in methods.items()}
+
+    # Changes
+
+    def _write(self, kind: Kind, request: type[Message]) -> UnaryMethod:
+        return self._context.unary(request, partial(self._replicate, kind))
+
+    def _replicate(self, kind: Kind, call: UnaryCall, request: Message) -> None:
+        context = self._context
+
+        def applied(revision: int, body: bytes) -> None:
+            log.info("auth: applied a change", change=kind.name.lower())
+            call.reply(context.headers.encode(revision) + body)
+
+        context.writes.submit(call, kind, request.SerializeToString(), Then(context, call, applied))
+
+    def user_add(self, call: UnaryCall, request: pb.AuthUserAddRequest) -> None:
+        if request.options.no_password:
+            request.ClearField("password")
+            request.ClearField("hashedPassword")
+            self._replicate(Kind.USER_ADD, call, request)
+        else:
+            self._with_hash(call, Kind.USER_ADD, request, empty_password=True)
+
+    def user_change_password(self, call: UnaryCall, request: pb.AuthUserChangePasswordRequest) -> None:
+        """Without a password and a hash the user cannot log in by password afterwards, as in etcd."""
+        self._with_hash(call, Kind.USER_CHANGE_PASSWORD, request, empty_password=False)
+
+    def _with_hash(
+        self,
+        call: UnaryCall,
+        kind: Kind,
+        request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest,
+        *,
+        empty_password: bool,
+    ) -> None:
+        """Proposes the request with the password replaced by its hash. Without a password the client's own hash is
+        used. empty_password: with neither, the password is the empty string."""
+        password = request.password
+        request.ClearField("password")
+        if not password and (request.hashedPassword or not empty_password):
+            if request.hashedPassword and not self._passwords.usable(_from_base64(request.hashedPassword)):
+                raise errors.BadPasswordHash
+            self._replicate(kind, call, request)
+            return
+
+        def made(hashed: bytes | errors.Internal) -> None:
+            if isinstance(hashed, errors.Internal):
+                fail(call, hashed)
+            elif not call.cancelled:
+                request.hashedPassword = base64.b64encode(hashed).decode()
+                self._replicate(kind, call, request)
+
+        self._passwords.make(password, made)
+
+    # Reads
+
+    def _read(self, kind: type[M], response: Callable[[M], Message]) -> UnaryMethod:
+        context = self._context
+
+        def read(call: UnaryCall, request: M) -> None:
+            def answer() -> None:
+                if kind is not pb.AuthStatusRequest:
+                    context.guard.check(call, request)
+                context.reply(call, response(request))
+
+            context.read(call, answer)
+
+        return context.unary(kind, read)
+
+    def _status(self, request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
+        return pb.AuthStatusResponse(enabled=self._auth.enabled, authRevision=self._auth.revision)
+
+    def _user_get(self, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
+        record = self._auth.users.get(request.name)
+        if record is None:
+            raise errors.UserNotFound
+        return pb.AuthUserGetResponse(roles=record.user.roles)
+
+    def _user_list(self, request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
+        return pb.AuthUserListResponse(users=sorted(self._auth.users, key=str.encode))
+
+    def _role_get(self, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
+        role = self._auth.roles.get(request.role)
+        if role is None:
+            raise errors.RoleNotFound
+        return pb.AuthRoleGetResponse(perm=[_ALL] if request.role == ROOT else role.keyPermission)
+
+    def _role_list(self, request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
+        return pb.AuthRoleListResponse(roles=sorted(self._auth.roles, key=str.encode))
+
+    # Logging in
+
+    def authenticate(self, call: UnaryCall, request: pb.AuthenticateRequest) -> None:
+        """Without a leader this member checks the password by its own state, and grants a token of its own: when a
+        majority is lost, root has to see what is left."""
+        name, password = request.name, request.password
+        if not self._context.driver.leader_id:
+            self._check(call, name, password)
+            return
+
+        def ready(problem: errors.StoreError | None) -> None:
+            if problem is not None and self._context.driver.leader_id:
+                fail(call, problem)
+            elif not call.cancelled:
+                self._check(call, name, password)
+
+        self._context.driver.read(ready)
+
+    def _check(self, call: UnaryCall, name: str, password: str) -> None:
+        auth = self._auth
+        if not auth.enabled:
+            fail(call, errors.AuthNotEnabled())
+            return
+        record = auth.users.get(name)
+        hashed = None if record is None or record.user.options.no_password else record.user.password
+        identity = Identity(name, auth.revision)  # of the hash that is checked, not of later changes
+        if hashed and not self._passwords.usable(hashed):
+            log.warn("the stored hash of this password cannot be checked: set a new password", user=name)
+
+        def checked(right: bool) -> None:
+            if right:
+                self._grant(call, identity)
+            else:
+                log.warn("invalid authentication was requested", user=name)
+                fail(call, errors.AuthenticationFailed())
+
+        try:
+            self._passwords.check(name, hashed, password, checked, lambda: not call.cancelled)
+        except errors.StoreError as problem:
+            fail(call, problem)
+
+    def _grant(self, call: UnaryCall, identity: Identity) -> None:
+        context, tokens = self._context, self._context.guard.tokens
+        if not isinstance(tokens, JwtTokens):
+            if not context.driver.leader_id:
+                context.reply(call, pb.AuthenticateResponse(token=tokens.grant_here(identity)))
+                return
+            grant = TokenGrant(user=identity.user, revision=identity.revision, letters=tokens.new_letters())
+            context.driver.enqueue(Kind.TOKEN_GRANT, grant.SerializeToString(), Reply(context, call))
+        elif tokens.signs:
+
+            def signed(token: str | errors.Internal) -> None:
+                if isinstance(token, errors.Internal):
+                    fail(call, token)
+                else:
+                    context.reply(call, pb.AuthenticateResponse(token=token))
+
+            self._run(lambda: tokens.sign(identity), signed)
+        else:
+            fail(call, errors.TokensMadeElsewhere())
+
+
+def _from_base64(text: str) -> bytes:
+    try:
+        return base64.b64decode(text, validate=True)
+    except ValueError:
+        return b""

@@ -1,0 +1,209 @@
+"""v3electionpb.Election: the first in the queue (lock_queue.py) leads. The value of its key is its proclamation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from kvstore import errors
+from kvstore.errors import fail
+from kvstore.member.api.context import Context, Then
+from kvstore.member.api.server_stream import ServerStream
+from kvstore.member.api.services.lock_queue import (
+    KeyObserver,
+    Waiter,
+    created_at,
+    find_holder,
+    grant_session,
+    leave,
+    prefix_of,
+    put_op,
+    queue_end,
+)
+from kvstore.member.commands import Kind
+from kvstore.member.state.storage.space import PUT_COST_BYTES
+from kvstore.member.state.watch.hub import Watcher
+from kvstore.pb import v3electionpb_pb2 as pb
+from kvstore.pb.etcdserverpb_pb2 import TxnRequest, TxnResponse, WatchResponse
+from kvstore.pb.mvccpb_pb2 import Event, KeyValue
+from kvstore.rpc import Methods, Status, StreamCall, StreamMethod, UnaryCall
+from kvstore.shared.scheduler import Job
+
+NOT_LEADER, NO_LEADER = "election: not leader", "election: no leader"
+NO_LEADER_KEY = '"leader" field must be provided'
+BUFFER_BYTES_MAX = 1 << 20
+
+
+class ElectionService:
+    def __init__(self, context: Context, new_lease_id: Callable[[], int]) -> None:
+        self._context = context
+        self._new_lease_id = new_lease_id
+
+    def methods(self) -> Methods:
+        path, unary = "/v3electionpb.Election/", self._context.unary
+        return {
+            path + "Campaign": unary(pb.CampaignRequest, self.campaign),
+            path + "Proclaim": unary(pb.ProclaimRequest, self.proclaim),
+            path + "Leader": unary(pb.LeaderRequest, self.leader),
+            path + "Observe": StreamMethod(lambda call: ObserveStream(self._context, call)),
+            path + "Resign": unary(pb.ResignRequest, self.resign),
+        }
+
+    def campaign(self, call: UnaryCall, request: pb.CampaignRequest) -> None:
+        def granted(waiter: Waiter) -> None:
+            key = pb.LeaderKey(name=request.name, key=waiter.key, rev=waiter.revision, lease=waiter.lease_id)
+            if waiter.value_before not in (None, request.value):
+                self._proclaim(call, key, request.value, lambda revision: answer(waiter.joined_at, key))
+            else:
+                answer(waiter.joined_at, key)
+
+        def answer(revision: int, key: pb.LeaderKey) -> None:
+            self._context.reply(call, pb.CampaignResponse(leader=key), revision)
+
+        Waiter(
+            self._context,
+            call,
+            request.name,
+            request.lease,
+            request.value,
+            new_lease_id=self._new_lease_id,
+            granted=granted,
+            queue="election",
+        ).begin()
+
+    def proclaim(self, call: UnaryCall, request: pb.ProclaimRequest) -> None:
+        if not _is_named(call, request):
+            return
+        context, leader = self._context, request.leader
+
+        def proclaim() -> None:
+            if not call.cancelled:
+                self._proclaim(
+                    call, leader, request.value, lambda revision: context.reply(call, revision=revision)
+                )
+
+        if leader.lease:
+            proclaim()
+            return
+        leader.lease = self._new_lease_id()  # without a lease the key would lead for ever
+        grant_session(context, call, leader.lease, proclaim)
+
+    def _proclaim(
+        self, call: UnaryCall, key: pb.LeaderKey, value: bytes, then: Callable[[int], None]
+    ) -> None:
+        request = TxnRequest(
+            compare=[created_at(key.key, key.rev)], success=[put_op(key.key, value, key.lease)]
+        )
+
+        def done(revision: int, body: bytes) -> None:
+            if TxnResponse.FromString(body).succeeded:
+                then(revision)
+            else:
+                call.fail(Status.UNKNOWN, NOT_LEADER)
+
+        cost = PUT_COST_BYTES + len(key.key) + len(value)
+        self._context.writes.submit(
+            call, Kind.TXN, request.SerializeToString(), Then(self._context, call, done), cost=cost
+        )
+
+    def resign(self, call: UnaryCall, request: pb.ResignRequest) -> None:
+        """Succeeds even if the caller does not lead any more."""
+        if not _is_named(call, request):
+            return
+        context = self._context
+        done = Then(context, call, lambda revision, body: context.reply(call, revision=revision))
+        leave(context, call, request.leader.key, request.leader.rev, done)
+
+    def leader(self, call: UnaryCall, request: pb.LeaderRequest) -> None:
+        context = self._context
+
+        def answer() -> Job[None]:
+            context.guard.check(call, request)
+            revision, found = yield from find_holder(context.machine, prefix_of(request.name))
+            if found is not None:
+                context.reply(call, pb.LeaderResponse(kv=found), revision)
+            else:
+                call.fail(Status.UNKNOWN, NO_LEADER)
+
+        context.read(call, lambda: context.long_calls.run(call, answer, partial(fail, call)))
+
+
+def _is_named(call: UnaryCall, request: pb.ProclaimRequest | pb.ResignRequest) -> bool:
+    """Whether the request names the leader's key. Fails the call if it does not. Raises EmptyKey."""
+    if not request.HasField("leader"):
+        call.fail(Status.UNKNOWN, NO_LEADER_KEY)
+        return False
+    if not request.leader.key:
+        raise errors.EmptyKey
+    return True
+
+
+class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
+    """Sends the leader's key, now and whenever the leader or its value changes, until the client ends the stream.
+
+    look ─► the oldest key, or the first that is put ─► sent, and watched until it is deleted ─► look
+    """
+
+    kind = pb.LeaderRequest
+
+    def __init__(self, context: Context, call: StreamCall) -> None:
+        KeyObserver.__init__(self, context, call)
+        ServerStream.__init__(self, call)
+        self._prefix = b""
+        self._leader = b""  # the leader's key; b"" without a leader
+
+    def begin(self, request: pb.LeaderRequest) -> None:
+        self._prefix = prefix_of(request.name)
+        self._context.driver.read(self._caught_up)
+
+    def _caught_up(self, problem: errors.StoreError | None) -> None:
+        if problem is not None:
+            self.refuse(problem)
+        else:
+            self._observe()
+
+    def cancelled(self) -> None:
+        super().cancelled()
+        self._stop_watching()
+
+    def drained(self) -> None:
+        if self._watcher is not None:
+            self._context.machine.hub.resume(self._watcher)
+
+    def _look(self) -> Job[None]:
+        machine = self._context.machine
+        revision, found = yield from find_holder(machine, self._prefix)
+        if self._ended:
+            return
+        if found is not None:
+            self._leader = found.key
+            self._send(revision, found)
+            self._watcher = machine.hub.watch(self._leader, b"", revision + 1, sink=self)
+        else:
+            self._leader = b""
+            end = queue_end(self._prefix)
+            self._watcher = machine.hub.watch(self._prefix, end, revision + 1, no_delete=True, sink=self)
+
+    def _send(self, revision: int, kv: KeyValue) -> None:
+        self._call.send(self._context.headers.encode(revision) + pb.LeaderResponse(kv=kv).SerializeToString())
+
+    # From the watch hub
+
+    def ready(self, watcher: Watcher) -> bool:
+        return self._call.buffered_bytes < BUFFER_BYTES_MAX
+
+    def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
+        if watcher is not self._watcher:
+            return
+        if not self._leader:
+            self._observe_again()  # the first of them leads if it still exists
+            return
+        for event in WatchResponse.FromString(b"".join(parts)).events:
+            if event.type == Event.DELETE:
+                self._observe_again()
+                return
+            self._send(revision, event.kv)
+
+    def compacted(self, watcher: Watcher, compact_revision: int) -> None:
+        if watcher is self._watcher:
+            self._observe_again()

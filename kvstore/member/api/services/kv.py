@@ -1,0 +1,174 @@
+"""etcdserverpb.KV: Range, Put, DeleteRange, Txn, Compact.
+
+Writes are validated, replicated as the client's own bytes, and answered when applied on this member. Linearizable reads
+wait for a read index; serializable ones are answered from local state at once. Read permission is checked at the moment
+of reading, because permissions are part of the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import Final
+
+from kvstore import errors
+from kvstore.errors import fail
+from kvstore.member.api.context import Context, Custom, Reply
+from kvstore.member.api.guard import decoded
+from kvstore.member.api.rates import txn_keys
+from kvstore.member.api.services import long_ranges
+from kvstore.member.api.services.range_stream import RangeStream
+from kvstore.member.commands import Kind
+from kvstore.member.state.apply import checks
+from kvstore.member.state.apply.applier import Outcome
+from kvstore.member.state.apply.deletions import Selection
+from kvstore.member.state.encoding.protobuf import plain_get, plain_put
+from kvstore.member.state.storage.space import PUT_COST_BYTES
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.rpc import Methods, StreamMethod, UnaryCall, UnaryMethod
+from kvstore.shared.scheduler import Job
+
+PHYSICAL_POLL_S: Final = 0.01
+Read = pb.RangeRequest | pb.TxnRequest
+
+
+class KvService:
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._writes = context.writes
+        self._headers = context.headers
+        self._machine = context.machine
+        self._max_txn_ops = context.config.max_txn_ops
+
+    def methods(self) -> Methods:
+        return {
+            "/etcdserverpb.KV/Range": UnaryMethod(self.range),
+            "/etcdserverpb.KV/RangeStream": StreamMethod(partial(RangeStream, self._context)),
+            "/etcdserverpb.KV/Put": UnaryMethod(self.put),
+            "/etcdserverpb.KV/DeleteRange": UnaryMethod(self.delete_range),
+            "/etcdserverpb.KV/Txn": UnaryMethod(self.txn),
+            "/etcdserverpb.KV/Compact": self._context.unary(pb.CompactionRequest, self.compact),
+        }
+
+    def put(self, call: UnaryCall, data: bytes) -> None:
+        plain = plain_put(data)
+        if plain is not None:
+            key = plain[0]
+        else:
+            request = decoded(pb.PutRequest, data)
+            checks.check_put(request)
+            key = request.key
+        self._writes.submit(
+            call, Kind.PUT, data, Reply(self._context, call), (key,), PUT_COST_BYTES + len(data)
+        )
+
+    def delete_range(self, call: UnaryCall, data: bytes) -> None:
+        request = decoded(pb.DeleteRangeRequest, data)
+        checks.check_delete(request)
+
+        def prepare() -> Job[tuple[bytes, list[Selection]]]:
+            return data, (yield from long_ranges.large_of(self._machine, [request]))
+
+        done = Reply(self._context, call)
+        self._writes.submit(
+            call, Kind.DELETE_RANGE, data, done, (request.key,), 0, prepare if request.range_end else None
+        )
+
+    def compact(self, call: UnaryCall, request: pb.CompactionRequest) -> None:
+        reply = Reply(self._context, call)
+        done = Custom(self._context, call, partial(self._await_space, reply)) if request.physical else reply
+        self._context.writes.submit(call, Kind.COMPACT, request.SerializeToString(), done)
+
+    def _await_space(self, reply: Reply, outcome: Outcome) -> None:
+        """Answers a physical compaction once superseded versions are removed from this member's disk."""
+        machine = self._context.machine
+        if isinstance(outcome, tuple) and machine.freed_revision < machine.compact_revision:
+            if not reply.call.cancelled:
+                self._context.later(PHYSICAL_POLL_S, lambda: self._await_space(reply, outcome), reply)
+            return
+        reply(outcome)
+
+    def range(self, call: UnaryCall, data: bytes) -> None:
+        plain = plain_get(data)
+        if plain is None or self._machine.auth.enabled or self._machine.quotas.rated:
+            request = decoded(pb.RangeRequest, data)
+            checks.check_range(request)
+            self._read(call, request, (request.key,), is_serializable=request.serializable)
+        elif plain[1]:
+            self._get(call, plain[0], None)
+        else:
+            self._context.driver.read(partial(self._get, call, plain[0]))
+
+    def txn(self, call: UnaryCall, data: bytes) -> None:
+        done = Reply(self._context, call)
+        cost = None if self._machine.quotas.rated else checks.plain_write_cost(data, self._max_txn_ops)
+        if cost is not None:
+            self._writes.submit(call, Kind.TXN, data, done, (), cost)
+            return
+        request = decoded(pb.TxnRequest, data)
+        request.DiscardUnknownFields()  # they could be marks of compares
+        checks.check_txn(request, self._max_txn_ops)
+        keys = txn_keys(request) if self._machine.quotas.rated else ()
+        if checks.is_read_only(request):
+            self._read(call, request, keys, is_serializable=checks.is_serializable(request))
+            return
+        prepare = None
+        if long_ranges.has_ranges(request):
+            prepare = partial(
+                long_ranges.prepare, self._machine, request, self._context.config.max_request_bytes
+            )
+        self._writes.submit(call, Kind.TXN, data, done, keys, checks.put_cost(request), prepare)
+
+    def _get(self, call: UnaryCall, key: bytes, error: errors.StoreError | None) -> None:
+        """The fast path for a request with a key and nothing else. `error` says why the state is not recent enough."""
+        if error is not None:
+            fail(call, error)
+        elif call.congested or self._machine.auth.enabled:  # enabled meanwhile
+            self._answer(call, pb.RangeRequest(key=key))
+        elif not call.cancelled:
+            revision, body = self._machine.get(key)
+            call.reply(self._headers.encode(revision) + body)
+
+    def _read(self, call: UnaryCall, request: Read, keys: Iterable[bytes], *, is_serializable: bool) -> None:
+        self._context.rates.admit(keys)
+        if is_serializable:
+            self._answer(call, request)
+        else:
+            self._context.read(call, partial(self._answer, call, request))
+
+    def _answer(self, call: UnaryCall, request: Read) -> None:
+        if call.cancelled:
+            return
+        if call.congested:
+            call.when_room(partial(self._answer, call, request))
+            return
+        try:
+            self._context.guard.check(call, request)
+            if isinstance(request, pb.TxnRequest) or request.range_end:
+                self._answer_in_job(call, request)
+            else:
+                revision, body = self._machine.range(request)
+                call.reply(self._headers.encode(revision) + body)
+        except errors.StoreError as error:
+            fail(call, error)
+
+    def _answer_in_job(self, call: UnaryCall, request: Read) -> None:
+        context, meter, began = self._context, self._machine.meter, self._context.now()
+
+        def answer() -> Job[None]:
+            revision, parts = yield from self._machine.read(request)
+            call.reply_in_parts([self._headers.encode(revision), *parts])
+            record(ok=True)
+
+        def refuse(error: errors.StoreError) -> None:
+            fail(call, error)
+            record(ok=False)
+
+        def record(*, ok: bool) -> None:
+            if isinstance(request, pb.RangeRequest):
+                meter.times_read(single=False)
+                meter.read(context.now() - began, ok, request.key, request.range_end)
+            else:
+                meter.txns += 1
+
+        context.long_calls.run(call, answer, refuse)

@@ -1,0 +1,245 @@
+"""etcdserverpb.Lease. Grants and revocations are replicated. Renewals are handled by the leader alone.
+
+The leader answers a renewal only after a read index has confirmed that it still leads: a leader that stalled while
+another was elected must not promise anything (etcd 15247). Other members forward renewals to it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from functools import partial
+from random import Random
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from kvstore import errors
+from kvstore.errors import fail, status_of
+from kvstore.member.api.context import Context, Reply
+from kvstore.member.commands import Kind
+from kvstore.member.replication.lease_manager import WAITING, LeaseManager, Renewals
+from kvstore.member.state.apply.deletions import Selection
+from kvstore.member.state.auth.authorize import may_read_keys_of
+from kvstore.member.state.auth.store import Identity
+from kvstore.member.state.lessor import NO_LEASE, keys_in_order
+from kvstore.member.state.storage.space import LEASE_COST_BYTES
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.rpc import Methods, Status, StreamCall, StreamMethod, UnaryCall
+from kvstore.shared.scheduler import Job
+
+TTL_MAX_S: Final = 9_000_000_000
+
+
+class LeaseService:
+    def __init__(self, context: Context, lease_manager: LeaseManager, random: Random) -> None:
+        self._context = context
+        self._lease_manager = lease_manager
+        self._random = random
+        self._ttl_min_s = math.ceil(1.5 * context.config.election_timeout_ms / 1000)
+
+    def methods(self) -> Methods:
+        unary = self._context.unary
+        return {
+            "/etcdserverpb.Lease/LeaseGrant": unary(pb.LeaseGrantRequest, self.grant),
+            "/etcdserverpb.Lease/LeaseRevoke": unary(pb.LeaseRevokeRequest, self.revoke),
+            "/etcdserverpb.Lease/LeaseKeepAlive": StreamMethod(
+                partial(KeepAliveStream, self._context, self._lease_manager)
+            ),
+            "/etcdserverpb.Lease/LeaseTimeToLive": unary(pb.LeaseTimeToLiveRequest, self.time_to_live),
+            "/etcdserverpb.Lease/LeaseLeases": unary(pb.LeaseLeasesRequest, self.leases),
+        }
+
+    def grant(self, call: UnaryCall, request: pb.LeaseGrantRequest) -> None:
+        if request.TTL > TTL_MAX_S:
+            raise errors.LeaseTtlTooLarge
+        lease_id = request.ID or self.new_id()
+        ttl_s = max(request.TTL, self._ttl_min_s)
+        normalized = pb.LeaseGrantRequest(ID=lease_id, TTL=ttl_s).SerializeToString()
+        self._context.writes.submit(
+            call, Kind.LEASE_GRANT, normalized, Reply(self._context, call), cost=LEASE_COST_BYTES
+        )
+
+    def new_id(self) -> int:
+        while True:
+            lease_id = self._random.getrandbits(63)
+            if lease_id and not self._context.machine.lessor.exists(lease_id):
+                return lease_id
+
+    def revoke(self, call: UnaryCall, request: pb.LeaseRevokeRequest) -> None:
+        context, keys = self._context, Selection(lease=request.ID)
+        payload = request.SerializeToString()
+
+        def prepare() -> Job[tuple[bytes, list[Selection]]]:
+            yield from ()
+            return payload, [keys]
+
+        is_large = request.ID and context.machine.deletions.is_large(keys)
+        context.writes.submit(
+            call, Kind.LEASE_REVOKE, payload, Reply(context, call), prepare=prepare if is_large else None
+        )
+
+    def time_to_live(self, call: UnaryCall, request: pb.LeaseTimeToLiveRequest) -> None:
+        # The remaining time comes from the leader, the rest from this member, which must first catch up.
+        known = partial(self._answer_time_to_live, call, request)
+        self._context.read(call, lambda: self._lease_manager.remaining(request.ID, known))
+
+    def _answer_time_to_live(
+        self,
+        call: UnaryCall,
+        request: pb.LeaseTimeToLiveRequest,
+        remaining_ms: int | None,
+        problem: errors.StoreError | None,
+    ) -> None:
+        context = self._context
+        if problem is not None:
+            fail(call, problem)
+            return
+
+        def answer() -> Job[None]:
+            context.guard.check(call, request)  # here, since it is about the keys that are listed
+            lease = context.machine.lessor.get(request.ID)
+            reply = pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
+            if lease is not None and remaining_ms is not None:
+                reply.TTL = max(0, remaining_ms - 1) // 1000  # some time has passed, even if no millisecond
+                reply.grantedTTL = lease.ttl_ms // 1000
+            parts = [context.headers.encode(context.machine.revision) + reply.SerializeToString()]
+            if request.keys and lease is not None and lease.keys:
+                budget = context.machine.scheduler.budget
+                for keys in budget.batches((yield from keys_in_order(lease, budget))):
+                    parts.append(pb.LeaseTimeToLiveResponse(keys=keys).SerializeToString())
+                    if budget.should_yield(len(keys)):
+                        yield
+            call.reply_in_parts(parts)
+
+        context.long_calls.run(call, answer, partial(fail, call))
+
+    def leases(self, call: UnaryCall, request: pb.LeaseLeasesRequest) -> None:
+        context = self._context
+
+        def answer() -> Job[None]:
+            """Who may read the keys of all leases may list them, as in etcd."""
+            access = context.guard.access(context.guard.identity(call)) if context.auth.enabled else None
+            parts = [context.headers.encode(context.machine.revision)]
+            budget = context.machine.scheduler.budget
+            for leases in budget.batches((yield from context.machine.lessor.by_expiry(context.now()))):
+                if access is not None and not all(may_read_keys_of(access, lease) for lease in leases):
+                    raise errors.PermissionDenied
+                found = [pb.LeaseStatus(ID=lease.id) for lease in leases]
+                parts.append(pb.LeaseLeasesResponse(leases=found).SerializeToString())
+                if budget.should_yield(len(leases)):
+                    yield
+            call.reply_in_parts(parts)
+
+        context.read(call, lambda: context.long_calls.run(call, answer, partial(fail, call)))
+
+
+class KeepAliveStream:
+    """Renews the leases of requests that arrived together in one batch. Sends replies in the order of the requests,
+    even if renewals finish in another order."""
+
+    REQUESTS_MAX = 10_000
+
+    def __init__(self, context: Context, lease_manager: LeaseManager, call: StreamCall) -> None:
+        self._context = context
+        self._lease_manager = lease_manager
+        self._call = call
+        self._unanswered: deque[Batch] = deque()
+        self._unanswered_count = 0  # requests
+        self._identity: Identity | None = None  # the user, identified once
+        self._is_half_closed = False
+        self._ended = False  # the server has ended the stream
+
+    def message(self, data: bytes) -> None:
+        self.messages([data])
+
+    def messages(self, batch: list[bytes]) -> None:
+        if self._ended:
+            return
+        self._unanswered_count += len(batch)
+        try:
+            requests = [pb.LeaseKeepAliveRequest.FromString(data) for data in batch]
+            if self._unanswered_count > self.REQUESTS_MAX:
+                raise errors.TooManyRequests
+            if self._context.auth.enabled:
+                guard = self._context.guard
+                self._identity = guard.stream_identity(self._call, self._identity)
+                for request in requests:  # the caller has to be allowed to write the keys of each lease
+                    guard.check_identity(self._identity, request)
+        except DecodeError as problem:
+            self._finish(*status_of(errors.MalformedRequest(problem)))
+            return
+        except errors.StoreError as refusal:
+            self._finish(*status_of(refusal))
+            return
+        # The header has the revision from before the renewal, as in etcd.
+        header = self._context.headers.encode(self._context.machine.revision)
+        renewals = Renewals([request.ID for request in requests], self._progressed)
+        self._unanswered.append(Batch(header, renewals))
+        self._lease_manager.renew_all(renewals)
+
+    def _progressed(self, renewals: Renewals, problem: errors.StoreError | None) -> None:
+        if self._ended:
+            return
+        if problem is not None:
+            self._finish(*status_of(problem))
+        elif self._unanswered and self._unanswered[0].renewals is renewals:
+            self._flush()
+
+    def _flush(self) -> None:
+        while self._unanswered:
+            batch = self._unanswered[0]
+            replies = batch.take_replies()
+            self._unanswered_count -= len(replies)
+            self._call.send_all(replies)
+            if not batch.is_complete:
+                return
+            self._unanswered.popleft()
+        if self._is_half_closed and not self._ended:
+            self._finish()
+
+    def _finish(self, status: int = Status.OK, text: str = "") -> None:
+        self._ended = True
+        self._unanswered.clear()
+        self._call.finish(status, text)
+
+    def half_closed(self) -> None:
+        self._is_half_closed = True
+        self._flush()
+
+    def cancelled(self) -> None:
+        self._unanswered.clear()
+
+    def drained(self) -> None:
+        """Nothing waits: replies are small, and there are at most REQUESTS_MAX."""
+
+
+class Batch:
+    """Requests that arrived together, and how many of them are answered."""
+
+    __slots__ = ("answered", "header", "renewals")
+
+    def __init__(self, header: bytes, renewals: Renewals) -> None:
+        self.header = header
+        self.renewals = renewals
+        self.answered = 0
+
+    @property
+    def is_complete(self) -> bool:
+        return self.answered == len(self.renewals.lease_ids)
+
+    def take_replies(self) -> list[bytes]:
+        """The encoded replies that come next, up to the first renewal that is not done."""
+        replies: list[bytes] = []
+        header, lease_ids, ttls_ms = self.header, self.renewals.lease_ids, self.renewals.ttls_ms
+        body = pb.LeaseKeepAliveResponse()  # one for all, because creating it costs more than encoding it
+        for place in range(self.answered, len(lease_ids)):
+            ttl_ms = ttls_ms[place]
+            if ttl_ms == WAITING:
+                break
+            body.ID = lease_ids[place]
+            # 0 means that the lease does not exist.
+            body.TTL = 0 if ttl_ms == NO_LEASE else max(1, ttl_ms // 1000)
+            replies.append(header + body.SerializeToString())
+        self.answered += len(replies)
+        return replies

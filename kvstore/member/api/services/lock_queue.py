@@ -1,0 +1,294 @@
+"""A queue out of keys and leases, for locks and elections, with the same keys as in etcd.
+
+Each caller has a key of its own, NAME/LEASE in hexadecimal, which is attached to its lease. The oldest such key is
+first in the queue; other keys below NAME/ do not count (shared/lock_keys.py). A waiter watches only the key just
+before its own, so that each deletion wakes one waiter.
+
+    join ─► one transaction: put the key, unless it is there ─► look ────┬─ none ─► read index: still mine? ─► granted
+                                          ▲                              └─ watch the youngest of them
+                                          └──────────── it was deleted ◄────────┘
+
+All steps between the first and the last read this member's own state, which has applied the transaction by then. That
+is safe because keys older than one's own can only disappear. A lock is lost with its lease: a caller that must not act
+after that compares the key's create revision in its own transactions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvstore import errors
+from kvstore.errors import fail
+from kvstore.member.api.context import Context, Then, Undoable
+from kvstore.member.api.guard import Call
+from kvstore.member.commands import Kind
+from kvstore.member.state.apply.applier import Outcome
+from kvstore.member.state.machine import StateMachine
+from kvstore.member.state.mvcc.read_view import ReadView
+from kvstore.member.state.storage.space import LEASE_COST_BYTES, PUT_COST_BYTES
+from kvstore.member.state.watch.hub import Watcher
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.mvccpb_pb2 import KeyValue
+from kvstore.pb.v3lockpb_pb2 import LockRequest, LockResponse, UnlockRequest
+from kvstore.rpc import Methods, Status, UnaryCall
+from kvstore.shared.lock_keys import is_holder, key_of
+from kvstore.shared.scheduler import Job
+
+SESSION_TTL_S = 60
+"""TTL of the lease granted to a caller without one (as in etcd's concurrency.NewSession)."""
+
+
+def prefix_of(name: bytes) -> bytes:
+    return name + b"/"
+
+
+def queue_end(prefix: bytes) -> bytes:
+    """The range_end for all keys with this prefix, which ends in "/"."""
+    return prefix[:-1] + b"0"
+
+
+def find_holder(machine: StateMachine, prefix: bytes, before: int = 0) -> Job[tuple[int, KeyValue | None]]:
+    """The store's revision, and the first key in the queue; with `before`, the last one that was created before that
+    revision. Anybody may name a prefix with a million keys."""
+    revision, found = machine.revision, None
+    sign, best = (-1, 0) if before else (1, revision + 1)
+    with ReadView(machine.keyspace, revision) as view:
+        for page in view.pages(prefix, queue_end(prefix)):
+            for kv in page.pairs():
+                created = kv.create_revision
+                if (
+                    sign * created < best
+                    and not 0 < before <= created
+                    and is_holder(prefix, kv.key, kv.lease)
+                ):
+                    found, best = kv, sign * created
+            if page.has_more:
+                yield
+    return revision, found
+
+
+def created_at(key: bytes, revision: int) -> pb.Compare:
+    """True if the key was created at that revision; 0: if it does not exist."""
+    return pb.Compare(key=key, target=pb.Compare.CREATE, result=pb.Compare.EQUAL, create_revision=revision)
+
+
+def put_op(key: bytes, value: bytes, lease_id: int) -> pb.RequestOp:
+    return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=lease_id))
+
+
+def grant_session(context: Context, call: UnaryCall, lease_id: int, granted: Callable[[], None]) -> None:
+    """Grants a lease of SESSION_TTL_S for a caller without one. Nobody renews it."""
+    request = pb.LeaseGrantRequest(ID=lease_id, TTL=SESSION_TTL_S)
+    done = Then(context, call, lambda revision, body: granted())
+    context.writes.submit(call, Kind.LEASE_GRANT, request.SerializeToString(), done, cost=LEASE_COST_BYTES)
+
+
+class KeyObserver:
+    """Base class: reads keys, watches one of them or a range, and reads again on a change. The new read is scheduled
+    for later, because no watch may be created while the watch hub notifies."""
+
+    def __init__(self, context: Context, call: Call) -> None:
+        self._context = context
+        self._caller = call
+        self._watcher: Watcher | None = None
+
+    def _observe(self) -> None:
+        self._context.long_calls.run(self._caller, self._look, self.refuse)
+
+    def _look(self) -> Job[None]:
+        raise NotImplementedError
+
+    def refuse(self, problem: errors.StoreError) -> None:
+        raise NotImplementedError
+
+    def _observe_again(self) -> None:
+        self._stop_watching()
+        self._context.later(0.0, self._observe, self.refuse)
+
+    def _stop_watching(self) -> None:
+        if self._watcher is not None:
+            self._context.machine.hub.cancel(self._watcher)
+            self._watcher = None
+
+
+class Waiter(KeyObserver):
+    """One caller in the queue, until it is first, refused or cancelled.
+
+    granted() is called once, unless the call fails or the caller cancels: then the key is deleted. revision: at which
+    the key was created. joined_at: of the transaction that put it.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        call: UnaryCall,
+        name: bytes,
+        lease_id: int,
+        value: bytes,
+        *,
+        new_lease_id: Callable[[], int],
+        granted: Callable[[Waiter], None],
+        queue: str,
+    ) -> None:
+        """lease_id 0: a lease of SESSION_TTL_S is granted, which nobody renews. queue: etcd's name for it, in texts."""
+        super().__init__(context, call)
+        self.prefix = prefix_of(name)
+        self.lease_id = lease_id
+        self.key = b""
+        self.revision = 0
+        self.joined_at = 0
+        self.value_before: bytes | None = None  # if the key existed already
+        self._call = call
+        self._value = value
+        self._new_lease_id = new_lease_id
+        self._granted = granted
+        self._queue = queue
+        self._ended = False
+
+    def begin(self) -> None:
+        self._call.when_cancelled(self._cancelled)
+        if self.lease_id:
+            self._join()
+            return
+        self.lease_id = self._new_lease_id()
+        grant_session(self._context, self._call, self.lease_id, self._join)
+
+    def _join(self) -> None:
+        if self._ended:
+            return
+        self.key = key_of(self.prefix, self.lease_id)
+        request = pb.TxnRequest(
+            compare=[created_at(self.key, 0)],
+            success=[put_op(self.key, self._value, self.lease_id)],
+            failure=[pb.RequestOp(request_range=pb.RangeRequest(key=self.key))],
+        )
+        done = Undoable(self._context, self._call, self._joined)
+        cost = PUT_COST_BYTES + len(self.key) + len(self._value)
+        self._context.writes.submit(self._call, Kind.TXN, request.SerializeToString(), done, cost=cost)
+
+    def _joined(self, outcome: Outcome) -> None:
+        if isinstance(outcome, errors.StoreError):
+            self.refuse(outcome)
+            return
+        revision, body = outcome
+        assert isinstance(body, bytes), "it reads no ranges"
+        response = pb.TxnResponse.FromString(body)
+        self.joined_at = self.revision = revision
+        if not response.succeeded:
+            mine = response.responses[0].response_range.kvs[0]
+            self.revision, self.value_before = mine.create_revision, mine.value
+        if self._ended:
+            self._leave()  # the caller cancelled before the key was put
+        else:
+            self._observe()
+
+    def _look(self) -> Job[None]:
+        """Watches the key just before this one, until it is deleted. Without one this caller is first."""
+        machine = self._context.machine
+        revision, ahead = yield from find_holder(machine, self.prefix, self.revision)
+        if self._ended:
+            return
+        if ahead is not None:
+            self._watcher = machine.hub.watch(ahead.key, b"", revision + 1, no_put=True, sink=self)
+        else:
+            self._context.driver.read(self._confirm)
+
+    def _confirm(self, problem: errors.StoreError | None) -> None:
+        """Checks that its own key has not expired with its lease while it waited."""
+        if self._ended:
+            return
+        if problem is not None:
+            self.refuse(problem)
+            return
+        _, body = self._context.machine.range(pb.RangeRequest(key=self.key, keys_only=True))
+        found = pb.RangeResponse.FromString(body).kvs
+        if found and found[0].create_revision == self.revision:
+            self._ended = True
+            self._granted(self)
+        else:
+            self.revision = 0
+            self.refuse("session is expired")
+
+    # From the watch hub
+
+    def ready(self, watcher: Watcher) -> bool:
+        return True
+
+    def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
+        self._observe_again()
+
+    def compacted(self, watcher: Watcher, compact_revision: int) -> None:
+        self._observe_again()
+
+    # Ends
+
+    def refuse(self, problem: errors.StoreError | str) -> None:
+        if not self._ended:
+            self._ended = True
+            self._stop_watching()
+            self._leave()
+            if isinstance(problem, str):
+                self._call.fail(Status.UNKNOWN, f"{self._queue}: {problem}")  # as in etcd
+            else:
+                fail(self._call, problem)
+
+    def _cancelled(self) -> None:
+        """The caller has cancelled."""
+        if not self._ended:
+            self._ended = True
+            self._stop_watching()
+            self._leave()
+
+    def _leave(self) -> None:
+        """Deletes the key, if possible now; else it expires with its lease."""
+        if self.revision:
+            leave(self._context, self._call, self.key, self.revision, lambda outcome: None)
+
+
+def leave(
+    context: Context, call: UnaryCall, key: bytes, revision: int, done: Callable[[Outcome], None]
+) -> None:
+    """Leaves the queue: deletes the key if it is still the one created at that revision."""
+    request = pb.TxnRequest(
+        compare=[created_at(key, revision)],
+        success=[pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key))],
+    )
+    context.writes.submit(call, Kind.TXN, request.SerializeToString(), done)
+
+
+class LockService:
+    """v3lockpb.Lock: the first in the queue has the lock. Anybody may release it by deleting its key."""
+
+    def __init__(self, context: Context, new_lease_id: Callable[[], int]) -> None:
+        self._context = context
+        self._new_lease_id = new_lease_id
+
+    def methods(self) -> Methods:
+        return {
+            "/v3lockpb.Lock/Lock": self._context.unary(LockRequest, self.lock),
+            "/v3lockpb.Lock/Unlock": self._context.unary(UnlockRequest, self.unlock),
+        }
+
+    def lock(self, call: UnaryCall, request: LockRequest) -> None:
+        def granted(waiter: Waiter) -> None:
+            self._context.reply(call, LockResponse(key=waiter.key))
+
+        Waiter(
+            self._context,
+            call,
+            request.name,
+            request.lease,
+            b"",
+            new_lease_id=self._new_lease_id,
+            granted=granted,
+            queue="mutex",
+        ).begin()
+
+    def unlock(self, call: UnaryCall, request: UnlockRequest) -> None:
+        """Deletes whatever key it is given, as etcd does."""
+        if not request.key:
+            raise errors.EmptyKey
+        context = self._context
+        delete = pb.DeleteRangeRequest(key=request.key).SerializeToString()
+        done = Then(context, call, lambda revision, body: context.reply(call, revision=revision))
+        context.writes.submit(call, Kind.DELETE_RANGE, delete, done)

@@ -1,0 +1,94 @@
+"""Looks at the ranges of a write before it is proposed, while others go on.
+
+Compares are done in advance (state/compares.py), and large deletions are found. One that does not fit into memory is
+refused: it would end every member, and again at each start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from kvstore import errors
+from kvstore.member.state.apply import txn
+from kvstore.member.state.apply.deletions import Selection, selected_by
+from kvstore.member.state.encoding.key_ranges import key_range
+from kvstore.member.state.machine import StateMachine
+from kvstore.member.state.mvcc.read_view import ReadView
+from kvstore.pb.etcdserverpb_pb2 import DeleteRangeRequest, TxnRequest
+from kvstore.shared.scheduler import Job
+
+PASSES_MAX: Final = 3
+LEFT_REVISIONS: Final = 100
+"""Another pass looks at what has changed during the last one, if that is more than this."""
+RESERVED_BYTES: Final = 64 << 20
+"""Memory reserved for everything except the deletion."""
+KEY_COST: Final = 550
+"""Bytes of memory for each deleted key, until it is stored."""
+INLINE_BYTES_MAX: Final = 2_000
+PAGES_BYTES_MAX: Final = 512 << 20
+"""LMDB copies the half-full pages of pairs that are inline, and keeps at most so many in memory."""
+
+
+def has_ranges(request: TxnRequest) -> bool:
+    """Whether it compares or deletes more than single keys, in any branch."""
+    return any(
+        any(compare.range_end for compare in each.compare)
+        or any(op.request_delete_range.range_end for op in (*each.success, *each.failure))
+        for each in _with_nested(request)
+    )
+
+
+def _with_nested(request: TxnRequest) -> Iterator[TxnRequest]:
+    yield request
+    for op in (*request.success, *request.failure):
+        if op.HasField("request_txn"):
+            yield from _with_nested(op.request_txn)
+
+
+def prepare(machine: StateMachine, request: TxnRequest, bytes_max: int) -> Job[tuple[bytes, list[Selection]]]:
+    """Returns the transaction with marked compares, if that fits into `bytes_max`, and its large deletions."""
+    keyspace, large = machine.keyspace, list[Selection]()
+    for number in range(PASSES_MAX):
+        now = keyspace.revision
+        with ReadView(keyspace, now):
+            path = yield from txn.decide(keyspace, request, now, marks=True)
+        if not number:
+            deletions = [step for kind, step in path.operations() if kind == "request_delete_range"]
+            large = yield from large_of(machine, deletions)
+        if keyspace.revision - now <= LEFT_REVISIONS:
+            break
+    if request.ByteSize() > bytes_max:
+        request.DiscardUnknownFields()
+    return request.SerializeToString(), large
+
+
+def large_of(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[list[Selection]]:
+    """Those that members should prepare. Raises DeletionTooLarge."""
+    yield from _check_memory(machine, deletions)
+    large = []
+    for number, selection in enumerate([selected_by(each) for each in deletions if each.range_end]):
+        if number:
+            yield
+        if machine.deletions.is_large(selection):
+            large.append(selection)
+    return large
+
+
+def _check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[None]:
+    """Raises DeletionTooLarge. Visits no key if all of them would fit."""
+    keyspace, room = machine.keyspace, max(machine.memory_bytes - RESERVED_BYTES, machine.memory_bytes // 5)
+    if KEY_COST * keyspace.key_count + 2 * machine.space.stored_bytes <= room:
+        return
+    keys = page_bytes = reply_bytes = 0
+    with ReadView(keyspace, keyspace.revision) as view:
+        for deletion in [each for each in deletions if each.range_end]:
+            for page in view.pages(*key_range(deletion.key, deletion.range_end), bulk=True):
+                sizes = list(map(len, page.encoded_pairs))
+                keys += len(sizes)
+                page_bytes += 2 * sum([size for size in sizes if size <= INLINE_BYTES_MAX])
+                reply_bytes += sum(sizes) if deletion.prev_kv else 0
+                if KEY_COST * keys + min(page_bytes, PAGES_BYTES_MAX) + reply_bytes > room:
+                    raise errors.DeletionTooLarge(keys, machine.memory_bytes)
+                if page.has_more or keyspace.budget.should_yield():
+                    yield

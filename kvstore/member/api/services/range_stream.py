@@ -1,0 +1,142 @@
+"""etcdserverpb.KV.RangeStream, of etcd 3.7: a range of any size, in chunks, at one revision, for as long as it takes.
+
+    request ─► read index ─► chunk ─► chunk ─► … ─► the rest is counted ─► last chunk: header, more, count
+                                │ the client has not read the last ones
+                                └──► waits until it has
+
+Each small chunk is read in one step, and other calls run in between. The revision is not pinned between
+chunks, because a slow client must not hold up compaction. If it is compacted, the stream ends with that error.
+
+Chunks are in key order and unfiltered. A request with another order or a filter is read completely, as by Range, and
+sent as one chunk; etcd refuses most of these.
+"""
+
+from __future__ import annotations
+
+from kvstore import errors
+from kvstore.member.api.context import Context
+from kvstore.member.api.server_stream import ServerStream
+from kvstore.member.state.apply import checks
+from kvstore.member.state.apply.txn import nested
+from kvstore.member.state.encoding.key_ranges import key_range
+from kvstore.member.state.encoding.protobuf import field, varint
+from kvstore.member.state.mvcc import ranges
+from kvstore.member.state.mvcc.read_view import ReadView
+from kvstore.pb.etcdserverpb_pb2 import RangeRequest
+from kvstore.rpc import StreamCall
+from kvstore.shared.scheduler import Job
+
+FIRST_KEYS = 10
+"""The first chunk is small, so that it arrives early."""
+BUFFER_BYTES_MAX = 1 << 20
+_RANGE_RESPONSE, _MORE, _COUNT = b"\x0a", b"\x18\x01", b"\x20"
+
+
+def _is_in_key_order(request: RangeRequest) -> bool:
+    if request.sort_target == RangeRequest.KEY:
+        return request.sort_order != RangeRequest.DESCEND
+    return False  # even without an order: Range then sorts by the target
+
+
+class RangeStream(ServerStream[RangeRequest]):
+    kind = RangeRequest
+
+    def __init__(self, context: Context, call: StreamCall) -> None:
+        super().__init__(call)
+        self._context = context
+        self._request = RangeRequest()
+        self._revision = 0  # at which the range is read; 0 before the first chunk
+        self._header_revision = 0
+        self._next = b""  # first key of the next chunk
+        self._stop: bytes | None = None
+        self._sent = 0
+        self._waiting = False  # until the client has read more
+
+    def begin(self, request: RangeRequest) -> None:
+        self._request = request
+        checks.check_range(request)
+        self._context.rates.admit((request.key,))
+        if request.serializable:
+            self._caught_up(None)
+        else:
+            self._context.driver.read(self._caught_up)
+
+    def _caught_up(self, problem: errors.StoreError | None) -> None:
+        if problem is not None:
+            self.refuse(problem)
+            return
+        keyspace, request = self._context.machine.keyspace, self._request
+        if not _is_in_key_order(request) or ranges.is_filtered(request):
+            self._answer_whole()
+            return
+        self._header_revision = keyspace.revision
+        self._revision = request.revision if request.revision > 0 else keyspace.revision
+        self._next, self._stop = key_range(request.key, request.range_end)
+        self._continue()
+
+    def _answer_whole(self) -> None:
+        def answer() -> Job[None]:
+            revision, parts = yield from self._context.machine.read(self._request)
+            self._call.send(
+                b"".join(nested(_RANGE_RESPONSE, [self._context.headers.encode(revision), *parts]))
+            )
+            self.finish()
+
+        self._context.long_calls.run(self._call, answer, self.refuse)
+
+    def _continue(self) -> None:
+        self._context.machine.scheduler.start(
+            self._send_chunks(),
+            client=self._context.guard.client_of(self._call),
+            is_cancelled=lambda: self._ended,
+            on_error=self.refuse,
+        )
+
+    def _send_chunks(self) -> Job[None]:
+        request = self._request
+        while not request.count_only and not 0 < request.limit <= self._sent:
+            limit = request.limit - self._sent if request.limit > 0 else 0
+            with self._view() as view:
+                page = view.page(
+                    self._next,
+                    self._stop,
+                    limit if self._sent else min(limit or FIRST_KEYS, FIRST_KEYS),
+                    bulk=not request.keys_only,
+                )
+            self._sent += page.count
+            chunk = ranges.pairs(page.fields, keys_only=request.keys_only)
+            if page.next_key is None:
+                self._end(chunk, self._sent)
+                return
+            self._next = page.next_key
+            if chunk:
+                self._call.send(field(_RANGE_RESPONSE, chunk))
+            self._waiting = self._call.buffered_bytes > BUFFER_BYTES_MAX
+            if self._waiting:
+                return
+            yield
+        self._context.long_calls.run(self._call, self._count_rest, self.refuse)
+
+    def _count_rest(self) -> Job[None]:
+        with self._view() as view:
+            rest = yield from view.count(self._next, self._stop)
+        self._end(b"", self._sent + rest)
+
+    def _view(self) -> ReadView:
+        keyspace = self._context.machine.keyspace
+        keyspace.check_readable(self._revision)
+        return ReadView(keyspace, self._revision)
+
+    def _end(self, pairs: bytes, count: int) -> None:
+        tail = _MORE if 0 < self._request.limit < count and not self._request.count_only else b""
+        if count:
+            tail += _COUNT + varint(count)
+        self._call.send(
+            field(_RANGE_RESPONSE, self._context.headers.encode(self._header_revision) + pairs + tail)
+        )
+        self.finish()
+
+    def drained(self) -> None:
+        if self._waiting:
+            self._waiting = False
+            self._continue()

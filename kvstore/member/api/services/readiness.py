@@ -1,0 +1,381 @@
+"""kvstore.v1.Readiness: announces an instance with one streaming call.
+
+    announce ─► one entry: lease and key ─► ANNOUNCED     keep_alive ─► the leader's clock ─► RENEWED or LOST
+    withdraw ─► one entry: both gone ─► WITHDRAWN         broken stream ─► one entry: the grace runs
+
+With very many instances, each gets a longer TTL than its announcer wants (AnnouncementLoad). Answers contain it,
+and announcers renew accordingly.
+
+The replicated state records which stream holds an instance, by a random session number. So a broken stream, noticed
+late, cannot withdraw an instance that another stream has taken over, even on another member.
+"""
+
+from __future__ import annotations
+
+import math
+from random import Random
+from typing import Final
+
+from kvstore import errors
+from kvstore.errors import status_of
+from kvstore.member.api.context import Context
+from kvstore.member.api.guard import decoded
+from kvstore.member.api.services.hints import DelayedProposals, Hints
+from kvstore.member.commands import TAKE_OVER_LEVEL, Kind
+from kvstore.member.replication.lease_manager import LeaseManager
+from kvstore.member.replication.proposals import Done
+from kvstore.member.state.apply.applier import Outcome
+from kvstore.member.state.auth.store import Identity
+from kvstore.member.state.mvcc.ranges import value_of
+from kvstore.pb.internal_pb2 import Announce, AnnounceEnd
+from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse
+from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
+from kvstore.shared.author import by_itself, expired
+
+TTL_DEFAULT_MS, TTL_MIN_MS, TTL_MAX_MS = 2_000, 500, 24 * 3600 * 1000
+GRACE_DEFAULT_MS: Final = 500
+RETRY_S: Final = 0.1
+KILLED_BEFORE_S: Final = 0.002
+"""The kernel frees a killed process's memory before it closes its sockets, so the process died at least this long
+before the disconnect. The grace period is counted from then."""
+SERVICES_MAX: Final = 10_000
+"""Services in Context.announced, the latest."""
+UNANSWERED_MAX: Final = 64
+"""Unanswered requests of one stream. More come only from clients that do not wait for replies."""
+RENEWALS_PER_S: Final = 2_000
+"""Of all instances together. A leader has time for several times as many, and other work to do."""
+RENEWALS_IN_TTL: Final = 3
+FORESEEN_S: Final = 10.0
+"""Instances arrive at the present rate for this long: the first ones get a TTL that suits them all."""
+MANY_PER_S: Final = 50.0
+STARTING_TTL_S: Final = 10.0
+"""At least this long while so many arrive: their hosts are just starting, too, and late with their renewals."""
+LATENESS_IN_TTL: Final = 20.0
+"""A TTL is this many times as long as an announcement takes."""
+FEW: Final = 500
+"""Instances that no member is late for. If it is, then for another reason, which a longer TTL does not help."""
+FORGOTTEN_IN_S: Final = 10.0
+"""After this long, a third of an announcement's delay still counts."""
+
+
+class ReadinessService:
+    def __init__(self, context: Context, lease_manager: LeaseManager, random: Random) -> None:
+        self.context = context
+        self.lease_manager = lease_manager
+        self.hints = Hints(context.machine)
+        lease_manager.expiry.end_instance = self._end_instance
+        self.delayed_proposals = DelayedProposals(context.driver, context.call_later)
+        self._random = random
+        self.load = AnnouncementLoad()
+
+    def ttl_ms(self, wanted_ms: int) -> int:
+        """For an instance whose announcer wants wanted_ms."""
+        count = len(self.context.machine.lessor)
+        return max(wanted_ms, min(self.load.ttl_ms(count, self.context.now()), TTL_MAX_MS))
+
+    def methods(self) -> Methods:
+        return {
+            "/kvstore.v1.Readiness/Announce": StreamMethod(self.announce),
+            "/kvstore.v1.Readiness/Hints": StreamMethod(self.hints.open),
+        }
+
+    def _end_instance(self, lease_id: int, command: bytes, done: Done) -> None:
+        """Withdraws an instance whose grace period has ended."""
+        decided = self.hints.ending(lease_id)
+
+        def finished(outcome: Outcome) -> None:
+            if decided is not None:
+                decided()
+            done(outcome)
+
+        lease = self.context.machine.lessor.get(lease_id)
+        author = by_itself("its stream broke") if lease and lease.grace_ms else expired((lease_id,))
+        self.delayed_proposals.enqueue(
+            Kind.LEASE_EXPIRE, command, finished, author, notified=decided is not None
+        )
+
+    def announce(self, call: StreamCall) -> AnnounceStream:
+        return AnnounceStream(self, call, self._random.getrandbits(63) | 1)
+
+
+class AnnounceStream:
+    def __init__(self, service: ReadinessService, call: StreamCall, session: int) -> None:
+        self._service = service
+        self._context = service.context
+        self._lease_manager = service.lease_manager
+        self._hints = service.hints
+        self._delayed_proposals = service.delayed_proposals
+        self._call = call
+        self._session = session
+        self._key = b""
+        self._lease_id = 0
+        self._wanted_ttl_ms = 0  # that the announcer asks for
+        self._ttl_ms = 0  # that the lease has
+        self._grace_ms = 0
+        self._announced_at = 0.0
+        self._holds = False  # this stream's announcement is, or may be, in the state
+        self._unanswered = 0
+        self._ended = False
+        self._identity: Identity | None = None  # the user, identified once
+        self._login: Identity | None = None  # the same, when the stream was opened
+
+    # From the client
+
+    def message(self, data: bytes) -> None:
+        if self._ended:
+            return
+        if self._unanswered >= UNANSWERED_MAX:
+            self._finish(*status_of(errors.TooManyRequests()))
+            return
+        self._unanswered += 1
+        try:
+            request = decoded(AnnounceRequest, data)
+            kind = request.WhichOneof("request")
+            if self._context.auth.enabled:
+                self._identify()
+            if kind == "announce":
+                self._announce(request.announce)
+            elif kind == "keep_alive":
+                self._keep_alive()
+            elif kind == "withdraw":
+                self._withdraw()
+            else:
+                raise errors.InvalidAnnouncement("a request says neither announce, keep_alive nor withdraw")
+        except errors.NoSpace:
+            self._context.writes.reject_for_space(lambda problem: self._finish(*status_of(problem)))
+        except errors.StoreError as refusal:
+            self._finish(*status_of(refusal))
+
+    def half_closed(self) -> None:
+        """Without further requests nothing renews the lease: treated like a broken stream."""
+        self._finish()
+
+    def cancelled(self) -> None:
+        self._begin_grace()
+
+    def drained(self) -> None:
+        """Nothing waits: replies are small, and there are at most UNANSWERED_MAX."""
+
+    def _announce(self, request: Announcement) -> None:
+        self._check(request)
+        context = self._context
+        context.rates.admit((request.key,))
+        if context.machine.space.is_over_quota and context.machine.lessor.get(request.lease_id) is None:
+            raise errors.NoSpace
+        if request.take_over:
+            context.require_level(TAKE_OVER_LEVEL)
+        self._key, self._lease_id = request.key, request.lease_id
+        self._wanted_ttl_ms = request.ttl_ms or TTL_DEFAULT_MS
+        self._grace_ms = request.grace_ms if request.HasField("grace_ms") else GRACE_DEFAULT_MS
+        self._announced_at = context.now()
+        self._service.load.began(self._announced_at)
+        self._ttl_ms = self._service.ttl_ms(self._wanted_ttl_ms)
+        kind, payload = self._announce_command(request.value, take_over=request.take_over)
+        notified = self._hints.announcing(request.key, request.value, self._lease_id)
+        self._holds = True
+        self._enqueue(kind, payload, self._announced, notified=notified)
+
+    def _announce_command(self, value: bytes, *, take_over: bool = False) -> tuple[int, bytes]:
+        """Raises the guard's errors."""
+        command = Announce(
+            lease_id=self._lease_id,
+            ttl_ms=self._ttl_ms,
+            session=self._session,
+            key=self._key,
+            value=value,
+            take_over=take_over,
+        )
+        kind, payload = Kind.ANNOUNCE, command.SerializeToString()
+        if self._context.auth.enabled:
+            identity = self._identify()
+            self._context.guard.check_identity(identity, command)
+            return self._context.guard.sign(identity, kind, payload)
+        return kind, payload
+
+    def _identify(self) -> Identity:
+        """The stream's user. Raises the guard's errors."""
+        self._identity = self._context.guard.stream_identity(self._call, self._identity)
+        self._login = self._login or self._identity
+        return self._identity
+
+    def _check(self, request: Announcement) -> None:
+        """Raises InvalidAnnouncement, EmptyKey, RequestTooLarge."""
+        if not request.key:
+            raise errors.EmptyKey
+        if len(request.key) + len(request.value) > self._context.config.max_request_bytes:
+            raise errors.RequestTooLarge
+        if request.lease_id <= 0:
+            raise errors.InvalidAnnouncement("lease_id is not a positive number chosen at random")
+        if request.ttl_ms and not TTL_MIN_MS <= request.ttl_ms <= TTL_MAX_MS:
+            raise errors.InvalidAnnouncement(
+                f"ttl_ms is {request.ttl_ms}, and not from {TTL_MIN_MS} to {TTL_MAX_MS}"
+            )
+        if request.grace_ms < 0:
+            raise errors.InvalidAnnouncement(f"grace_ms is {request.grace_ms}")
+        if self._key and (request.key, request.lease_id) != (self._key, self._lease_id):
+            raise errors.InvalidAnnouncement("a stream holds one instance: key and lease_id do not change")
+
+    def _keep_alive(self) -> None:
+        if not self._holds:
+            raise errors.InvalidAnnouncement("nothing is announced that could be kept alive")
+        if self._context.auth.enabled:
+            command = Announce(key=self._key, lease_id=self._lease_id)
+            self._context.guard.check_identity(self._identify(), command)
+        lease = self._context.machine.lessor.get(self._lease_id)
+        if lease is not None and self._key not in lease.keys:
+            self._renewed(None, None)  # somebody has deleted the key: the announcer puts it again
+            return
+        affordable_ms = self._service.ttl_ms(self._wanted_ttl_ms)
+        stored = None
+        if not self._ttl_ms < 2 * affordable_ms < 4 * self._ttl_ms:
+            stored = self._context.machine.keyspace.current(self._key)
+        if stored is None or stored.lease != self._lease_id:
+            self._lease_manager.renew(self._lease_id, self._renewed)
+            return
+        # Announcing the same value again changes the TTL alone: routers do not hear of it.
+        self._ttl_ms = affordable_ms
+        kind, payload = self._announce_command(value_of(stored))
+        self._enqueue(kind, payload, self._announced_again, notified=False)
+
+    def _withdraw(self) -> None:
+        if not self._holds:
+            self._answer(AnnounceResponse.WITHDRAWN, self._context.machine.revision)
+            return
+        self._holds = False
+        notified = self._hints.withdrawing(self._key, self._lease_id, self._session)
+        self._enqueue(Kind.ANNOUNCE_END, self._end_command(0), self._withdrawn, notified=notified)
+
+    def _enqueue(self, kind: int, payload: bytes, done: Done, *, notified: bool) -> None:
+        user = self._identity.user if self._identity and self._context.auth.enabled else ""
+        author = self._call.author(user)
+        self._delayed_proposals.enqueue(kind, payload, done, author, notified=notified)
+
+    # Outcomes
+
+    def _announced(self, outcome: Outcome) -> None:
+        self._service.load.ended(self._announced_at, self._context.now())
+        if isinstance(outcome, errors.StoreError):
+            if outcome.definite:
+                self._holds = False
+                self._hints.refused(self._key)
+            self._fail(outcome)
+            return
+        service, announced = self._key.rpartition(b"/")[0], self._context.announced
+        announced.pop(service, None)
+        announced[service] = self._context.now()
+        if len(announced) > SERVICES_MAX:
+            del announced[next(iter(announced))]
+        if self._ended:
+            self._begin_grace()  # the stream broke before the announcement was applied
+        else:
+            self._answer(AnnounceResponse.ANNOUNCED, outcome[0])
+
+    def _announced_again(self, outcome: Outcome) -> None:
+        if isinstance(outcome, errors.StoreError):
+            self._fail(outcome)
+        else:
+            self._answer(AnnounceResponse.RENEWED, outcome[0])
+
+    def _renewed(self, ttl_ms: int | None, problem: errors.StoreError | None) -> None:
+        if problem is not None:
+            self._fail(problem)
+        elif ttl_ms is None:
+            self._holds = False
+            self._answer(AnnounceResponse.LOST, self._context.machine.revision)
+        else:
+            self._answer(AnnounceResponse.RENEWED, self._context.machine.revision)
+
+    def _withdrawn(self, outcome: Outcome) -> None:
+        if isinstance(outcome, errors.StoreError):
+            self._holds = True  # perhaps: so its grace period begins when the stream ends
+            self._hints.refused(self._key)
+            self._fail(outcome)
+        else:
+            self._answer(AnnounceResponse.WITHDRAWN, outcome[0])
+
+    def _answer(self, kind: AnnounceResponse.Kind, revision: int) -> None:
+        self._unanswered -= 1
+        if not self._ended:
+            # The user has another password since.
+            old_login = self._login is not None and not self._context.auth.holds(self._login)
+            reply = AnnounceResponse(
+                kind=kind, lease_id=self._lease_id, ttl_ms=self._ttl_ms, old_login=old_login
+            )
+            self._call.send(self._context.headers.encode(revision) + reply.SerializeToString())
+
+    def _fail(self, problem: errors.StoreError) -> None:
+        self._unanswered -= 1
+        self._finish(*status_of(problem))
+
+    def _finish(self, status: int = Status.OK, text: str = "") -> None:
+        if not self._ended:
+            self._call.finish(status, text)
+            self._begin_grace()
+
+    # The end of the stream
+
+    def _begin_grace(self) -> None:
+        """Starts the instance's grace period, or withdraws it at once if it has none. Repeats the proposal until it is
+        known to be applied, or the lease must have expired."""
+        self._ended = True
+        if not self._holds:
+            return
+        self._holds = False
+        notified = not self._grace_ms and self._hints.withdrawing(self._key, self._lease_id, self._session)
+        end, context = self._end_command(self._grace_ms), self._context
+        gone_at = context.now() - KILLED_BEFORE_S
+        give_up_at = gone_at + self._ttl_ms / 1000
+
+        def propose() -> None:
+            self._enqueue(Kind.ANNOUNCE_END, end, answered, notified=notified)
+
+        def answered(outcome: Outcome) -> None:
+            if not isinstance(outcome, errors.StoreError):
+                self._lease_manager.grace_since(self._lease_id, self._session, gone_at)
+            elif not isinstance(outcome, errors.Stopped) and context.now() < give_up_at:
+                context.call_later(RETRY_S, propose)
+
+        propose()
+
+    def _end_command(self, grace_ms: int) -> bytes:
+        end = AnnounceEnd(lease_id=self._lease_id, session=self._session, grace_ms=grace_ms)
+        return end.SerializeToString()
+
+
+class AnnouncementLoad:
+    """How long the TTL of instances must be for the leader to keep up with their renewals.
+
+    Without it, a power cut could end a cluster for good: thousands of hosts start at once, the members are late, leases
+    expire though their hosts renew them, and announcing them again makes the members later still.
+
+    Of one member. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._per_s = 0.0  # announcements, averaged over about a second
+        self._counted_at = 0.0
+        self._late_s = 0.0  # how long announcements take, the longest of late
+        self._late_at = 0.0
+
+    def began(self, now: float) -> None:
+        """An announcement has come."""
+        self._per_s, self._counted_at = self._rate(now) + 1, now
+
+    def ended(self, began: float, now: float) -> None:
+        """It is applied, or has failed."""
+        self._late_s, self._late_at = max(now - began, self._lateness(now)), now
+
+    def ttl_ms(self, count: int, now: float) -> int:
+        """The shortest that this member can afford; 0: any. count: of all leases."""
+        rate = self._rate(now)
+        coming = count + FORESEEN_S * rate
+        if coming <= FEW:
+            return 0
+        shortest_s = STARTING_TTL_S if rate > MANY_PER_S else 0.0
+        renewable_s = RENEWALS_IN_TTL * coming / RENEWALS_PER_S
+        return round(1000 * max(shortest_s, renewable_s, LATENESS_IN_TTL * self._lateness(now)))
+
+    def _rate(self, now: float) -> float:
+        return self._per_s * math.exp(self._counted_at - now)
+
+    def _lateness(self, now: float) -> float:
+        return self._late_s * math.exp((self._late_at - now) / FORGOTTEN_IN_S)

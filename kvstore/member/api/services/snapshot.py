@@ -1,0 +1,185 @@
+"""etcdserverpb.Maintenance: Snapshot and Hash of this member's own state, computed by a separate process.
+
+A snapshot has everything that this member had applied when it was requested. It is sent while it is made, through a
+spool file. So a slow client lets the file grow, but keeps no pages of the database.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+from kvstore import errors, log
+from kvstore.errors import fail, status_of
+from kvstore.member.api.context import Context
+from kvstore.member.api.server_stream import ServerStream
+from kvstore.member.snapshot.exporter import Exporter, ExportFailed, Snapshot
+from kvstore.member.snapshot.spool import BLOCK_BYTES
+from kvstore.member.state.encoding.protobuf import varint
+from kvstore.pb.etcdserverpb_pb2 import HashRequest, HashResponse, SnapshotRequest, SnapshotResponse
+from kvstore.rpc import Methods, Status, StreamCall, StreamMethod, UnaryCall
+from kvstore.version import CLUSTER_VERSION
+
+CHUNK_BYTES = 32 << 10
+STREAMS_MAX = 4
+STALL_S = 300.0
+"""A client that reads nothing for this long is disconnected, and its file deleted."""
+POLL_S = 0.01
+_REMAINING, _BLOB = b"\x10", b"\x1a"  # tags of SnapshotResponse
+_VERSION = SnapshotResponse(version=CLUSTER_VERSION).SerializeToString()
+
+
+class SnapshotService:
+    def __init__(self, context: Context, exports: Exporter | None = None) -> None:
+        config = context.config
+        folder = os.path.join(os.path.abspath(config.data_dir), "member")
+        self._context = context
+        self._exports = exports or Exporter(
+            os.path.join(folder, "db"),
+            os.path.join(folder, "snap"),
+            context.machine.map_bytes,
+            lambda: context.machine.on_unreadable(),
+        )
+        self._export_lock = asyncio.Lock()  # one export at a time, because each may use a whole core
+        self.tasks: set[asyncio.Task[None]] = set()
+
+    def methods(self) -> Methods:
+        return {
+            "/etcdserverpb.Maintenance/Snapshot": StreamMethod(partial(SnapshotStream, self)),
+            "/etcdserverpb.Maintenance/Hash": self._context.unary(HashRequest, self.hash),
+        }
+
+    def hash(self, call: UnaryCall, request: HashRequest) -> None:
+        """Hashes keys, leases, members, alarms, users and roles. Members with the same state answer the same."""
+        self.start(partial(self._hash, call))
+
+    def start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
+        """Raises TooManyRequests."""
+        if len(self.tasks) >= STREAMS_MAX:
+            raise errors.TooManyRequests
+        task = asyncio.get_running_loop().create_task(work())
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+        return task
+
+    async def _hash(self, call: UnaryCall) -> None:
+        try:
+            await self.stored()
+            async with self._export_lock:
+                try:
+                    value = await self._exports.hash()
+                finally:
+                    self._context.machine.release_dead_readers()
+        except ExportFailed as problem:
+            call.fail(Status.INTERNAL, f"kvstore: hash: {problem}")
+            return
+        except Exception as problem:
+            log.unexpected(problem)
+            fail(call, errors.Internal())
+            return
+        self._context.reply(call, HashResponse(hash=value))
+
+    def snapshot(self) -> Snapshot:
+        """Raises ExportFailed."""
+        return self._exports.snapshot()
+
+    async def make(self, snapshot: Snapshot) -> None:
+        """Makes a snapshot of what is in LMDB, while it is sent."""
+        async with self._export_lock:
+            try:
+                await snapshot.make()
+            finally:
+                self._context.machine.release_dead_readers()
+
+    async def stored(self) -> None:
+        """Waits until everything applied by now is in LMDB: at most 0.1 s on a healthy disk."""
+        machine = self._context.machine
+        index = machine.applied_index
+        while machine.durable_index < index:
+            machine.store_soon()
+            await asyncio.sleep(POLL_S)
+
+
+class SnapshotStream(ServerStream[SnapshotRequest]):
+    kind = SnapshotRequest
+
+    def __init__(self, service: SnapshotService, call: StreamCall) -> None:
+        super().__init__(call)
+        self._service = service
+        self._task: asyncio.Task[None] | None = None
+        self._drained = asyncio.Event()
+
+    def begin(self, request: SnapshotRequest) -> None:
+        if self._task is None:
+            self._task = self._service.start(self._run)
+
+    def cancelled(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def drained(self) -> None:
+        self._drained.set()
+
+    async def _run(self) -> None:
+        try:
+            snapshot = self._service.snapshot()
+            await self._service.stored()
+            making = asyncio.create_task(self._service.make(snapshot))
+            try:
+                size = await snapshot.size()
+                log.info("sending a database snapshot to a client", bytes=size)
+                await self._send(snapshot, size)
+                self._call.finish()
+                log.info("sent a database snapshot to a client", bytes=size)
+            finally:
+                making.cancel()
+                await asyncio.wait((making,))
+                snapshot.close()
+        except TimeoutError:  # TimeoutError is an OSError too
+            log.warn("a client has stopped reading its database snapshot", stalled_s=STALL_S)
+            self._call.finish(Status.DEADLINE_EXCEEDED, "kvstore: snapshot: the client reads nothing")
+        except ExportFailed as problem:
+            log.warn("a database snapshot failed", error=str(problem))
+            self._call.finish(Status.INTERNAL, f"kvstore: snapshot: {problem}")
+        except Exception as problem:
+            log.unexpected(problem)
+            self._call.finish(*status_of(errors.Internal()))
+
+    async def _send(self, snapshot: Snapshot, size: int) -> None:
+        for left in range(size, 0, -BLOCK_BYTES):
+            self._call.send_all(await _read_block(snapshot, left))
+            await self._room()
+        digest = await snapshot.digest()
+        self._call.send(_head(0, len(digest)) + digest + _VERSION)
+
+    async def _room(self) -> None:
+        """Lets others have a turn, and waits until the client has read what was sent. Raises TimeoutError."""
+        self._drained.clear()
+        await asyncio.sleep(0)  # also lets the connection write
+        if self._call.buffered_bytes:
+            async with asyncio.timeout(STALL_S):
+                await self._drained.wait()
+
+
+async def _read_block(snapshot: Snapshot, left: int) -> list[bytearray]:
+    """Reads the next block into the SnapshotResponses that send it. left: the bytes of the snapshot from there on."""
+    messages, blobs = [], []
+    end = max(left - BLOCK_BYTES, 0)
+    while left > end:
+        size = min(CHUNK_BYTES, left - end)
+        left -= size
+        head = _head(left, size)
+        message = bytearray(len(head) + size + len(_VERSION))
+        message[: len(head)], message[len(head) + size :] = head, _VERSION
+        messages.append(message)
+        blobs.append(memoryview(message)[len(head) : len(head) + size])
+    await snapshot.read(blobs)
+    return messages
+
+
+def _head(remaining: int, blob_bytes: int) -> bytes:
+    """A SnapshotResponse up to its blob. It has no header, as in etcd."""
+    return b"".join((_REMAINING, varint(remaining), _BLOB, varint(blob_bytes)))

@@ -1,0 +1,370 @@
+"""etcdserverpb.Watch: many watches on one stream, which get their events from the hub
+(kvstore/member/state/watch/hub.py).
+
+    created ─► events* ─► canceled          ids are the client's, or 0, 1, 2, … per stream
+
+`created` responses are in the order of the requests, because clients match them by order. The events of one revision
+are in one response, unless the client allows fragments. Memory for slow clients is bounded: above BUFFER_BYTES_MAX the
+hub stops sending, and reads history again when the client has caught up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from random import Random
+from time import perf_counter
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from kvstore import errors
+from kvstore.errors import status_of
+from kvstore.member.api.context import Context
+from kvstore.member.state.auth.store import Access, Identity
+from kvstore.member.state.encoding.protobuf import varint
+from kvstore.member.state.watch.hub import Watcher
+from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchRequest
+from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
+from kvstore.shared.meters import WatchMeter
+
+BUFFER_BYTES_MAX: Final = 4 << 20
+WATCHES_PER_STREAM_MAX: Final = 100_000
+NO_ID: Final = -1
+_PROGRESS_CHECK_SHARE: Final = 0.01  # of the progress interval, between two checks for idle watches
+SENDS_PER_SAMPLE: Final = 16
+_KEPT_BYTES_MAX: Final = 64 << 10
+"""Of the last response with events. Larger ones would stay in memory for long."""
+_CREATED, _CANCELED, _FRAGMENT = b"\x18\x01", b"\x20\x01", b"\x38\x01"
+"""Encoded fields of a WatchResponse, each set to true."""
+CODE_NAMES: Final = {
+    Status.INVALID_ARGUMENT: "InvalidArgument",
+    Status.PERMISSION_DENIED: "PermissionDenied",
+    Status.UNAUTHENTICATED: "Unauthenticated",
+}
+"""grpc-go's names, which etcd uses in the text of refused watches."""
+
+
+class WatchService:
+    def __init__(self, context: Context, random: Random) -> None:
+        self.context = context
+        self._random = random
+        self._streams: dict[int, WatchStream] = {}
+        self._next_stream = 0
+        self.unchecked: dict[int, WatchStream] = {}
+        """The streams that were open when permissions changed, and are not checked yet."""
+        self.fragment_bytes = context.config.max_request_bytes + (512 << 10)
+        self._progress_interval_s = context.config.watch_progress_notify_interval_s
+        self._next_progress_check = 0.0  # when to check next which idle watches need a progress response
+        self.meter = WatchMeter()
+        self.sends = 0
+        # The last response with events. Most watchers of a key have a stream each, and get the same.
+        self.last_events = self.last_response = b""
+        self.last_revision = self.last_id = 0
+        context.guard.changed.append(self._permissions_changed)
+
+    def methods(self) -> Methods:
+        return {"/etcdserverpb.Watch/Watch": StreamMethod(self.open)}
+
+    def open(self, call: StreamCall) -> WatchStream:
+        self._next_stream += 1
+        stream = self._streams[self._next_stream] = WatchStream(self, call, self._next_stream)
+        return stream
+
+    def closed(self, number: int) -> None:
+        self._streams.pop(number, None)
+        self.unchecked.pop(number, None)
+
+    def response(self, watch_id: int, revision: int, events: bytes) -> bytes:
+        """An encoded WatchResponse, which is kept for the next watcher."""
+        number = b"\x10" + varint(watch_id) if watch_id else b""
+        response = self.context.headers.encode(revision) + number + events
+        if len(response) <= _KEPT_BYTES_MAX:
+            self.last_events, self.last_response = events, response
+            self.last_revision, self.last_id = revision, watch_id
+        return response
+
+    def _permissions_changed(self) -> None:
+        """Checks the streams a few at a time. One that is to get events is checked before."""
+        self.unchecked = dict(self._streams) if self.context.auth.enabled else {}
+        self.context.machine.scheduler.for_each(
+            list(self.unchecked.values()), lambda stream: stream.check_permissions()
+        )
+
+    def tick(self) -> None:
+        """Sends progress."""
+        now = self.context.now()
+        if now >= self._next_progress_check:  # not every tick: checking ten thousand streams takes 2 ms
+            self._next_progress_check = now + self._progress_interval_s * _PROGRESS_CHECK_SHARE
+            self.context.machine.scheduler.for_each(
+                list(self._streams.values()), lambda stream: stream.notify_progress(now)
+            )
+
+    def progress_after(self, now: float) -> float:
+        """The time of an idle watch's next progress response: after the configured interval, plus a random part of up
+        to a tenth of it. Part of that passes until the next check."""
+        return now + self._progress_interval_s * (1 + (0.1 - _PROGRESS_CHECK_SHARE) * self._random.random())
+
+    @property
+    def stream_count(self) -> int:
+        return len(self._streams)
+
+    @property
+    def watchers(self) -> int:
+        return sum(len(stream.watches) for stream in self._streams.values())
+
+
+class Watch:
+    """One watch of a stream; receives events from the hub. For an event it reads few objects besides itself, because
+    those of a thousand watches are in no cache."""
+
+    __slots__ = (
+        "_call",
+        "_service",
+        "_stream",
+        "fragment",
+        "id",
+        "key",
+        "progress_at",
+        "range_end",
+        "watcher",
+    )
+
+    def __init__(
+        self,
+        stream: WatchStream,
+        watch_id: int,
+        key: bytes,
+        range_end: bytes,
+        *,
+        fragment: bool,
+        progress_at: float | None,
+    ) -> None:
+        self._stream = stream
+        self._service = stream.service
+        self._call = stream.call
+        self.id = watch_id
+        self.key = key
+        self.range_end = range_end
+        self.fragment = fragment
+        self.progress_at = progress_at
+        self.watcher: Watcher | None = None
+
+    # From the hub
+
+    def ready(self, watcher: Watcher) -> bool:
+        return self._call.buffered_bytes < BUFFER_BYTES_MAX
+
+    def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
+        service = self._service
+        if service.unchecked:
+            self._stream.check_permissions()
+        if self.watcher is None:
+            return
+        if self.progress_at is not None:
+            self.progress_at = service.progress_after(service.context.now())
+        if watcher.behind:
+            # As in etcd, events from history have the store's current revision in the header. Clients take a
+            # revision below that of `created` as a sign that the store was restored to an older state.
+            revision = service.context.machine.revision
+        service.sends += 1
+        began = 0.0 if service.sends % SENDS_PER_SAMPLE else perf_counter()
+        if len(parts) > 1:
+            self._send_large(revision, parts)
+        elif (
+            parts[0] is service.last_events
+            and self.id == service.last_id
+            and revision == service.last_revision
+        ):
+            self._call.send(service.last_response)
+        else:
+            self._call.send(service.response(self.id, revision, parts[0]))
+        if began:
+            seconds = perf_counter() - began
+            service.meter.events.observe(seconds, SENDS_PER_SAMPLE)
+            service.meter.per_event.observe(seconds / max(1, count), SENDS_PER_SAMPLE)
+
+    def _send_large(self, revision: int, parts: list[bytes]) -> None:
+        service = self._service
+        head = service.response(self.id, revision, b"")
+        *fragments, last = _fragments(parts, service.fragment_bytes) if self.fragment else (parts,)
+        for fragment in fragments:
+            self._call.send_in_parts([head + _FRAGMENT, *fragment])
+        self._call.send_in_parts([head, *last])
+
+    def compacted(self, watcher: Watcher, compact_revision: int) -> None:
+        self._stream.compacted(self, compact_revision)
+
+
+class WatchStream:
+    def __init__(self, service: WatchService, call: StreamCall, number: int) -> None:
+        self.service = service
+        self._context = service.context
+        self._hub = service.context.machine.hub
+        self.call = call
+        self._number = number
+        self._next_id = 0
+        self._ended = False  # the server has ended the stream: further requests are ignored
+        self.watches: dict[int, Watch] = {}
+        self._identity: Identity | None = None  # the user, identified once
+
+    # From the client
+
+    def message(self, data: bytes) -> None:
+        if self._ended:
+            return
+        try:
+            request = WatchRequest.FromString(data)
+        except DecodeError as problem:
+            self._close()
+            self._ended = True
+            self.call.finish(*status_of(errors.MalformedRequest(problem)))
+            return
+        kind = request.WhichOneof("request_union")
+        began = perf_counter()
+        if kind == "create_request":
+            self._create(request.create_request)
+        elif kind == "cancel_request":
+            self._cancel(request.cancel_request.watch_id)
+        elif kind == "progress_request":
+            self._progress()
+            self.service.meter.progress.observe(perf_counter() - began)
+            return
+        self.service.meter.control.observe(perf_counter() - began)
+
+    def half_closed(self) -> None:
+        """The client sends no more requests but still receives events, as curl does through the gateway."""
+
+    def cancelled(self) -> None:
+        self._close()
+
+    def drained(self) -> None:
+        for watch in list(self.watches.values()):
+            if watch.watcher is not None:
+                self._hub.resume(watch.watcher)
+
+    def _create(self, request: WatchCreateRequest) -> None:
+        key, range_end = request.key or b"\0", request.range_end
+        watch_id, reason = request.watch_id, ""
+        if range_end and range_end != b"\0" and key >= range_end:
+            reason = "mvcc: watcher range is empty"
+        elif request.start_revision < 0:
+            reason = errors.Compacted.text
+        elif self._context.auth.enabled and (refusal := self._refusal(key, range_end)) is not None:
+            reason = f"rpc error: code = {CODE_NAMES[refusal.status]} desc = {refusal.text}"
+        elif watch_id and watch_id in self.watches:
+            reason = "mvcc: duplicate watch ID provided on the WatchStream"
+        elif len(self.watches) >= WATCHES_PER_STREAM_MAX:
+            reason = errors.TooManyRequests.text
+        revision = self._context.machine.revision
+        if reason:
+            tail = _CREATED + _CANCELED + b"\x32" + varint(len(reason)) + reason.encode()
+            self._send(NO_ID, revision, tail)
+            return
+        if not watch_id:
+            while self._next_id in self.watches:
+                self._next_id += 1
+            watch_id = self._next_id
+            self._next_id += 1
+        now = self._context.now()
+        progress_at = self.service.progress_after(now) if request.progress_notify else None
+        watch = Watch(self, watch_id, key, range_end, fragment=request.fragment, progress_at=progress_at)
+        self.watches[watch_id] = watch
+        self._send(watch_id, revision, _CREATED)
+        filters = request.filters
+        watch.watcher = self._hub.watch(
+            key,
+            range_end,
+            request.start_revision,
+            no_put=WatchCreateRequest.NOPUT in filters,
+            no_delete=WatchCreateRequest.NODELETE in filters,
+            prev_kv=request.prev_kv,
+            sink=watch,
+        )
+
+    def _access(self) -> Access | errors.StoreError:
+        """The user's permissions, or an error. The user stays the same while the stream is open, even if the token
+        expires."""
+        guard = self._context.guard
+        try:
+            self._identity = guard.stream_identity(self.call, self._identity)
+            return guard.access(self._identity)
+        except errors.StoreError as problem:
+            return problem
+
+    def _refusal(self, key: bytes, range_end: bytes) -> errors.StoreError | None:
+        """Why the user may not watch this range; None if they may."""
+        access = self._access()
+        if isinstance(access, errors.StoreError):
+            return access
+        return None if access.may_read(key, range_end) else errors.PermissionDenied()
+
+    def check_permissions(self) -> None:
+        """Cancels the watches that the user may not have any more, including those from before authentication was
+        on. Does nothing unless permissions have changed since the last call."""
+        if self.service.unchecked.pop(self._number, None) is None or not self._context.auth.enabled:
+            return
+        access = self._access()
+        if isinstance(access, errors.StoreError):
+            lost, text = list(self.watches.values()), access.text
+        else:
+            text = errors.PermissionDenied.text
+            lost = [each for each in self.watches.values() if not access.may_read(each.key, each.range_end)]
+        for watch in lost:
+            del self.watches[watch.id]
+            self._drop(watch)
+            tail = _CANCELED + b"\x32" + varint(len(text)) + text.encode()
+            self._send(watch.id, self._context.machine.revision, tail)
+
+    def _cancel(self, watch_id: int) -> None:
+        watch = self.watches.pop(watch_id, None)
+        if watch is None:
+            return
+        self._drop(watch)
+        self._send(watch_id, self._context.machine.revision, _CANCELED)
+
+    def _progress(self) -> None:
+        """Answers a progress request, once for the whole stream, if every watch has been sent all events up to that
+        revision (etcd 15220). Otherwise there is no answer, and the client asks again."""
+        if all(w.watcher is not None and self._hub.synced(w.watcher) for w in self.watches.values()):
+            self._send(NO_ID, self._context.machine.revision, b"")
+
+    def compacted(self, watch: Watch, compact_revision: int) -> None:
+        """Cancels the watch. The response has neither a revision in its header nor a reason, as in etcd."""
+        self.watches.pop(watch.id, None)
+        watch.watcher = None
+        self._send(watch.id, 0, _CANCELED + b"\x28" + varint(compact_revision))
+
+    # From the service
+
+    def notify_progress(self, now: float) -> None:
+        for watch in self.watches.values():
+            if watch.progress_at is None or watch.progress_at > now or watch.watcher is None:
+                continue
+            if self._hub.synced(watch.watcher):
+                watch.progress_at = self.service.progress_after(now)
+                self._send(watch.id, self._context.machine.revision, b"")
+
+    def _send(self, watch_id: int, revision: int, tail: bytes) -> None:
+        number = b"\x10" + varint(watch_id) if watch_id else b""
+        self.call.send(self._context.headers.encode(revision) + number + tail)
+
+    def _drop(self, watch: Watch) -> None:
+        if watch.watcher is not None:
+            self._hub.cancel(watch.watcher)
+            watch.watcher = None  # they refer to each other
+
+    def _close(self) -> None:
+        self.service.closed(self._number)
+        watches, self.watches = list(self.watches.values()), {}
+        self._context.machine.scheduler.for_each(watches, self._drop)
+
+
+def _fragments(parts: list[bytes], size_max: int) -> Iterator[list[bytes]]:
+    """At most size_max bytes each. Only a single larger event exceeds that."""
+    start = size = 0
+    for at, part in enumerate(parts):
+        if size and size + len(part) > size_max:
+            yield parts[start:at]
+            start, size = at, 0
+        size += len(part)
+    yield parts[start:]

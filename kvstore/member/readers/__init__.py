@@ -1,0 +1,1 @@
+"""Only the entry point of the former read processes remains."""

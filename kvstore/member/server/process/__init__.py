@@ -1,0 +1,1 @@
+"""Tunes the member's process, and integrates it with the operating system."""

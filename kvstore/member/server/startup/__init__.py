@@ -1,0 +1,1 @@
+"""Opens the data directory and finds the cluster when a member starts."""

@@ -1,0 +1,201 @@
+"""Finds out which cluster a member without a log belongs to, and which id it has there.
+
+It either founds a new cluster with others, or joins a running one. Nothing is written here: the functions compare
+the flags, the log and the answers of other members, and raise MemberFailed if these contradict each other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from kvstore import log
+from kvstore.member.peers.connection import probe
+from kvstore.member.replication.recovery import Start
+from kvstore.member.server.fatal import MemberFailed, bootstrapped_text
+from kvstore.member.server.startup.dns_bootstrap import resolve_members
+from kvstore.member.settings import initial_cluster
+from kvstore.member.settings.config import Config, ConfigError
+from kvstore.member.settings.data_dir import DataDir
+from kvstore.member.settings.initial_cluster import same_addresses
+from kvstore.member.state.machine import StateMachine
+from kvstore.member.wal.log import WalMetadata
+from kvstore.pb.etcdserverpb_pb2 import Member
+from kvstore.pb.internal_pb2 import ConfigContext, MemberRecord, PeerHello, PeerWelcome
+from kvstore.shared.backoff import Backoff
+from raft import ConfState, EntryKind
+from raft.membership import EMPTY_CONF, decode, initial
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls.dialing import Dialing
+
+JOIN_TIMEOUT_S = 10.0  # for any member of the cluster to answer a new one
+LAG_TIMEOUT_S = 5.0  # for a member to answer that has applied the addition of a new one
+
+
+async def find_members(config: Config) -> Config:
+    """Returns the configuration with the initial cluster, which a discovery service or DNS may have to name. Raises
+    ConfigError."""
+    if config.discovery is not None and not config.initial_cluster_text:
+        # Imports a client, which other starts need not load.
+        from kvstore.member.server.startup.discovery_bootstrap import discover_members
+
+        return await discover_members(config, config.discovery)
+    return resolve_members(config)
+
+
+async def found_cluster(config: Config, security: Dialing | None) -> tuple[WalMetadata, ConfState]:
+    """Returns the identity and first configuration of a member that has no log.
+
+    Asks the other members first. If one has already seen a member with this id, this member has lost its log and with
+    it its votes: voting again could elect two leaders, so the start fails. If they already run a cluster, this member
+    joins it: when a member is added, --initial-cluster-state=existing is easily forgotten."""
+    config.check_initial_cluster()
+    ids = founding_ids(config)
+    own, cluster_id = ids[config.name], initial_cluster.cluster_id(ids.values())
+    for name, urls in _others(config).items():
+        hello = PeerHello(cluster_id=cluster_id, from_id=own, to_id=ids[name], channel="probe")
+        for url in urls:
+            welcome = await probe(url, hello, security)
+            code = welcome.code if welcome is not None else ""
+            if code == "already-bootstrapped":
+                raise MemberFailed(bootstrapped_text(own, config.data_dir))
+            # "removed": it lost its disk, was removed, and may have been added again with another id.
+            if code in ("cluster-mismatch", "removed"):
+                log.warn(
+                    "a cluster runs already: joining it, as with --initial-cluster-state=existing", url=url
+                )
+                return await join_cluster(config, security), EMPTY_CONF
+    return _metadata(cluster_id, own), initial(tuple(ids.values()))
+
+
+def founding_ids(config: Config) -> dict[str, int]:
+    return initial_cluster.initial_members(config.initial_cluster, config.initial_cluster_token)
+
+
+async def join_cluster(config: Config, security: Dialing | None) -> WalMetadata:
+    """Returns the identity of a member that joins a running cluster. The cluster lists it by its peer URLs, without a
+    name until it has started. Its log begins empty; the leader fills it."""
+    config.check_initial_cluster(is_new=False)
+    own_urls = sorted(str(url) for url in config.initial_advertise_peer_urls)
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + LAG_TIMEOUT_S
+    while True:
+        welcomes = await ask_cluster(config, security)
+        listed = [
+            (welcome.cluster_id, member)
+            for welcome in welcomes
+            for member in welcome.members
+            if same_addresses(member.peerURLs, own_urls)
+        ]
+        started = {member.ID for _, member in listed if member.name}
+        added = {(cluster_id, member.ID) for cluster_id, member in listed if member.ID not in started}
+        if len(added) == 1:
+            return _metadata(*added.pop())
+        # A member may lag: it does not list the new one yet, or still lists the one that had this address before. Where
+        # all have answered, the leader has, too.
+        if (len(welcomes) == len(_others(config)) and not added) or loop.time() > deadline:
+            break
+        await asyncio.sleep(0.2)
+    if started:
+        raise MemberFailed(bootstrapped_text(max(started), config.data_dir))
+    known = "; ".join(",".join(member.peerURLs) for member in welcomes[0].members)
+    raise MemberFailed(
+        f"no member of the cluster has the peer URLs {','.join(own_urls)} (they have: {known}): "
+        "add it first, with `kvctl member add`"
+    )
+
+
+def _others(config: Config) -> dict[str, list[str]]:
+    """Returns the peer URLs of the other members in --initial-cluster, by name."""
+    return {name: list(urls) for name, urls in config.initial_cluster.items() if name != config.name}
+
+
+async def ask_cluster(config: Config, security: Dialing | None) -> list[PeerWelcome]:
+    """Returns the cluster's id and members as every other member names them that answers, at least one. Tries for
+    JOIN_TIMEOUT_S, because a member that is starting, stopping or overloaded does not answer at once."""
+    loop, hello = asyncio.get_running_loop(), PeerHello(channel="members")
+    asked = _others(config)
+
+    async def ask(urls: Sequence[str]) -> PeerWelcome | None:
+        for url in urls:
+            welcome = await probe(url, hello, security)
+            if welcome is not None and welcome.members:
+                return welcome
+        return None
+
+    deadline, backoff = loop.time() + JOIN_TIMEOUT_S, Backoff(0.05, 1.0)
+    while asked:
+        welcomes = await asyncio.gather(*(ask(urls) for urls in asked.values()))
+        if answers := [welcome for welcome in welcomes if welcome is not None]:
+            return answers
+        pause_s = backoff.next_s()
+        if loop.time() + pause_s > deadline:
+            break
+        if backoff.failures == 1:
+            log.info("waiting for a member of the cluster to answer", urls=_urls(asked))
+        await asyncio.sleep(pause_s)
+    raise MemberFailed(
+        f"could not retrieve cluster information from the given URLs: {', '.join(_urls(asked)) or 'none given'}"
+    )
+
+
+def _urls(members: Mapping[str, Sequence[str]]) -> list[str]:
+    return [url for urls in members.values() for url in urls]
+
+
+def _metadata(cluster_id: int, member_id: int) -> WalMetadata:
+    return WalMetadata(
+        cluster_id=cluster_id,
+        member_id=member_id,
+        data_id=random.SystemRandom().getrandbits(63) | 1,
+        created_ms=int(time.time() * 1000),
+    )
+
+
+def founding_members(config: Config, directory: DataDir, start: Start) -> list[MemberRecord]:
+    """Returns the founding members of a cluster whose log has no entry yet. The log knows only their ids; names and
+    URLs come from the flags."""
+    cluster = config.initial_cluster
+    names = {member_id: name for name, member_id in founding_ids(config).items()}
+    if len(start.founders) == len(names) == 1:
+        names = dict(zip(start.founders, names.values()))  # a cluster of one, whose address may have changed
+    if set(names) != set(start.founders):
+        raise MemberFailed(
+            f"the log in {directory.wal} was created with other members and has no entry yet: "
+            "give the same --initial-cluster as at the first start"
+        )
+    # All founders must write the same records. From DNS no founder knows the others' names, so all are left out;
+    # each member publishes its name when it serves.
+    return [
+        MemberRecord(
+            member=Member(
+                ID=node, name="" if config.discovery_srv else names[node], peerURLs=cluster[names[node]]
+            )
+        )
+        for node in start.founders
+    ]
+
+
+def flag_peer_urls(config: Config) -> Mapping[str, Sequence[str]]:
+    """Returns the peer URLs by member name from --initial-cluster, or nothing if the flag is not valid."""
+    try:
+        return config.initial_cluster
+    except ConfigError:
+        return {}
+
+
+def peer_urls(machine: StateMachine, start: Start, seeds: Sequence[Member]) -> dict[int, list[str]]:
+    """Returns the peer URLs of every other member by id, also of members whose addition is logged but not applied.
+    seeds: members named by ask_cluster(), for a member whose state and log are empty."""
+    records = list(machine.cluster.members.values())
+    for entry in start.entries:
+        if entry.kind == EntryKind.CONFIG and entry.index > start.applied:
+            records += ConfigContext.FromString(decode(entry.data)[1]).added
+    urls = {member.ID: list(member.peerURLs) for member in seeds}
+    urls |= {record.member.ID: list(record.member.peerURLs) for record in records}
+    urls.pop(start.metadata.member_id, None)
+    return urls

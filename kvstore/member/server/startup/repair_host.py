@@ -1,0 +1,202 @@
+"""The child processes and peer connections that a repair uses (replication/repair.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from google.protobuf.message import DecodeError
+
+from kvstore import log
+from kvstore.member.child_process import ChildFailed, run_child
+from kvstore.member.peers import protocol
+from kvstore.member.peers.connection import Dialer, dial, probe
+from kvstore.member.peers.snapshot_transfer import SnapshotTransfers
+from kvstore.member.replication.database_check import check_copy
+from kvstore.member.replication.recovery import read_metadata
+from kvstore.member.server.fatal import REMOVED_TEXT, MemberFailed
+from kvstore.member.server.startup.bootstrap import ask_cluster
+from kvstore.member.settings.config import Config, ConfigError
+from kvstore.member.settings.data_dir import DataDir
+from kvstore.member.state.encoding.records import MEMBERS, TABLES
+from kvstore.member.state.machine import MAP_BYTES, StateMachine
+from kvstore.member.state.storage.backend import DATABASE
+from kvstore.member.state.storage.process import open_environment
+from kvstore.member.wal.disk import Disk
+from kvstore.pb.etcdserverpb_pb2 import Member, MemberListResponse
+from kvstore.pb.internal_pb2 import MemberRecord, PeerHello, PeerWelcome
+from raft.messages import InstallSnapshot
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls.dialing import Dialing
+
+COPY_TIMEOUT_S: Final = 600.0
+"""The other member may take this long to copy its database before it starts to send it."""
+
+
+class RepairHost:
+    """Implements repair.Host for a real member."""
+
+    def __init__(
+        self,
+        config: Config,
+        directory: DataDir,
+        disk: Disk,
+        security: Dialing | None,
+        *,
+        open_machine: Callable[[], StateMachine],
+        begin_repair: Callable[[], None],
+    ) -> None:
+        self._config = config
+        self._directory = directory
+        self._disk = disk
+        self._security = security
+        self._open_machine = open_machine
+        self._begin_repair = begin_repair
+        self._members: Sequence[Member] = ()
+        self._received = ""
+
+    def open_machine(self) -> StateMachine:
+        return self._open_machine()
+
+    def begin_repair(self) -> None:
+        self._own = read_metadata(self._directory.wal, self._disk)
+        self._transfers = SnapshotTransfers(
+            self_id=self._own.member_id,
+            directory=self._directory.snap,
+            disk=self._disk,
+            on_snapshot=self._on_snapshot,
+            progress_timeout_s=COPY_TIMEOUT_S,
+        )
+        self._begin_repair()
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def check(self, path: str) -> str:
+        return await check_copy(path)
+
+    async def salvage(self, *, may_lose: bool) -> str:
+        database = os.path.join(self._directory.db, DATABASE)
+        target = database + ".mended"
+
+        def clean_up() -> None:
+            for path in (target, target + "-lock"):
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(path)
+
+        clean_up()  # A start that was killed may have left these files.
+        try:
+            await run_child("kvstore.member.state.storage.salvage", database, target, "1" if may_lose else "")
+        except ChildFailed as error:
+            clean_up()
+            log.info("the database cannot be rebuilt from its redundant data", reason=str(error))
+            return ""
+        return target
+
+    async def other_members(self) -> Sequence[Member]:
+        if self._config.force_new_cluster:
+            return ()  # The operator has declared them lost.
+        # The membership may have changed, so the list of any member that responds takes precedence.
+        for url in [url for member in self._members for url in member.peerURLs]:
+            welcome = await probe(url, PeerHello(channel="members"), self._security)
+            if welcome is not None and welcome.cluster_id == self._own.cluster_id and welcome.members:
+                self._members = welcome.members
+                break
+        self._members = [
+            member
+            for member in self._members or await self._known_members()
+            if member.ID != self._own.member_id
+        ]
+        return self._members
+
+    async def _known_members(self) -> Sequence[Member]:
+        """Returns the members from the data directory, or else from those in --initial-cluster."""
+        with contextlib.suppress(OSError, DecodeError), open(self._directory.members_file, "rb") as file:  # noqa: ASYNC230
+            if members := MemberListResponse.FromString(file.read()).members:
+                return members
+        # Earlier versions did not write that file.
+        with contextlib.suppress(ChildFailed, DecodeError):
+            if members := MemberListResponse.FromString(
+                await run_child(__name__, self._directory.db)
+            ).members:
+                return members
+        try:
+            return (await ask_cluster(self._config, self._security))[0].members
+        except (MemberFailed, ConfigError):
+            return ()
+
+    def _hello(self, member: Member, channel: str) -> PeerHello:
+        own = self._own
+        return PeerHello(
+            protocol=protocol.PROTOCOL,
+            minor=protocol.MINOR,
+            cluster_id=own.cluster_id,
+            from_id=own.member_id,
+            to_id=member.ID,
+            data_id=own.data_id,
+            channel=channel,
+        )
+
+    async def report_bad_copy(self, member: Member) -> None:
+        for url in member.peerURLs:
+            if await probe(url, self._hello(member, protocol.BAD_COPY_CHANNEL), self._security) is not None:
+                return
+
+    async def fetch(self, member: Member) -> str:
+        self._received = ""
+        for url in member.peerURLs:
+            log.info("asking a member for a copy of the database", peer=f"{member.ID:x}", url=url)
+            try:
+                connection = await dial(url, self._hello(member, protocol.COPY), self._security)
+            except (OSError, TimeoutError, protocol.PeerProtocolError, ValueError) as error:
+                log.info("the member is down, or its version sends no copies", url=url, error=str(error))
+                continue
+            await self._receive(connection, url)
+            if self._received:
+                break
+        return self._received
+
+    def _on_snapshot(self, from_id: int, message: InstallSnapshot, path: str) -> None:
+        log.info("received a snapshot", peer=f"{from_id:x}", index=message.meta.index)
+        self._received = path
+
+    async def _receive(self, connection: Dialer, url: str) -> None:
+        """Returns when the copy has arrived or the connection is lost."""
+        welcome, transfers = connection.welcome.result(), self._transfers
+        if welcome.code == "removed":
+            raise MemberFailed(REMOVED_TEXT)
+        if protocol.refused(welcome) or connection.hello is None or connection.transport is None:
+            log.warn("the member refuses to send a copy", url=url, reason=welcome.refusal)
+            connection.abort()
+            return
+        connection.transport.write(protocol.encode_welcome(PeerWelcome()))
+        connection.open(transfers.channel(connection.hello, connection.transport))
+        await connection.lost
+        if transfers.tasks:
+            await asyncio.wait(transfers.tasks)
+
+
+def save_members(path: str, members: Sequence[Member]) -> None:
+    """Records the members outside the database, so that a member that loses its database can still find them."""
+    try:
+        with open(path + ".new", "wb") as file:
+            file.write(MemberListResponse(members=members).SerializeToString())
+        os.replace(path + ".new", path)
+    except OSError as error:
+        log.warn("cannot save the list of members", error=str(error))
+
+
+def main() -> None:
+    """Writes the members in the database directory argv[1] to stdout, as a MemberListResponse."""
+    env = open_environment(
+        os.path.join(sys.argv[1], DATABASE), map_bytes=MAP_BYTES, sync=False, read_only=True
+    )
+    with env.begin() as txn:
+        records = txn.cursor(env.open_db(TABLES[MEMBERS], txn=txn, create=False)).iternext(keys=False)
+        members = [MemberRecord.FromString(record).member for record in records]
+    sys.stdout.buffer.write(MemberListResponse(members=members).SerializeToString())

@@ -1,0 +1,1 @@
+"""Applies the commands of log entries to the state."""

@@ -1,0 +1,346 @@
+"""Applies commands: decides for each kind what runs it, and collects the replies.
+
+    key_commands.py     put, delete, transactions, compaction
+    lease_commands.py   leases and announced instances
+    member_commands.py  what members publish of themselves
+    auth_commands.py    users, roles, whether authentication is on
+    quota_commands.py   quotas on prefixes
+
+A command that touches many keys is a job. Reads between its steps see the state before the command
+(Keyspace.suspend). An entry with many commands also takes several steps.
+
+Deterministic: the result depends only on the command, the entry's term and the state. A command either raises a
+StoreError before it changes anything, or takes effect completely. Any other exception is a bug: it stops the member,
+which could otherwise differ from the others.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from kvstore import errors
+from kvstore.member.commands import (
+    ALARM_LEVELS,
+    AT_MS_BYTES,
+    AUTHORS,
+    AUTHORS_COUNTS_TAG,
+    MEMBERS_OWN,
+    NEEDS_LEVEL,
+    SIGNED,
+    Kind,
+    UnknownCommand,
+)
+from kvstore.member.state.apply.auth_commands import AuthCommands
+from kvstore.member.state.apply.deletions import Deletions
+from kvstore.member.state.apply.key_commands import Body, KeyCommands
+from kvstore.member.state.apply.lease_commands import LeaseCommands
+from kvstore.member.state.apply.member_commands import MemberCommands
+from kvstore.member.state.apply.quota_commands import QuotaCommands
+from kvstore.member.state.auth.authorize import authorize_as_etcd, authorize_command
+from kvstore.member.state.auth.store import AuthStore
+from kvstore.member.state.encoding.records import ALARMS, META
+from kvstore.member.state.lessor import Lessor
+from kvstore.member.state.mvcc.compaction import Compaction
+from kvstore.member.state.mvcc.keyspace import Keyspace
+from kvstore.member.state.mvcc.quotas import Quotas
+from kvstore.member.state.storage.space import Space
+from kvstore.member.state.storage.tables import ALARM, ID, LEVEL_KEY
+from kvstore.member.state.storage.write_buffer import WriteBuffer
+from kvstore.pb.etcdserverpb_pb2 import (
+    AlarmMember,
+    AlarmRequest,
+    AlarmResponse,
+    AlarmType,
+)
+from kvstore.pb.internal_pb2 import AuthorizedCommand, Authors, MemberRecord
+from kvstore.shared.scheduler import Job
+
+Effect = Callable[[bytes], bytes | Job[Body]]
+"""Applies a command's payload. The result is the body of the reply. Raises a StoreError to refuse it."""
+Outcome = tuple[int, Body] | errors.StoreError
+"""(revision after the command, body of the reply), or why it was refused."""
+Authorize = Callable[[AuthStore, Lessor, AuthorizedCommand], None]
+"""Raises a StoreError if the command's user may not do this."""
+AUTHORS_LEVEL: Final = NEEDS_LEVEL[Kind.AUTHORS]
+CHANGING: Final = (
+    *(Kind.PUT, Kind.DELETE_RANGE, Kind.TXN, Kind.COMPACT),
+    *(Kind.LEASE_GRANT, Kind.LEASE_REVOKE, Kind.LEASE_EXPIRE, Kind.ANNOUNCE, Kind.ANNOUNCE_END),
+    Kind.QUOTA_SET,
+)
+"""Refused while the alarm CORRUPT is on, since further changes would make the members differ more, and while READONLY
+is."""
+
+
+class Applier:
+    """Applies commands to the parts of the state, which it does not own."""
+
+    def __init__(
+        self,
+        keyspace: Keyspace,
+        write_buffer: WriteBuffer,
+        lessor: Lessor,
+        deletions: Deletions,
+        members: dict[int, MemberRecord],
+        alarms: list[AlarmMember],
+        compaction: Compaction,
+        auth: AuthStore,
+        quotas: Quotas,
+        space: Space,
+        level: int = 0,
+    ) -> None:
+        """level: of the commands that have changed the state so far."""
+        self._keyspace = keyspace
+        self._meter = keyspace.meter
+        self._write_buffer = write_buffer
+        self._lessor = lessor
+        self._alarms = alarms
+        self._auth = auth
+        self._space = space
+        self.level = level
+        self._commands: Sequence[tuple[int, bytes]] = ()
+        """Of the current entry."""
+        self._refused_kinds: list[int] = []
+        self._signed_kinds: list[int] = []
+        """Of its commands with a user's identity."""
+        self._outcomes: list[Outcome] = []
+        self._revision_before = 0
+        self._authors = b""
+        """kvstore.internal.Authors of the current entry, if it has some."""
+        self._running: Job[Body] | None = None
+        """The command that is applied in part."""
+        self._key_commands = KeyCommands(keyspace, write_buffer, lessor, deletions, compaction)
+        self._lease_commands = LeaseCommands(self._key_commands, lessor, write_buffer)
+        self._auth_commands = AuthCommands(auth, write_buffer)
+        self._effects: dict[int, Effect] = {
+            Kind.ALARM: self._alarm,
+            Kind.AUTHORIZED: partial(self._authorized, authorize_command),
+            Kind.LOGGED_BY_ETCD: self._logged_by_etcd,
+            **self._key_commands.effects(),
+            **self._lease_commands.effects(),
+            **MemberCommands(members, write_buffer).effects(),
+            **self._auth_commands.effects(),
+            **QuotaCommands(quotas, keyspace, write_buffer).effects(),
+        }
+        for kind, needed in NEEDS_LEVEL.items():
+            if kind in self._effects:
+                self._effects[kind] = self._recording_level(needed, self._effects[kind])
+        self._effects_without_alarms = dict(self._effects)
+        self._alarms_changed()
+
+    def _recording_level(self, level: int, effect: Effect) -> Effect:
+        """An effect that also records the level of commands that readers of this state must know."""
+
+        def apply(payload: bytes) -> bytes | Job[Body]:
+            reply = effect(payload)
+            self.record_level(level)
+            return reply
+
+        return apply
+
+    def record_level(self, level: int) -> None:
+        """The state has something that members below this level would misread."""
+        if level > self.level:
+            self.level = level
+            self._write_buffer.filling.operations[META, LEVEL_KEY] = ID.pack(level)
+
+    def begin(self, commands: list[tuple[int, bytes]], index: int, term: int) -> list[Outcome] | None:
+        """Applies the commands of the log entry at this index. Returns None if proceed() has to go on with them. Who
+        sent them is taken off their end, and has no outcome."""
+        self._authors = commands.pop()[1] if commands and commands[-1][0] == AUTHORS else b""
+        self._auth_commands.index = self._lease_commands.index = index
+        self._lease_commands.term = term
+        self._commands, self._outcomes = commands, []
+        self._revision_before = self._keyspace.revision
+        return self.proceed()
+
+    def proceed(self) -> list[Outcome] | None:
+        """Applies more of the entry. Returns all outcomes at its end, else None."""
+        budget = self._keyspace.budget
+        budget.renew()
+        if self._running is not None:
+            done = len(self._outcomes)
+            if not self._advance(self._commands[done][0], self._running):
+                return None
+        done = len(self._outcomes)
+        return self._apply(self._commands[done : done + budget.items])
+
+    def _apply(self, commands: Sequence[tuple[int, bytes]]) -> list[Outcome] | None:
+        """Applies these commands in one loop: one call for each command would cost a third of a put.
+
+        Raises UnknownCommand before any other check of such a command: members that know it may refuse it, but this
+        one cannot tell."""
+        auth, effects, keyspace = self._auth, self._effects, self._keyspace
+        outcomes, budget = self._outcomes, keyspace.budget
+        for kind, payload in commands:
+            effect = effects.get(kind)
+            if effect is None:
+                raise UnknownCommand(kind, self._lease_commands.index)
+            try:
+                if auth.enabled and kind not in MEMBERS_OWN:
+                    raise errors.NoUserName  # proposed by a member that did not know yet that authentication is on
+                body = effect(payload)
+            except errors.StoreError as refusal:
+                self._refused(kind, refusal)
+            else:
+                if isinstance(body, bytes):
+                    outcomes.append((keyspace.end(), body))
+                elif not self._advance(kind, body):
+                    break
+                # A transaction may write many keys, and a small command may replace a large value.
+                if budget.items_left <= 0 or budget.bytes_left <= 0:
+                    break
+        return outcomes if len(outcomes) == len(self._commands) else None
+
+    def _advance(self, kind: int, running: Job[Body]) -> bool:
+        """Runs the next step of a command. Returns whether it was the last."""
+        self._running = running
+        try:
+            next(running)
+        except StopIteration as end:
+            self._outcomes.append((self._keyspace.end(), end.value))
+        except errors.StoreError as refusal:
+            self._refused(kind, refusal)
+        else:
+            return False
+        self._running = None
+        return True
+
+    def _refused(self, kind: int, refusal: errors.StoreError) -> None:
+        assert not self._keyspace.changing, f"{Kind(kind).name} failed after it had written: {refusal!r}"
+        self._refused_kinds.append(self._signed_kinds[-1] if kind in SIGNED and self._signed_kinds else kind)
+        self._outcomes.append(refusal)
+
+    def measured(self, seconds: float) -> None:
+        """Records the time that the current entry took, divided equally among its commands."""
+        meter, refused = self._meter, self._refused_kinds
+        kinds = [kind for kind, _ in self._commands]
+        if self._signed_kinds:
+            kinds = [kind for kind in kinds if kind not in SIGNED] + self._signed_kinds
+            self._signed_kinds = []
+        if not kinds:
+            return
+        each = meter.command_s = seconds / len(kinds)
+        if kinds.count(kinds[0]) == len(kinds) and not refused:
+            meter.apply_seconds[kinds[0], True].observe(each, len(kinds))
+        else:
+            applied = Counter(kinds)
+            applied.subtract(refused)
+            for ok, counts in ((True, applied), (False, Counter(refused))):
+                for kind, count in counts.items():
+                    if count:
+                        meter.apply_seconds[kind, ok].observe(each, count)
+            refused.clear()
+        if seconds > meter.slow_apply_s:
+            meter.slow_applies += 1
+            told = ", ".join(f"{count} x {Kind(kind).name}" for kind, count in sorted(Counter(kinds).items()))
+            meter.warn(seconds, "", told)
+
+    def _authorized(self, authorize: Authorize, payload: bytes) -> bytes | Job[Body]:
+        """A command with a user's identity, which is ignored if authentication has been turned off meanwhile."""
+        command = AuthorizedCommand.FromString(payload)
+        self._signed_kinds.append(command.kind)
+        effect = self._effects.get(command.kind)
+        if effect is None:
+            raise UnknownCommand(command.kind, self._lease_commands.index)
+        if self._auth.enabled:
+            authorize(self._auth, self._lessor, command)
+        return effect(command.payload)
+
+    def _logged_by_etcd(self, payload: bytes) -> bytes | Job[Body]:
+        """A lease gets no grant index: members that found it in etcd's database know none."""
+        index, self._lease_commands.index = self._lease_commands.index, 0
+        try:
+            return self._authorized(authorize_as_etcd, payload)
+        finally:
+            self._lease_commands.index = index
+
+    def log_authors(self) -> None:
+        """To be called when the whole entry is applied."""
+        payload, before, revision = self._authors, self._revision_before, self._keyspace.revision
+        if not payload or revision == before:
+            return
+        filling = self._write_buffer.filling
+        if payload[AT_MS_BYTES] == AUTHORS_COUNTS_TAG:
+            payload = self._count_revisions(payload)
+        elif filling.named_to == before and filling.authors[-1] == payload:
+            filling.named_to = revision  # the same client goes on
+            return
+        if self.level < AUTHORS_LEVEL:
+            self.record_level(AUTHORS_LEVEL)
+        for memtable in self._write_buffer.numbered(filling.number):
+            memtable.add_authors(before, revision, payload)
+
+    def _count_revisions(self, payload: bytes) -> bytes:
+        """Replaces the number of commands that each author sent by the number of revisions that these made."""
+        authors, at, before = Authors.FromString(payload), 0, self._revision_before
+        counts: list[int] = []
+        for count in authors.counts:
+            after = before
+            for outcome in self._outcomes[at : at + count]:
+                if isinstance(outcome, tuple):
+                    after = outcome[0]
+            counts.append(after - before)
+            before, at = after, at + count
+        authors.counts[:] = counts
+        return authors.SerializeToString()
+
+    def succeed_etcd(self) -> None:
+        """Called before the first command of the cluster that took etcd's place. Makes equal what members know only if
+        they followed etcd's log from early on."""
+        self._auth_commands.forget_changes()
+        self.record_level(NEEDS_LEVEL[Kind.LOGGED_BY_ETCD])
+
+    # Alarms
+
+    def _alarms_changed(self) -> None:
+        """Replaces effects while an alarm is on, so that commands need not check for alarms otherwise. Alarms are part
+        of the state, so every member refuses the same commands."""
+        raised = {alarm.alarm for alarm in self._alarms}
+        self._space.alarmed = AlarmType.NOSPACE in raised
+        self._effects.update(self._effects_without_alarms)
+        if AlarmType.NOSPACE in raised:
+            self._effects |= {
+                Kind.PUT: partial(_refuse, errors.NoSpace),
+                Kind.LEASE_GRANT: partial(_refuse, errors.NoSpace),
+                Kind.TXN: self._key_commands.txn_without_space,
+                Kind.ANNOUNCE: self._lease_commands.announce_without_space,
+            }
+        self.is_cut_over = AlarmType.CUTOVER in raised
+        if levels := [ALARM_LEVELS[alarm] for alarm in raised if alarm in ALARM_LEVELS]:
+            self.record_level(max(levels))
+            self._effects |= dict.fromkeys(CHANGING, partial(_refuse, errors.ReadOnly))
+        if AlarmType.CORRUPT in raised:
+            self._effects |= dict.fromkeys(CHANGING, partial(_refuse, errors.Corrupt))
+
+    def _alarm(self, payload: bytes) -> bytes:
+        """Member 0 means all members, and type NONE all types. An activation of NONE does nothing."""
+        request = AlarmRequest.FromString(payload)
+        matching = [
+            each
+            for each in self._alarms
+            if request.memberID in (0, each.memberID) and request.alarm in (AlarmType.NONE, each.alarm)
+        ]
+        operations = self._write_buffer.filling.operations
+        if request.action == AlarmRequest.ACTIVATE:
+            if request.alarm == AlarmType.NONE:
+                return b""
+            alarm = AlarmMember(memberID=request.memberID, alarm=request.alarm)
+            if alarm not in self._alarms:
+                self._alarms.append(alarm)
+                self._alarms.sort(key=lambda each: (each.alarm, each.memberID))
+                operations[ALARMS, ALARM.pack(alarm.alarm, alarm.memberID)] = b""
+            matching = [alarm]
+            self._alarms_changed()
+        elif request.action == AlarmRequest.DEACTIVATE:
+            for each in matching:
+                self._alarms.remove(each)
+                operations[ALARMS, ALARM.pack(each.alarm, each.memberID)] = None
+            self._alarms_changed()
+        return AlarmResponse(alarms=matching).SerializeToString()
+
+
+def _refuse(error: type[errors.StoreError], payload: bytes) -> bytes:
+    raise error

@@ -1,0 +1,162 @@
+"""The compares of transactions.
+
+Other writes wait while a transaction is applied. So the member that is asked compares a long range before it proposes,
+and marks in the Compare how far it was true, and at which revision (ComparedRange in internal.proto). When it is
+applied, all members look only at the keys that have changed since. The result is the same with and without a mark.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable
+from itertools import repeat
+from operator import attrgetter
+from typing import Any, Final
+
+from kvstore.member.state.encoding.key_ranges import KeyRange, key_range
+from kvstore.member.state.encoding.records import bound, key_of
+from kvstore.member.state.mvcc import ranges
+from kvstore.member.state.mvcc.keyspace import Keyspace
+from kvstore.member.state.mvcc.read_view import ReadView
+from kvstore.member.state.storage.write_buffer import Latest
+from kvstore.pb.etcdserverpb_pb2 import Compare
+from kvstore.pb.internal_pb2 import ComparedRange
+from kvstore.pb.mvccpb_pb2 import KeyValue
+from kvstore.shared.scheduler import Job
+
+_VERSION, _CREATE, _MOD, _VALUE = 0, 1, 2, 3
+"""Compare's targets. They are slow as attributes of protobuf's class."""
+
+
+def all_true(keyspace: Keyspace, compares: Iterable[Compare], now: int, *, marks: bool = False) -> Job[bool]:
+    """Whether all compares are true at a revision. With `marks`, records in each long range how far it was true."""
+    with ReadView(keyspace, now) as view:
+        for compare in compares:
+            if compare.range_end:
+                holds = yield from _is_true_in_range(keyspace, view, compare, marks)
+            else:
+                holds = _is_true_of(compare, view.get(compare.key))
+            if not holds:
+                return False
+            if keyspace.budget.should_yield():
+                yield
+    return True
+
+
+def _number_of(latest: Latest | None, target: int) -> int:
+    """The version, create revision, mod revision or lease, as the target says; 0 for a missing key."""
+    if latest is None or not latest.version:
+        return 0
+    if target == _MOD:
+        return int.from_bytes(latest.record[:8], "big")
+    if target == _VERSION:
+        return latest.version
+    return latest.create_revision if target == _CREATE else latest.lease
+
+
+def is_plain_true(latest: Latest | None, target: int, result: int, wanted: int | bytes) -> bool:
+    """Whether a compare of plain_compare() is true of the newest version of its key."""
+    if target != _VALUE:
+        return _holds(result, _number_of(latest, target), wanted)
+    return latest is not None and latest.version > 0 and _holds(result, ranges.value_of(latest), wanted)
+
+
+_FIELDS: Final[dict[int, str]] = {
+    Compare.VERSION: "version",
+    Compare.CREATE: "create_revision",
+    Compare.MOD: "mod_revision",
+    Compare.VALUE: "value",
+    Compare.LEASE: "lease",
+}
+"""The field of KeyValue and of Compare, by target."""
+
+
+def _is_true_in_range(keyspace: Keyspace, view: ReadView, compare: Compare, marks: bool) -> Job[bool]:
+    """Whether the compare is true for every key of a range. An empty range is treated like a missing key."""
+    start, end = key_range(compare.key, compare.range_end)
+    known = ComparedRange.FromString(compare.SerializeToString())
+    unchecked: bytes | None = start
+    is_long = 0 < known.revision <= view.revision
+    if is_long:
+        unchecked = known.rest or None
+        if not (
+            yield from _is_still_true(keyspace, view, compare, (start, unchecked or end), known.revision)
+        ):
+            return False
+    field_of, holds, wanted = _comparison(compare)
+    for page in view.pages(unchecked, end) if unchecked is not None else ():
+        if not all(map(holds, map(field_of, page.pairs()), repeat(wanted))):
+            break
+        unchecked = page.next_key
+        if page.has_more:
+            is_long = True
+            yield
+    if marks and is_long:
+        compare.DiscardUnknownFields()
+        compare.MergeFromString(
+            ComparedRange(revision=view.revision, rest=unchecked or b"").SerializeToString()
+        )
+    if unchecked is not None or _is_true_of(compare, None):
+        return unchecked is None
+    for page in view.pages(start, end, 1, bulk=True):
+        if page.count:
+            return True
+        if page.has_more:
+            yield
+    return False
+
+
+def _is_still_true(
+    keyspace: Keyspace, view: ReadView, compare: Compare, keys: KeyRange, since: int
+) -> Job[bool]:
+    """Whether the compare is true of the existing keys that were put after the revision `since`."""
+    start, end = keys
+    for records, has_more in keyspace.changes(bound(since), view.revision):
+        for key in map(key_of, records):
+            kv = view.get(key) if start <= key and (end is None or key < end) else None
+            if kv is not None and not _is_true_of(compare, kv):
+                return False
+            if keyspace.budget.should_yield():
+                yield
+        if has_more:
+            yield
+    return True
+
+
+def _comparison(compare: Compare) -> tuple[Callable[[KeyValue], Any], Callable[[Any, Any], bool], Any]:
+    """(field, operator, operand): the compare is true of a pair if operator(field(pair), operand) is. As in etcd, a
+    target_union that is missing or belongs to another target counts as zero, and an unknown target counts as zero on
+    both sides."""
+    holds = _OPERATORS.get(compare.result, _always)
+    name = _FIELDS.get(compare.target)
+    if name is None:
+        return lambda kv: 0, holds, 0
+    return attrgetter(name), holds, getattr(compare, name)
+
+
+def _is_true_of(compare: Compare, kv: KeyValue | None) -> bool:
+    """Whether the compare is true of a pair. As in etcd, a missing key counts as all zeroes, except that every compare
+    of its value is false, even NOT_EQUAL."""
+    if kv is None and compare.target == Compare.VALUE:
+        return False
+    field_of, holds, wanted = _comparison(compare)
+    return holds(field_of(kv or _MISSING), wanted)
+
+
+def _holds(result: int, actual: Any, wanted: Any) -> bool:
+    """The result of a compare for two values of one type."""
+    return _OPERATORS.get(result, _always)(actual, wanted)
+
+
+def _always(actual: Any, wanted: Any) -> bool:
+    """As in etcd, an unknown result is always true."""
+    return True
+
+
+_OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
+    Compare.EQUAL: operator.eq,
+    Compare.GREATER: operator.gt,
+    Compare.LESS: operator.lt,
+    Compare.NOT_EQUAL: operator.ne,
+}
+_MISSING: Final = KeyValue()

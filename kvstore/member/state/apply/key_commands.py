@@ -1,0 +1,189 @@
+"""Applies the commands on keys: put, delete, transaction and compaction. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvstore import errors
+from kvstore.member.commands import (
+    Kind,
+)
+from kvstore.member.state.apply import checks, txn
+from kvstore.member.state.apply.deletions import Deletions, selected_by
+from kvstore.member.state.apply.txn import LateDelete, LateReply
+from kvstore.member.state.encoding.protobuf import field, plain_put
+from kvstore.member.state.encoding.records import KV_AT, LEASE_KEYS
+from kvstore.member.state.lessor import Lessor
+from kvstore.member.state.mvcc import ranges
+from kvstore.member.state.mvcc.compaction import Compaction
+from kvstore.member.state.mvcc.keyspace import Deleted, Keyspace
+from kvstore.member.state.mvcc.versions import lease_of
+from kvstore.member.state.storage.tables import attachment
+from kvstore.member.state.storage.write_buffer import Latest, WriteBuffer
+from kvstore.pb.etcdserverpb_pb2 import (
+    CompactionRequest,
+    DeleteRangeRequest,
+    PutRequest,
+    TxnRequest,
+)
+from kvstore.shared.scheduler import Job
+
+Body = bytes | LateReply
+"""Of a reply, without its header."""
+_PREV_KV: Final = b"\x12"  # the tag of PutResponse.prev_kv
+
+
+class KeyCommands:
+    """Writes keys for all commands, and keeps their leases and quotas up to date."""
+
+    def __init__(
+        self,
+        keyspace: Keyspace,
+        write_buffer: WriteBuffer,
+        lessor: Lessor,
+        deletions: Deletions,
+        compaction: Compaction,
+    ) -> None:
+        self.keyspace = keyspace
+        self.deletions = deletions
+        self._meter = keyspace.meter
+        self._write_buffer = write_buffer
+        self._lessor = lessor
+        self._compaction = compaction
+
+    def effects(self) -> dict[int, Callable[[bytes], bytes | Job[bytes | txn.LateReply]]]:
+        return {
+            Kind.PUT: self._put,
+            Kind.DELETE_RANGE: self._delete_range,
+            Kind.TXN: self._txn,
+            Kind.COMPACT: self._compact,
+        }
+
+    def _put(self, payload: bytes) -> bytes:
+        plain = plain_put(payload)
+        if plain is not None:
+            key, value, lease = plain
+            if lease and not self._lessor.exists(lease):
+                raise errors.LeaseNotFound
+            before = self.keyspace.current(key)
+            quotas = self.keyspace.quotas
+            if quotas is not None:
+                quotas.admit_put(key, len(value), before)
+            self.write_pair(key, value, lease, before)
+            return b""
+        request = PutRequest.FromString(payload)
+        lease = request.lease
+        if lease and not self._lessor.exists(lease):
+            raise errors.LeaseNotFound
+        if request.ignore_value or request.ignore_lease:
+            before = self.keyspace.current(request.key)
+            if before is None or not before.version:
+                raise errors.KeyNotFound
+        quotas = self.keyspace.quotas
+        if quotas is not None and not request.ignore_value:
+            quotas.admit_put(request.key, len(request.value), self.keyspace.current(request.key))
+        return self.write_put(request)
+
+    def write_put(self, request: PutRequest) -> bytes:
+        """Writes the pair. The caller has checked that the lease exists, and the key for ignore_value and
+        ignore_lease."""
+        before = self.keyspace.current(request.key)
+        value, lease = request.value, request.lease
+        if request.ignore_value:
+            value = ranges.value_of(before)
+        if request.ignore_lease and before is not None:
+            lease = before.lease
+        self.write_pair(request.key, value, lease, before)
+        if request.prev_kv and before is not None and before.version:
+            return field(_PREV_KV, before.record[KV_AT:])
+        return b""
+
+    def write_pair(self, key: bytes, value: bytes, lease: int, before: Latest | None) -> None:
+        """before: keyspace.current(key). The caller has checked that the lease exists."""
+        meter = self._meter
+        meter.puts += 1
+        meter.put_bytes += len(key) + len(value)
+        self.keyspace.put(key, value, lease, before)
+        old_lease = 0 if before is None else before.lease
+        if lease != old_lease:
+            self._move_to_lease(key, old_lease, lease)
+
+    def lease_exists(self, lease_id: int) -> bool:
+        return self._lessor.exists(lease_id)
+
+    def _delete_range(self, payload: bytes) -> bytes | Job[bytes | txn.LateReply]:
+        request = DeleteRangeRequest.FromString(payload)
+        if request.range_end:
+            return self._answer_range_delete(request)
+        return self.write_delete(request.key, request.prev_kv)
+
+    def _answer_range_delete(self, request: DeleteRangeRequest) -> Job[Body]:
+        body = yield from self.write_range_delete(request)
+        if isinstance(body, bytes):
+            return body
+        reply = LateReply()
+        reply.parts.append(LateDelete(body, is_operation=False))
+        return reply
+
+    def write_delete(self, key: bytes, prev_kv: bool) -> bytes:
+        """Deletes a single key."""
+        self._meter.deletes += 1
+        before = self.keyspace.current(key)
+        if before is None or not before.version:
+            return b""
+        self.keyspace.delete([key], [before.record])
+        if before.lease:
+            self._move_to_lease(key, before.lease, 0)
+        return txn.delete_response(1, [before.record[KV_AT:]] if prev_kv else ())
+
+    def write_range_delete(self, request: DeleteRangeRequest) -> Job[bytes | Deleted]:
+        """Returns the body of the reply, or what was deleted if the reply has the values of many keys."""
+        self._meter.deletes += 1
+        selection = selected_by(request)
+        keys, records, rest = self.keyspace.existing(selection.start, selection.end)
+        if rest is not None:
+            deleted = yield from self.deletions.apply(selection)
+            if deleted is None:
+                return b""
+            return deleted if request.prev_kv else txn.delete_response(deleted.size)
+        self.keyspace.budget.charge(self.keyspace.budget.items // 8)  # it may have visited deleted keys
+        self.keyspace.delete(keys, records)
+        for key, lease in zip(keys, map(lease_of, records)):
+            if lease:
+                self._move_to_lease(key, lease, 0)
+        previous = [record[KV_AT:] for record in records] if request.prev_kv else []
+        return txn.delete_response(len(keys), previous)
+
+    def _move_to_lease(self, key: bytes, old_lease: int, lease: int) -> None:
+        """Detaches the key from its old lease and attaches it to another one. 0 stands for no lease."""
+        operations = self._write_buffer.filling.operations
+        if old_lease:
+            self._lessor.detach(old_lease, key)
+            operations[LEASE_KEYS, attachment(old_lease, key)[0]] = None
+        if lease:
+            self._lessor.attach(lease, key)
+            place, content = attachment(lease, key)
+            operations[LEASE_KEYS, place] = content
+
+    def _txn(self, payload: bytes) -> bytes | Job[bytes | txn.LateReply]:
+        self._meter.txns += 1
+        return txn.run(self, payload)
+
+    def _compact(self, payload: bytes) -> bytes:
+        """Moves the compaction point. As compactions are log entries, all members' reads and transactions see them at
+        the same point in history (etcd 18667)."""
+        revision, keyspace = CompactionRequest.FromString(payload).revision, self.keyspace
+        if revision <= keyspace.compact_revision:
+            raise errors.Compacted(keyspace.compact_revision)
+        if revision > keyspace.revision:
+            raise errors.FutureRevision
+        keyspace.compact_revision = revision
+        self._compaction.set_target(revision)
+        return b""
+
+    def txn_without_space(self, payload: bytes) -> bytes | Job[bytes | txn.LateReply]:
+        """The effect of a transaction while the alarm NOSPACE is on: only those that put nothing are run."""
+        if checks.put_cost(TxnRequest.FromString(payload)):
+            raise errors.NoSpace
+        return self._txn(payload)

@@ -1,0 +1,172 @@
+"""Applies the commands on leases, and those that announce instances: each has a lease that a stream keeps alive.
+
+As in apply.py a command either raises a StoreError before it changes anything, or takes effect completely.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from kvstore import errors
+from kvstore.member.commands import Kind
+from kvstore.member.state.apply.deletions import Selection
+from kvstore.member.state.encoding.records import LEASE_KEYS, LEASES, SHORT_MAX, place_of_name
+from kvstore.member.state.lessor import Lease, Lessor
+from kvstore.member.state.mvcc import ranges
+from kvstore.member.state.storage.tables import lease_place
+from kvstore.member.state.storage.write_buffer import WriteBuffer
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, LeaseCheckpoint, LeaseExpire, LeaseRecord
+from kvstore.pb.readiness_pb2 import AnnounceResponse
+from kvstore.shared.scheduler import Job
+
+if TYPE_CHECKING:
+    from kvstore.member.state.apply.key_commands import KeyCommands
+
+
+class LeaseCommands:
+    def __init__(self, keys: KeyCommands, lessor: Lessor, write_buffer: WriteBuffer) -> None:
+        self.index = 0
+        """The log index of the entry that is being applied."""
+        self.term = 0
+        """The term of that entry."""
+        self._keys = keys
+        self._keyspace = keys.keyspace
+        self._meter = keys.keyspace.meter
+        self._lessor = lessor
+        self._write_buffer = write_buffer
+        self._record = LeaseRecord()
+
+    def effects(self) -> dict[int, Callable[[bytes], bytes | Job[bytes]]]:
+        return {
+            Kind.LEASE_GRANT: self._grant,
+            Kind.LEASE_REVOKE: self._revoke,
+            Kind.LEASE_EXPIRE: self._expire,
+            Kind.LEASE_CHECKPOINT: self._checkpoint,
+            Kind.ANNOUNCE: self._announce,
+            Kind.ANNOUNCE_END: self._announce_end,
+        }
+
+    def _grant(self, payload: bytes) -> bytes:
+        request = pb.LeaseGrantRequest.FromString(payload)
+        lease = self._lessor.grant(request.ID, request.TTL * 1000)
+        lease.grant_index = self.index
+        self._meter.leases_granted += 1
+        self._meter.lease_ttl_s.observe(request.TTL)
+        self._store_lease(lease)
+        return pb.LeaseGrantResponse(ID=lease.id, TTL=request.TTL).SerializeToString()
+
+    def _store_lease(self, lease: Lease) -> None:
+        record = self._record  # one for all, because creating it costs more than encoding it
+        record.ID = lease.id
+        record.ttl_ms = lease.ttl_ms
+        record.session = lease.session
+        record.grace_ms = lease.grace_ms
+        record.remaining_ms = lease.remaining_ms
+        record.grant_index = lease.grant_index
+        self._write_buffer.filling.operations[LEASES, lease_place(lease.id)] = record.SerializeToString()
+
+    def _revoke(self, payload: bytes) -> Job[bytes]:
+        return self._end_lease(pb.LeaseRevokeRequest.FromString(payload).ID)
+
+    def _expire(self, payload: bytes) -> Job[bytes]:
+        """Revokes expired leases, the keys of each in one revision, as in etcd. Does nothing if the proposing leader's
+        term has ended: its successor gave all leases more time."""
+        request = LeaseExpire.FromString(payload)
+        if request.term == self.term:
+            sessions = request.sessions or [0] * len(request.IDs)
+            grants = request.grant_indexes or [0] * len(request.IDs)
+            expired = zip(request.IDs, sessions, grants, strict=True)
+            for lease_id, session, grant in expired:
+                lease = self._lessor.get(lease_id)
+                if lease is not None and lease.session == session and grant in (0, lease.grant_index):
+                    yield from self._end_lease(lease_id)
+                    self._keyspace.end()  # the next lease gets a revision of its own
+                if self._keyspace.budget.should_yield():
+                    yield
+        return b""
+
+    def _checkpoint(self, payload: bytes) -> bytes:
+        """Records the remaining time of leases. Ignored if the proposing leader's term has ended: it may have promised
+        more since."""
+        request = LeaseCheckpoint.FromString(payload)
+        if request.term != self.term:
+            raise errors.NotLeader
+        checkpoints = zip(request.IDs, request.remaining_ms, request.grant_indexes, strict=True)
+        for lease_id, remaining_ms, grant_index in checkpoints:
+            lease = self._lessor.get(lease_id)
+            if lease is not None and lease.grant_index == grant_index and not lease.session:
+                lease.remaining_ms = remaining_ms
+                self._store_lease(lease)
+        return b""
+
+    def _end_lease(self, lease_id: int, reply: bytes = b"") -> Job[bytes]:
+        """Deletes the keys of the lease, removes it, and returns `reply`. Raises LeaseNotFound."""
+        lease = self._lessor.get(lease_id)
+        if lease is None:
+            raise errors.LeaseNotFound
+        place = lease_place(lease_id)
+        keys = sorted(lease.keys) if len(lease.keys) <= self._keyspace.budget.items else []
+        records = self._keyspace.newest(keys) if keys else []
+        if len(records) < len(lease.keys):
+            yield from self._keys.deletions.apply(Selection(lease=lease_id))
+        elif keys:
+            self._keyspace.delete(keys, records)
+            attached = [(LEASE_KEYS, place_of_name(place, key, SHORT_MAX)) for key in keys]
+            self._write_buffer.filling.operations.update(dict.fromkeys(attached))
+        self._write_buffer.filling.operations[LEASES, place] = None
+        self._lessor.revoke(lease_id)
+        self._meter.leases_revoked += 1
+        return reply
+
+    # Instances
+
+    def _announce(self, payload: bytes) -> bytes | Job[bytes]:
+        """Creates the instance's lease and key in one revision, or gives an existing lease to the new stream. Writes no
+        revision if the same instance returns within its grace period: routers need not hear of it."""
+        request, lessor = Announce.FromString(payload), self._lessor
+        before = self._keyspace.current(request.key)
+        old_lease_id = before.lease if before is not None else 0
+        old_lease = lessor.get(old_lease_id) if old_lease_id != request.lease_id else None
+        if old_lease is not None and old_lease.session and not old_lease.grace_ms and not request.take_over:
+            raise errors.InstanceTaken  # the stream of another process holds it
+        lease = lessor.get(request.lease_id)
+        if lease is not None and (not lease.session or not self._belongs_to(lease, request)):
+            raise errors.LeaseExists  # it is a client's own, or another instance's
+        if self._keyspace.quotas is not None:
+            self._keyspace.quotas.admit_put(request.key, len(request.value), before)
+        if lease is None:
+            lease = lessor.grant(request.lease_id, request.ttl_ms)
+            self._meter.leases_granted += 1
+            self._meter.lease_ttl_s.observe(request.ttl_ms / 1000)
+        lease.ttl_ms = request.ttl_ms
+        self._store_lease(lessor.claim(lease.id, request.session))
+        has_key = before is not None and before.version and old_lease_id == lease.id
+        if not has_key or ranges.value_of(before) != request.value:
+            self._keys.write_put(pb.PutRequest(key=request.key, value=request.value, lease=lease.id))
+        reply = AnnounceResponse(lease_id=lease.id, ttl_ms=lease.ttl_ms).SerializeToString()
+        if old_lease is not None and old_lease.session:
+            return self._end_lease(old_lease.id, reply)  # deletes the other keys attached to it as well
+        return reply
+
+    def _belongs_to(self, lease: Lease, request: Announce) -> bool:
+        """Whether the lease is that of the announced instance. It may have other keys, but no other instance."""
+        return not lease.keys or request.key in lease.keys or lease.session == request.session
+
+    def _announce_end(self, payload: bytes) -> bytes | Job[bytes]:
+        """Ignored unless the ended stream still holds the lease."""
+        request = AnnounceEnd.FromString(payload)
+        lease = self._lessor.get(request.lease_id)
+        if lease is None or lease.session != request.session:
+            return b""
+        if not request.grace_ms:
+            return self._end_lease(lease.id)
+        self._store_lease(self._lessor.begin_grace(lease.id, request.grace_ms))
+        return b""
+
+    def announce_without_space(self, payload: bytes) -> bytes | Job[bytes]:
+        """The effect of an announcement while the alarm NOSPACE is on: only known instances are accepted."""
+        if self._lessor.get(Announce.FromString(payload).lease_id) is None:
+            raise errors.NoSpace
+        return self._announce(payload)

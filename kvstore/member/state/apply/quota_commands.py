@@ -1,0 +1,116 @@
+"""Applies the commands that set and remove quotas. Pure.
+
+The member that is asked for a new quota counts the existing keys, and then proposes it. At the same log entry all
+members add what has changed since. Changing a quota's limits does not count again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvstore import errors
+from kvstore.member.commands import Kind
+from kvstore.member.state.encoding.key_ranges import prefix_range
+from kvstore.member.state.encoding.records import QUOTAS, bound, key_of
+from kvstore.member.state.mvcc.keyspace import Keyspace
+from kvstore.member.state.mvcc.quotas import PREFIX_BYTES_MAX, QUOTAS_MAX, Quota, Quotas, pair_size
+from kvstore.member.state.mvcc.read_view import ReadView
+from kvstore.member.state.storage.write_buffer import WriteBuffer
+from kvstore.pb.internal_pb2 import QuotaCount
+from kvstore.pb.quota_pb2 import (
+    QuotaRemoveRequest,
+    QuotaRemoveResponse,
+    QuotaSetRequest,
+    QuotaSetResponse,
+)
+from kvstore.shared.scheduler import Job
+
+
+class QuotaCommands:
+    def __init__(self, quotas: Quotas, keyspace: Keyspace, write_buffer: WriteBuffer) -> None:
+        self._quotas = quotas
+        self._keyspace = keyspace
+        self._write_buffer = write_buffer
+
+    def effects(self) -> dict[int, Callable[[bytes], bytes | Job[bytes]]]:
+        return {Kind.QUOTA_SET: self._set, Kind.QUOTA_REMOVE: self._remove}
+
+    def _set(self, payload: bytes) -> bytes | Job[bytes]:
+        request, quotas = QuotaSetRequest.FromString(payload), self._quotas
+        check_prefix(request.prefix)
+        known = quotas.get(request.prefix)
+        quota = known or Quota(request.prefix)
+        limits = [
+            getattr(request, name) if request.HasField(name) else getattr(quota, name)
+            for name in ("bytes_max", "keys_max", "qps_max")
+        ]
+        if not any(limits):
+            raise errors.InvalidQuota("a quota limits bytes, keys or qps; removing it lifts it altogether")
+        if known is None:
+            if len(quotas) >= QUOTAS_MAX:
+                raise errors.InvalidQuota(f"there are {QUOTAS_MAX} quotas already")
+            return self._count_and_set(quota, limits, QuotaCount.FromString(payload))
+        return self._set_limits(quota, limits)
+
+    def _count_and_set(self, quota: Quota, limits: list[int], counted: QuotaCount) -> Job[bytes]:
+        keyspace, prefix = self._keyspace, quota.prefix
+        if counted.revision and counted.revision >= keyspace.compact_revision:
+            yield from _add_changes(keyspace, prefix, counted)
+        else:  # proposed by an earlier version, or long ago
+            counted = yield from count(keyspace, prefix)
+        quota.used_keys, quota.used_bytes = counted.keys, counted.bytes
+        return self._set_limits(quota, limits)
+
+    def _set_limits(self, quota: Quota, limits: list[int]) -> bytes:
+        quotas = self._quotas
+        quota.bytes_max, quota.keys_max, quota.qps_max = limits
+        quotas.put_in(quota)
+        self._keyspace.quotas = quotas
+        return QuotaSetResponse(quota=quota.message()).SerializeToString()
+
+    def _remove(self, payload: bytes) -> bytes:
+        quota = self._quotas.get(QuotaRemoveRequest.FromString(payload).prefix)
+        if quota is None:
+            raise errors.QuotaNotFound
+        self._quotas.take_out(quota)
+        self._write_buffer.filling.operations[QUOTAS, quota.prefix] = None
+        if not self._quotas:
+            self._keyspace.quotas = None
+        return QuotaRemoveResponse(quota=quota.message()).SerializeToString()
+
+
+def check_prefix(prefix: bytes) -> None:
+    """Raises InvalidQuota."""
+    if not prefix:
+        raise errors.InvalidQuota(
+            "a quota is on a prefix of at least one byte; --quota-backend-bytes is on all"
+        )
+    if len(prefix) > PREFIX_BYTES_MAX:
+        raise errors.InvalidQuota(f"a quota's prefix has at most {PREFIX_BYTES_MAX} bytes, not {len(prefix)}")
+
+
+def count(keyspace: Keyspace, prefix: bytes) -> Job[QuotaCount]:
+    """Visits each key under a prefix."""
+    counted = QuotaCount(revision=keyspace.revision)
+    with ReadView(keyspace, keyspace.revision) as view:
+        for page in view.pages(*prefix_range(prefix)):
+            counted.keys += page.count
+            counted.bytes += sum(map(pair_size, page.encoded_pairs))
+            if page.has_more:
+                yield
+    return counted
+
+
+def _add_changes(keyspace: Keyspace, prefix: bytes, counted: QuotaCount) -> Job[None]:
+    """Brings what was counted at an earlier revision up to date."""
+    changed: dict[bytes, None] = {}
+    revision = counted.revision
+    for records, _ in keyspace.changes(bound(revision), keyspace.revision):
+        changed |= dict.fromkeys(key for key in map(key_of, records) if key.startswith(prefix))
+        yield
+    for key in changed:
+        before, after = keyspace.get(key, revision), keyspace.get(key)
+        counted.keys += (after is not None) - (before is not None)
+        counted.bytes += pair_size(after) - pair_size(before)
+        if keyspace.budget.should_yield():
+            yield

@@ -1,0 +1,1 @@
+"""Users, roles and permissions, and the checks of requests against them."""

@@ -1,0 +1,123 @@
+"""Users, roles, permissions, and whether authentication is on: the replicated part of authentication. Pure.
+
+Every change increases the auth revision. An identity was proven, by password or token, at some auth revision. It stays
+valid until that user is created again or gets another password, or until authentication is turned off. No token expires
+because of a change of another user.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from kvstore.member.state.encoding.key_ranges import KeyRange, KeyRanges, key_range
+from kvstore.member.state.encoding.records import AUTH, place_of_name
+from kvstore.member.state.storage.tables import Tables
+from kvstore.pb.authpb_pb2 import Permission, Role
+from kvstore.pb.internal_pb2 import UserRecord
+
+ROOT: Final = "root"
+"""Name of the user that must exist, and of the role that permits everything."""
+STATE_KEY: Final = b"state"
+STATE: Final = struct.Struct(">BQQ")  # enabled, revision, ended_revision
+_USER, _ROLE = b"u", b"r"
+_SHORT_MAX = 480
+
+
+class Identity(NamedTuple):
+    """A user, and the auth revision at which the identity was proven."""
+
+    user: str
+    revision: int
+
+
+class Access:
+    """The permissions of one user, from all roles together."""
+
+    __slots__ = ("is_root", "reads", "roles", "user", "writes")
+
+    def __init__(self, user: str, names: Iterable[str], roles: dict[str, Role]) -> None:
+        self.user = user
+        self.roles = frozenset(names)
+        self.is_root = ROOT in self.roles
+        reads: list[KeyRange] = []
+        writes: list[KeyRange] = []
+        for name in sorted(name for name in self.roles if name in roles):
+            for permission in roles[name].keyPermission:
+                keys = key_range(permission.key, permission.range_end)
+                if permission.permType in (Permission.READ, Permission.READWRITE):
+                    reads.append(keys)
+                if permission.permType in (Permission.WRITE, Permission.READWRITE):
+                    writes.append(keys)
+        self.reads = KeyRanges(reads)
+        self.writes = KeyRanges(writes)
+
+    def may_read(self, key: bytes, range_end: bytes = b"") -> bool:
+        return self.is_root or self.reads.cover(*key_range(key, range_end))
+
+    def may_write(self, key: bytes, range_end: bytes = b"") -> bool:
+        return self.is_root or self.writes.cover(*key_range(key, range_end))
+
+
+class AuthStore:
+    def __init__(self) -> None:
+        self.enabled = False
+        self.revision = 1
+        self.ended_revision = 0
+        """Identities proven before this revision are invalid."""
+        self.users: dict[str, UserRecord] = {}
+        self.roles: dict[str, Role] = {}
+        self.tokens: dict[str, Identity] = {}
+        """Simple tokens, granted through the log. In memory only. Their expiry is not replicated
+        (kvstore/member/api/tokens.py)."""
+        self.changed = False
+        """Set by every change, for those who cache decisions. They reset it."""
+        self._accesses: dict[str, Access] = {}
+
+    def load(self, store: Tables) -> None:
+        """Reads the stored state, at start and after a snapshot was installed."""
+        found = store.get(AUTH, STATE_KEY)
+        enabled, self.revision, self.ended_revision = (0, 1, 0) if found is None else STATE.unpack(found)
+        self.users.clear()
+        self.roles.clear()
+        for place, value in store.table(AUTH):
+            if place.startswith(_USER):
+                record = UserRecord.FromString(value)
+                self.users[record.user.name.decode()] = record
+            elif place.startswith(_ROLE):
+                role = Role.FromString(value)
+                self.roles[role.name.decode()] = role
+        self.enabled = bool(enabled)
+        self.forget_accesses()
+
+    def access(self, user: str) -> Access | None:
+        """The user's permissions; None if there is no such user."""
+        access = self._accesses.get(user)
+        if access is None:
+            record = self.users.get(user)
+            if record is None:
+                return None
+            access = self._accesses[user] = Access(user, record.user.roles, self.roles)
+        return access
+
+    def forget_accesses(self) -> None:
+        self._accesses.clear()
+        self.changed = True
+
+    def holds(self, identity: Identity) -> bool:
+        """Whether the identity is still valid."""
+        record = self.users.get(identity.user)
+        return (
+            record is not None
+            and record.changed_revision <= identity.revision
+            and self.ended_revision <= identity.revision
+        )
+
+
+def user_place(name: str) -> bytes:
+    return place_of_name(_USER, name.encode(), _SHORT_MAX)
+
+
+def role_place(name: str) -> bytes:
+    return place_of_name(_ROLE, name.encode(), _SHORT_MAX)

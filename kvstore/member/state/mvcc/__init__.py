@@ -1,0 +1,1 @@
+"""The multi-version key space: writes, reads at a revision, quotas and compaction."""

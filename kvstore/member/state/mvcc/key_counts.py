@@ -1,0 +1,145 @@
+"""Counts the keys in a range without visiting each: every page of a listing includes the total count.
+
+The key space is divided by fence keys into segments. The count of a segment is either known or not. count() visits keys
+only in segments that are unknown or partly covered, and adds fences so that the next count need not. Writes update
+known counts. learn() only visits keys, a limited number at a time: after it has gone through a range, count() is fast.
+Only ranges that are counted take memory. Nothing is stored, so a restart clears everything. Pure.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right, insort
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import Final
+
+from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT
+from kvstore.pb.mvccpb_pb2 import KeyValue
+
+SEGMENT_KEYS: Final = 128
+FENCES_MAX: Final = 1 << 16
+PAST_COUNTS_MAX: Final = 4
+
+Look = Callable[[bytes, bytes | None], Iterable[tuple[bytes, bool]]]
+"""All keys in the range, including those that do not exist at the counted revision, and whether each does."""
+
+
+class KeyCounts:
+    def __init__(self, segment_keys: int = SEGMENT_KEYS, fences_max: int = FENCES_MAX) -> None:
+        self._segment_keys = segment_keys
+        self._fences_max = fences_max
+        self._fences: list[bytes] = [b""]  # segment i starts at fence i and ends at the next one
+        self._counts: dict[bytes, int] = {}  # known counts, by the fence where the segment starts
+
+    def added(self, key: bytes) -> None:
+        fence = self._fences[bisect_right(self._fences, key) - 1]
+        if fence in self._counts:
+            self._counts[fence] += 1
+
+    def removed(self, keys: list[bytes]) -> None:
+        """keys: in order."""
+        fences, at = self._fences, 0
+        while at < len(keys):
+            following = bisect_right(fences, keys[at])
+            end = bisect_left(keys, fences[following], at) if following < len(fences) else len(keys)
+            if fences[following - 1] in self._counts:
+                self._counts[fences[following - 1]] -= end - at
+            at = end
+
+    def copy(self) -> KeyCounts:
+        made = KeyCounts(self._segment_keys, self._fences_max)
+        made._fences, made._counts = self._fences.copy(), self._counts.copy()
+        return made
+
+    def learn(self, start: bytes, end: bytes | None, look: Look, keys_max: int) -> bytes | None:
+        """Visits the next keys_max keys outside of known segments. Returns where to continue, None at the end."""
+        at, left = start, keys_max
+        number = bisect_right(self._fences, at) - 1
+        while left > 0:
+            following = self._fences[number + 1] if number + 1 < len(self._fences) else None
+            upto = following if end is None or (following is not None and following < end) else end
+            if self._fences[number] in self._counts:
+                number += 1
+            else:
+                visited = list(islice(look(at, upto), left + 1))
+                if len(visited) > left:
+                    upto = visited.pop()[0]
+                left -= len(visited)
+                if len(visited) > 2 * self._segment_keys:  # even if few of them exist
+                    self._count_unknown(at, upto, (key for key, is_there in visited if is_there), -1)
+                number = bisect_right(self._fences, upto) - 1 if upto is not None else 0
+            if upto is None or upto == end:
+                return None
+            at = upto
+        return at
+
+    def count(self, start: bytes, end: bytes | None, look: Look) -> int:
+        if end is not None and start >= end:
+            return 0
+        if len(self._fences) > self._fences_max:
+            self._fences, self._counts = [b""], {}
+        total, at = 0, start
+        while True:
+            number = bisect_right(self._fences, at) - 1
+            fence = self._fences[number]
+            following = self._fences[number + 1] if number + 1 < len(self._fences) else None
+            known = self._counts.get(fence) if at == fence else None
+            if known is not None and (end is None or (following is not None and following <= end)):
+                total += known
+                upto = following
+            else:
+                upto = following if end is None or (following is not None and following < end) else end
+                keys = (key for key, exists in look(at, upto) if exists)
+                total += self._count_unknown(at, upto, keys, 2 * self._segment_keys)
+            if upto is None or upto == end:
+                return total
+            at = upto
+
+    def _count_unknown(self, start: bytes, end: bytes | None, keys: Iterable[bytes], known_above: int) -> int:
+        """Counts the keys from start to end within one unknown segment. If there are more than known_above, they become
+        known segments. Fewer are quickly counted again."""
+        fences, count = [start], 0
+        for key in keys:
+            if count and count % self._segment_keys == 0:
+                fences.append(key)
+            count += 1
+        if count <= known_above:
+            return count
+        outer = self._fences[bisect_right(self._fences, start) - 1]
+        self._counts.pop(outer, None)  # the parts on both sides are unknown
+        if start != outer:
+            insort(self._fences, start)
+        for fence in fences[1:]:
+            insort(self._fences, fence)
+        if end is not None and self._fences[bisect_right(self._fences, end) - 1] != end:
+            insort(self._fences, end)
+        for fence in fences:
+            self._counts[fence] = self._segment_keys
+        self._counts[fences[-1]] = count - (len(fences) - 1) * self._segment_keys
+        return count
+
+
+class PastCounts:
+    """Caches the counts of a few past revisions, because all pages of a listing use the revision of the first."""
+
+    def __init__(self) -> None:
+        self._by_revision: OrderedDict[int, KeyCounts] = OrderedDict()
+
+    def get(self, revision: int) -> KeyCounts | None:
+        if revision in self._by_revision:
+            self._by_revision.move_to_end(revision)
+        return self._by_revision.get(revision)
+
+    def derive(self, revision: int, current: KeyCounts, later: list[bytes]) -> KeyCounts:
+        """Caches a copy of the current counts with the records after a revision undone."""
+        counts = self._by_revision[revision] = current.copy()
+        if len(self._by_revision) > PAST_COUNTS_MAX:
+            self._by_revision.popitem(last=False)
+        for record in reversed(later):
+            kv = KeyValue.FromString(record[KV_AT:])
+            if record[FLAGS_AT]:
+                counts.added(kv.key)
+            elif kv.version == 1:
+                counts.removed([kv.key])
+        return counts

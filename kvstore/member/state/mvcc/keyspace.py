@@ -1,0 +1,364 @@
+"""The key space: the versions of all keys, the current revision, and reads at any revision that is not compacted. Pure.
+
+Committed versions are read through a Reader, newer ones are in the WriteBuffer. Invariants:
+  1. `revision` never decreases. It grows by one for each command that changed something, and never otherwise. The
+     changes of one command share a revision and have sub-revisions in their order.
+  2. A key has at most one version per revision (kvstore/member/state/apply/checks.py refuses requests that would create
+     two).
+  3. compact_revision <= revision. Revisions below compact_revision cannot be read.
+  4. Which revisions can be asked for depends on these two only, never on the progress of physical compaction, which
+     differs between members. A ReadView pins its revision, which then outlasts a compaction.
+  5. While a command is suspended, reads see nothing of its changes: they are above `revision`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import accumulate, islice
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from kvstore import errors
+from kvstore.member.state.encoding.key_ranges import Bounds, KeyRange
+from kvstore.member.state.encoding.records import (
+    ANCHOR_AT,
+    DEPTH_AND_FLAGS,
+    FLAGS_AT,
+    KV_AT,
+    NO_REVISION,
+    PREVIOUS_AT,
+    REVISION,
+    TOMBSTONE,
+    Buffer,
+    bound,
+    version_at,
+)
+from kvstore.member.state.meters import StateMeter
+from kvstore.member.state.mvcc.key_counts import KeyCounts, PastCounts
+from kvstore.member.state.mvcc.quotas import Quotas, size_of
+from kvstore.member.state.mvcc.versions import VersionEncoder, decoded
+from kvstore.member.state.storage.reader import Reader
+from kvstore.member.state.storage.tombstones import Tombstones, links_after, tombstones_of
+from kvstore.member.state.storage.write_buffer import Latest, WriteBuffer
+from kvstore.shared.scheduler import Scheduler, blocking_scheduler
+
+# Called with revision, key, KeyValue bytes, those of the previous version (None for a creation), and whether it is a
+# delete.
+Listener = Callable[[int, bytes, bytes, bytes | None, bool], None]
+SAMPLED_KEYS: Final = 4
+_pack: Final = REVISION.pack
+_NEVER: Final = 3 * NO_REVISION + DEPTH_AND_FLAGS[0][TOMBSTONE]
+
+
+class Deleted(NamedTuple):
+    """Where the tombstones of a large deletion are in the history, and a range that has all their keys."""
+
+    revision: int
+    first: int  # sub-revision
+    size: int
+    keys: KeyRange
+
+
+class Keyspace:
+    """The multi-version key space: writes versions, and reads single keys and the history.
+
+    Ranges are read through a ReadView (read_view.py)."""
+
+    def __init__(
+        self,
+        store: Reader,
+        write_buffer: WriteBuffer,
+        *,
+        revision: int,
+        compact_revision: int,
+        key_count: int = 0,
+        meter: StateMeter | None = None,
+        scheduler: Scheduler | None = None,
+    ) -> None:
+        self.store = store
+        self.write_buffer = write_buffer
+        self.revision = revision
+        self.compact_revision = compact_revision
+        self.committed_revision = revision  # up to which the store has everything
+        self.key_count = key_count  # number of existing keys
+        self.meter = meter or StateMeter()
+        self.scheduler = scheduler or blocking_scheduler()
+        self.budget = self.scheduler.budget
+        self.listener: Listener | None = None
+        self.on_write: Callable[[bytes], None] | None = None
+        """Called with each key that put() and delete() write."""
+        self.quotas: Quotas | None = None  # None without quotas
+        self.pins: dict[int, int] = {}
+        """The number of open ReadViews at each revision."""
+        self._encoder = VersionEncoder()
+        self._counts: KeyCounts | None = None  # created by the first count
+        self._past_counts = PastCounts()
+        self._sub = 0  # sub-revision of the current command's next change
+        self._hides = False  # a suspended command has changed something
+
+    # Writing: any number of put() and delete(), then end()
+
+    def put(self, key: bytes, value: bytes, lease: int, before: Latest | None) -> None:
+        """before: current(key), which the caller has looked up anyway."""
+        if self.quotas is not None:
+            self.quotas.put(key, len(value), before)
+        main, sub = self.revision + 1, self._sub
+        self._sub = sub + 1
+        latest = self._encoder.next_version(main, sub, key, value, lease, before)
+        if latest.version == 1:
+            self.key_count += 1
+            if self._counts is not None:
+                self._counts.added(key)
+        self.write_buffer.filling.add(key, latest)
+        if self.on_write is not None:
+            self.on_write(key)
+        if self.listener is not None:
+            previous = before.record[KV_AT:] if before is not None and before.version else None
+            self.listener(main, key, latest.record[KV_AT:], previous, False)
+
+    def delete(self, keys: list[bytes], records: Sequence[bytes]) -> None:
+        """Writes a tombstone for each key. keys: in order. records: the newest of each, which are no tombstones."""
+        main = self.revision + 1
+        tombstones = tombstones_of(keys, [links_after(old) for old in records], main, self._sub)
+        self.write_buffer.filling.add_tombstones(keys, tombstones)
+        self._removed(keys, lambda start, stop: sum(map(size_of, records[start:stop])))
+        self.budget.charge(len(keys))
+        if self.on_write is not None:
+            for key in keys:
+                self.on_write(key)
+        if self.listener is not None:
+            for key, old, tombstone in zip(keys, records, tombstones, strict=True):
+                self.listener(main, key, tombstone[KV_AT:], old[KV_AT:], True)
+
+    def delete_many(self, tombstones: Tombstones) -> Deleted:
+        """As delete(), without a step for each key. So it calls neither on_write nor the listener."""
+        tombstones.place(self.revision + 1, self._sub)
+        self.write_buffer.add(tombstones)
+        for block in tombstones.blocks:
+            self._removed(block.keys, block.size_of)
+        return Deleted(tombstones.revision, tombstones.first, tombstones.count, tombstones.key_range)
+
+    def _removed(self, keys: list[bytes], size_between: Callable[[int, int], int]) -> None:
+        self._sub += len(keys)
+        self.key_count -= len(keys)
+        if self._counts is not None:
+            self._counts.removed(keys)
+        if self.quotas is not None:
+            self.quotas.delete(keys, size_between)
+
+    @property
+    def changing(self) -> bool:
+        """Whether the current command has changed something. Its reads are then at revision + 1."""
+        return self._sub > 0
+
+    @property
+    def read_revision(self) -> int:
+        return self.revision + 1 if self._sub and not self._hides else self.revision
+
+    def suspend(self) -> None:
+        """Others may read until resume(), and see the state before the current command."""
+        self._hides = self._sub > 0
+
+    def resume(self) -> None:
+        self._hides = False
+
+    def end(self) -> int:
+        """Ends a command and returns the revision after it."""
+        if self._sub:
+            self.revision += 1
+            self._sub = 0
+        return self.revision
+
+    # Reading
+
+    @property
+    def removable_revision(self) -> int:
+        """Superseded versions may be removed up to here."""
+        return min(self.committed_revision, *self.pins) if self.pins else self.committed_revision
+
+    def newest(self, keys: list[bytes]) -> list[bytes]:
+        """The newest records of keys that exist. Only of the first ones if they are large."""
+        found = self.write_buffer.latest_of(keys)
+        if self.store.has_large_values():
+            # Not a generator expression, which mypyc would turn into a list.
+            each = map(lambda key: found.get(key) or self.store.latest_of([key])[key], keys)  # noqa: C417
+            records = take(each, len(keys), self.budget.bytes_max)[0]
+        else:
+            found |= self.store.latest_of([key for key in keys if key not in found])
+            records = [found[key] for key in keys]
+        self.budget.bytes_left -= sum(map(len, records))
+        return records
+
+    def estimated_bytes(self, keys: Collection[bytes]) -> int:
+        """Of their stored records, from a sample. 0 if they are few, or no values are large."""
+        if len(keys) <= SAMPLED_KEYS or not self.store.has_large_values():
+            return 0
+        return sum(map(self.store.size_of, islice(keys, SAMPLED_KEYS))) * len(keys) // SAMPLED_KEYS
+
+    def current(self, key: bytes) -> Latest | None:
+        """The newest version, which may be a tombstone (version 0)."""
+        found = self.write_buffer.latest(key)
+        if found is not None:
+            return found
+        record = self.store.latest(key)
+        if record is None:
+            return None
+        self.budget.bytes_left -= len(record)
+        return decoded(record)
+
+    def get(self, key: bytes, revision: int | None = None) -> Buffer | None:
+        """The KeyValue bytes of a key at a revision (None: newest). None if it does not exist."""
+        if self._hides and revision is None:
+            revision = self.revision
+        found = self.write_buffer.latest(key)
+        record: Buffer | None = self.store.latest(key) if found is None else found.record
+        if record is not None and revision is not None:
+            record = version_at(record, bound(revision), self.version)
+        if record is None or record[FLAGS_AT]:
+            return None
+        self.budget.bytes_left -= len(record)
+        return record[KV_AT:]
+
+    def as_of(self, record: Buffer, highest: bytes) -> Buffer:
+        """The version at or below a position, from the key's newest record; a tombstone if there was none."""
+        if bytes(record[:12]) <= highest:
+            return record
+        return version_at(record, highest, self.version) or _NEVER
+
+    def counts_at(self, revision: int) -> KeyCounts:
+        """Returns the key counts of a revision. Those of a recent one are derived from the current counts."""
+        if self._counts is None:
+            self._counts = KeyCounts()
+        if self.is_newest(revision):
+            return self._counts
+        cached = self._past_counts.get(revision)
+        if cached is not None:
+            return cached
+        later, is_cut = take(self.history(revision + 1), self.budget.bulk_items, 2 * self.budget.bytes_max)
+        return self._past_counts.derive(
+            revision, KeyCounts() if is_cut else self._counts, [] if is_cut else later
+        )
+
+    def is_newest(self, revision: int) -> bool:
+        """Whether nothing newer than this revision has been written, not even by a suspended command."""
+        return revision >= self.revision + (self._sub > 0)
+
+    def check_readable(self, revision: int) -> None:
+        """Raises FutureRevision or Compacted if the revision cannot be read."""
+        if revision > self.read_revision:
+            raise errors.FutureRevision
+        if revision < self.compact_revision:
+            raise errors.Compacted(self.compact_revision)
+
+    def existing(self, start: bytes, end: bytes | None) -> tuple[list[bytes], list[bytes], bytes | None]:
+        """Visits one step's worth of keys. Returns those that exist, their newest records, and the key at which to
+        continue, which is None at the end."""
+        keys: list[bytes] = []
+        records: list[bytes] = []
+        size = 0
+        for visited, (key, record) in enumerate(self.newest_in(start, end)):
+            if visited == self.budget.items or size >= self.budget.bytes_max:
+                return keys, records, key
+            if not record[FLAGS_AT]:
+                keys.append(key)
+                records.append(bytes(record))
+                size += len(record)
+        return keys, records, None
+
+    def has_more_than(self, bounds: Bounds, start: bytes, end: bytes | None) -> bool:
+        """Whether a range has more to visit. Deleted keys count until they are compacted."""
+        newest = self.newest_in(start, end, to_count=True)
+        sizes = accumulate(map(len, map(itemgetter(1), islice(newest, bounds.keys_max))))
+        return any(size > bounds.bytes_max for size in sizes) or next(newest, None) is not None
+
+    def version(self, position: bytes) -> bytes | None:
+        """The record at a position; None if it has been removed."""
+        if int.from_bytes(position[:8], "big") > self.committed_revision:
+            return self.write_buffer.version(position)
+        return self.store.version(position)
+
+    def history(self, revision: int, sub: int = 0) -> Iterator[bytes]:
+        """All records from a revision and sub-revision on, in order. May include versions that compaction will remove,
+        and the changes of a suspended command."""
+        position = _pack(revision, sub)
+        if revision <= self.committed_revision:
+            for own, rest in self.store.history(position):
+                yield b"".join((own, rest))
+        yield from self.write_buffer.history(position)
+
+    def changes(self, after: bytes, now: int) -> Iterator[tuple[list[bytes], bool]]:
+        """The records after a position, up to a pinned revision: one step's worth at a time, and whether
+        more may follow. Others may write in between."""
+        highest, has_more = bound(now), True
+        while has_more:
+            following = (int.from_bytes(after, "big") + 1).to_bytes(REVISION.size, "big")
+            records, has_more = take(
+                self.history(*REVISION.unpack(following)), self.budget.items, self.budget.bytes_max
+            )
+            while records and records[-1][:12] > highest:
+                records.pop()
+                has_more = False
+            yield records, has_more
+            if has_more:
+                after = records[-1][:12]
+
+    def tombstones(self, deleted: Deleted) -> Iterator[bytes]:
+        """Their records. The revision before must be pinned. Others may write in between."""
+        end = deleted.first + deleted.size
+        for sub in range(deleted.first, end, self.budget.items):
+            yield from list(islice(self.history(deleted.revision, sub), min(self.budget.items, end - sub)))
+
+    def replaced_by(self, tombstone: bytes) -> bytes:
+        """KeyValue bytes of the version before one of tombstones()."""
+        found = self.version(tombstone[PREVIOUS_AT:ANCHOR_AT])
+        assert found is not None, "a version that is pinned has been removed"
+        return found[KV_AT:]
+
+    def before(self, record: bytes) -> bytes | None:
+        """KeyValue bytes of the version that `record` replaced (etcd's prev_kv). None for a creation, or if the
+        revision before is compacted."""
+        position = record[PREVIOUS_AT:ANCHOR_AT]
+        if position == NO_REVISION or int.from_bytes(record[:8], "big") <= self.compact_revision:
+            return None
+        found = self.version(position)
+        return None if found is None or found[FLAGS_AT] else found[KV_AT:]
+
+    def newest_in(
+        self, start: bytes, end: bytes | None, *, to_count: bool = False
+    ) -> Iterator[tuple[bytes, Buffer]]:
+        """(key, newest record) in order, including tombstones, merged from the write buffer and the store."""
+        upper = self.write_buffer.items(start, end)
+        above = next(upper, None)
+        stored = self.store.keys(start, end, to_count=to_count)
+        return stored if above is None else _merged(above, upper, stored)
+
+
+def take(records: Iterable[bytes], count_max: int, bytes_max: int) -> tuple[list[bytes], bool]:
+    """The first ones, up to the one that reaches a limit, and whether one does."""
+    found: list[bytes] = []
+    for record in records:
+        found.append(record)
+        bytes_max -= len(record)
+        if bytes_max <= 0 or len(found) >= count_max:
+            return found, True
+    return found, False
+
+
+def _merged(
+    above: tuple[bytes, Buffer] | None,
+    upper: Iterator[tuple[bytes, Buffer]],
+    stored: Iterator[tuple[bytes, Buffer]],
+) -> Iterator[tuple[bytes, Buffer]]:
+    """above: the first of the write buffer; upper: the rest of it."""
+    for key, record in stored:
+        while above is not None and above[0] < key:
+            yield above
+            above = next(upper, None)
+        if above is not None and above[0] == key:
+            yield above
+            above = next(upper, None)
+        else:
+            yield key, record
+    if above is not None:
+        yield above
+        yield from upper

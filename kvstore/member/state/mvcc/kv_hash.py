@@ -1,0 +1,84 @@
+"""HashKV: a checksum of all versions, equal on all members with the same revision and compaction point.
+
+It covers the versions, not how they are stored, and none that physical compaction may have removed. A million versions
+take a second, so they are read a slice at a time. Pure.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from dataclasses import dataclass
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from kvstore import errors
+from kvstore.member.state.encoding.records import FLAGS_AT, bound, main_of
+from kvstore.member.state.mvcc.keyspace import Keyspace
+from kvstore.member.state.mvcc.read_view import ReadView
+from kvstore.member.state.storage.reader import fast_crc32
+from kvstore.shared.scheduler import Job
+
+KEPT_MAX: Final = 10
+
+
+class KvHash(NamedTuple):
+    """CRC-32 of every version in (compact_revision, revision]."""
+
+    value: int
+    compact_revision: int
+    revision: int
+
+
+@dataclass(slots=True)
+class Begun:
+    """A hash up to a compaction point, as far as the versions were visited. last: the position of the last one."""
+
+    compact_revision: int
+    revision: int
+    end: bytes
+    last: bytes
+    value: int = 0
+
+
+class CompactedHashes:
+    """The hashes up to the last compaction points, made of the versions that each compaction visits and removes. So
+    HashKV returns the same before and after a compaction to its revision, as in etcd. In memory only."""
+
+    def __init__(self) -> None:
+        self._begun: list[Begun] = []
+
+    def compacted(self, since: int, to: int) -> None:
+        """since: the compaction point before."""
+        self._begun = [*self._begun[1 - KEPT_MAX :], Begun(since, to, bound(to), bound(since))]
+
+    def visited(self, versions: list[tuple[bytes, bytes]]) -> None:
+        """Called with the versions up to the last compaction point, in order; with some of them again. Each is its
+        position, and its record without that."""
+        for each in self._begun:
+            first, end = (bisect_right(versions, at, key=itemgetter(0)) for at in (each.last, each.end))
+            new = versions[first:end]
+            if new:
+                hashed = b"".join([part for own, rest in new for part in (own, rest[FLAGS_AT - 12 :])])
+                each.value, each.last = fast_crc32()(hashed, each.value), new[-1][0]
+
+    def get(self, revision: int) -> Begun | None:
+        return next((each for each in self._begun if each.revision == revision), None)
+
+
+def hash_versions(keyspace: Keyspace, revision: int = 0, begun: Begun | None = None) -> Job[KvHash]:
+    """revision 0 or less: the current one. begun: goes on with this hash. Raises FutureRevision, Compacted."""
+    revision = max(0, revision)
+    if revision > keyspace.revision:
+        raise errors.FutureRevision
+    if begun is None and revision and revision < keyspace.compact_revision:
+        raise errors.Compacted(keyspace.compact_revision)
+    revision = revision or keyspace.revision
+    compact_revision = keyspace.compact_revision if begun is None else begun.compact_revision
+    last, value = (bound(compact_revision), 0) if begun is None else (begun.last, begun.value)
+    with ReadView(keyspace, main_of(last) - (begun is not None)):
+        for records, has_more in keyspace.changes(last, revision):
+            hashed = [part for record in records for part in (record[:12], record[FLAGS_AT:])]
+            value = fast_crc32()(b"".join(hashed), value)
+            if has_more:
+                yield
+        return KvHash(value, compact_revision, revision)

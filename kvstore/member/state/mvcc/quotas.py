@@ -1,0 +1,262 @@
+"""Quotas on key prefixes: their limits and their current use. Pure.
+
+Use is the number of existing keys and the bytes of their names and values, without superseded versions. The key space
+reports every write (mvcc.py), so use is exact at every log index. It is stored with the applied index. Prefixes may be
+nested: a key counts for every quota whose prefix it begins with.
+
+Commands call admit_*() before they write. Growth beyond a limit is refused. Writes that do not grow are always
+allowed, even if the prefix is above its limit. Requests per second are limited elsewhere, because that needs a clock
+(kvstore/member/api/rates.py).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore import errors
+from kvstore.member.state.encoding.key_ranges import key_range, prefix_range
+from kvstore.member.state.encoding.records import KV_AT, QUOTAS, Buffer
+from kvstore.member.state.storage.write_buffer import Latest
+from kvstore.pb.internal_pb2 import QuotaRecord
+from kvstore.pb.mvccpb_pb2 import KeyValue
+from kvstore.pb.quota_pb2 import PrefixQuota
+
+if TYPE_CHECKING:
+    from kvstore.member.state.mvcc.keyspace import Keyspace
+    from kvstore.member.state.storage.tables import Tables
+    from kvstore.shared.scheduler import Job
+
+PREFIX_BYTES_MAX: Final = 500
+"""Just below LMDB's limit. Keys themselves may be longer."""
+QUOTAS_MAX: Final = 10_000
+LIMITS: Final = ("bytes", "keys", "qps")
+
+
+@dataclass(slots=True, eq=False)
+class Quota:
+    """Limits of 0 mean none. refused: refusals by limit on this member since it started, including replayed log
+    entries."""
+
+    prefix: bytes
+    bytes_max: int = 0
+    keys_max: int = 0
+    qps_max: int = 0
+    used_bytes: int = 0
+    used_keys: int = 0
+    outer: Quota | None = None  # the quota with the longest other prefix that this one begins with
+    refused: dict[str, int] = field(default_factory=lambda: dict.fromkeys(LIMITS, 0))
+
+    def exceeded(self, keys: int, size: int) -> tuple[str, str] | None:
+        """(limit, message) if this many more keys and bytes exceed a limit, else None."""
+        if keys > 0 and self.keys_max and self.used_keys + keys > self.keys_max:
+            return "keys", self._reason("keys", self.keys_max, self.used_keys, keys)
+        if size > 0 and self.bytes_max and self.used_bytes + size > self.bytes_max:
+            return "bytes", self._reason("bytes", self.bytes_max, self.used_bytes, size)
+        return None
+
+    def _reason(self, unit: str, limit: int, used: int, more: int) -> str:
+        return f"quota on {shown(self.prefix)} exceeded: {limit} {unit} allowed, {used} in use, {more} more asked for"
+
+    def record(self) -> QuotaRecord:
+        return QuotaRecord(
+            prefix=self.prefix,
+            bytes_max=self.bytes_max,
+            keys_max=self.keys_max,
+            qps_max=self.qps_max,
+            used_bytes=self.used_bytes,
+            used_keys=self.used_keys,
+        )
+
+    def message(self) -> PrefixQuota:
+        return PrefixQuota.FromString(self.record().SerializeToString())  # both messages have the same fields
+
+
+class Quotas:
+    def __init__(self) -> None:
+        self.rated = 0
+        """The number of quotas that limit requests per second."""
+        self._by_prefix: dict[bytes, Quota] = {}
+        self._order: list[bytes] = []
+        self._changed: dict[bytes, None] = {}  # prefixes of the quotas changed since the last flush
+
+    def load(self, store: Tables) -> None:
+        """Reads the stored quotas, at start and after a snapshot was installed."""
+        self._by_prefix.clear()
+        self._changed.clear()
+        for prefix, value in store.table(QUOTAS):
+            record = QuotaRecord.FromString(value)
+            self._by_prefix[prefix] = Quota(
+                prefix,
+                record.bytes_max,
+                record.keys_max,
+                record.qps_max,
+                record.used_bytes,
+                record.used_keys,
+            )
+        self._arrange()
+
+    def __len__(self) -> int:
+        return len(self._order)
+
+    def get(self, prefix: bytes) -> Quota | None:
+        return self._by_prefix.get(prefix)
+
+    def all(self) -> list[Quota]:
+        """All quotas, ordered by prefix."""
+        return [self._by_prefix[prefix] for prefix in self._order]
+
+    def innermost(self, key: bytes) -> Quota | None:
+        """The quota with the longest prefix that the key begins with. Follow `outer` for the others.
+
+        It is enough to look at the last prefix at or before the key and its outer ones, because every string between a
+        prefix of the key and the key begins with that prefix too."""
+        at = bisect_right(self._order, key)
+        quota = self._by_prefix[self._order[at - 1]] if at else None
+        while quota is not None and not key.startswith(quota.prefix):
+            quota = quota.outer
+        return quota
+
+    # Changes of quotas
+
+    def put_in(self, quota: Quota) -> None:
+        self._by_prefix[quota.prefix] = quota
+        self._changed[quota.prefix] = None
+        self._arrange()
+
+    def take_out(self, quota: Quota) -> None:
+        del self._by_prefix[quota.prefix]
+        self._changed.pop(quota.prefix, None)
+        self._arrange()
+
+    def _arrange(self) -> None:
+        self._order = sorted(self._by_prefix)
+        self.rated = 0
+        quota: Quota | None = None
+        for each in self.all():
+            while quota is not None and not each.prefix.startswith(quota.prefix):
+                quota = quota.outer
+            each.outer, quota = quota, each
+            self.rated += each.qps_max > 0
+
+    def take_changed(self) -> Iterator[tuple[bytes, bytes]]:
+        """(prefix, encoded record) of each quota whose limits or use changed since the last call."""
+        changed, self._changed = self._changed, {}
+        for prefix in changed:
+            yield prefix, self._by_prefix[prefix].record().SerializeToString()
+
+    # Called by the key space
+
+    def put(self, key: bytes, value_size: int, before: Latest | None) -> None:
+        quota = self.innermost(key)
+        if quota is not None:
+            self._count(quota, *growth(key, value_size, before))
+
+    def delete(self, keys: list[bytes], size_between: Callable[[int, int], int]) -> None:
+        """keys: in order. size_between(start, stop): what keys[start:stop] use. Counts together all those that are
+        under the same quotas."""
+        at = 0
+        while at < len(keys):
+            quota, following = self.innermost(keys[at]), bisect_right(self._order, keys[at])
+            end = bisect_left(keys, self._order[following], at) if following < len(self._order) else len(keys)
+            if quota is not None:
+                beyond = prefix_range(quota.prefix)[1]
+                end = end if beyond is None else bisect_left(keys, beyond, at, end)
+                self._count(quota, at - end, -size_between(at, end))
+            at = end
+
+    def _count(self, quota: Quota | None, keys: int, size: int) -> None:
+        if not keys and not size:
+            return
+        while quota is not None:
+            quota.used_keys += keys
+            quota.used_bytes += size
+            self._changed[quota.prefix] = None
+            quota = quota.outer
+
+    # Called by commands before they write
+
+    def admit_put(self, key: bytes, value_size: int, before: Latest | None) -> None:
+        """Raises PrefixQuotaExceeded."""
+        quota = self.innermost(key)
+        if quota is None:
+            return
+        keys, size = growth(key, value_size, before)
+        while quota is not None:
+            _refuse(quota, quota.exceeded(keys, size))
+            quota = quota.outer
+
+    def admit_txn(self, keyspace: Keyspace, steps: Sequence[tuple[str, Any]]) -> Job[None]:
+        """steps: (name, request) of each operation. Only the result of the transaction counts, so it may free space
+        for its own puts. No two operations write the same key, except deletes (checks.py). Raises
+        PrefixQuotaExceeded."""
+        grown: dict[bytes, tuple[int, int]] = {}
+        for kind, put in steps:
+            if kind == "request_put" and not put.ignore_value and self.innermost(put.key):
+                self._grow(grown, put.key, *growth(put.key, len(put.value), keyspace.current(put.key)))
+                if keyspace.budget.should_yield():
+                    yield
+        if not any(self._by_prefix[prefix].exceeded(*grown[prefix]) for prefix in grown):
+            return
+        for keys, records in _doomed(keyspace, steps):
+            for key, record in zip(keys, records, strict=True):
+                self._grow(grown, key, -1, -size_of(record))
+            yield
+        for prefix in sorted(grown):  # so that all members report the same
+            quota = self._by_prefix[prefix]
+            _refuse(quota, quota.exceeded(*grown[prefix]))
+
+    def _grow(self, grown: dict[bytes, tuple[int, int]], key: bytes, keys: int, size: int) -> None:
+        """Adds a write to the (keys, bytes) by which each quota grows."""
+        quota = self.innermost(key)
+        while quota is not None:
+            before = grown.get(quota.prefix, (0, 0))
+            grown[quota.prefix] = before[0] + keys, before[1] + size
+            quota = quota.outer
+
+
+def _doomed(
+    keyspace: Keyspace, steps: Iterable[tuple[str, Any]]
+) -> Iterator[tuple[list[bytes], list[bytes]]]:
+    """The keys that the steps delete, each once, and their newest records; some at a time."""
+    deleted = [key_range(step.key, step.range_end) for kind, step in steps if kind == "request_delete_range"]
+    visited_to = b""
+    for start, end in sorted(deleted, key=lambda each: each[0]):
+        at: bytes | None = max(start, visited_to)
+        while at is not None and (end is None or at < end):
+            keys, records, at = keyspace.existing(at, end)
+            yield keys, records
+        if end is None:
+            return
+        visited_to = max(visited_to, end)
+
+
+def _refuse(quota: Quota, problem: tuple[str, str] | None) -> None:
+    if problem is not None:
+        limit, reason = problem
+        quota.refused[limit] += 1
+        raise errors.PrefixQuotaExceeded(reason)
+
+
+def growth(key: bytes, value_size: int, before: Latest | None) -> tuple[int, int]:
+    """(keys, bytes) that a put adds."""
+    if before is None or not before.version:
+        return 1, len(key) + value_size
+    return 0, len(key) + value_size - size_of(before.record)
+
+
+def size_of(record: Buffer) -> int:
+    """What a version uses of a quota."""
+    return pair_size(record[KV_AT:])
+
+
+def pair_size(kv: Buffer | None) -> int:
+    """The same of an encoded KeyValue; 0 for None."""
+    pair = KeyValue.FromString(bytes(kv or b""))
+    return len(pair.key) + len(pair.value)
+
+
+def shown(prefix: bytes) -> str:
+    return '"' + prefix.decode("utf-8", "backslashreplace") + '"'

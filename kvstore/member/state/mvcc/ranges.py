@@ -1,0 +1,215 @@
+"""Answers ranges: selects, sorts and limits the pairs, and assembles the reply from stored bytes.
+
+Visible quirks of etcd are kept (server/etcdserver/txn/range.go):
+  - count includes all keys in the range, regardless of limit and revision filters;
+  - a sort target other than KEY without an order sorts ascending, but only the first limit+1 keys in key order;
+  - with a sort order or a filter all keys are read, then filtered, sorted and limited. `more` refers to the result.
+A negative revision means the newest one. In a transaction it counts as compacted, with one exception (txn.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+from kvstore.member.state.encoding.key_ranges import key_range
+from kvstore.member.state.encoding.protobuf import PAIR_HEADS, varint
+from kvstore.member.state.encoding.records import KV_AT, Buffer
+from kvstore.member.state.mvcc.keyspace import Keyspace, take
+from kvstore.member.state.mvcc.read_view import Page, ReadView
+from kvstore.member.state.storage.write_buffer import Latest
+from kvstore.pb.etcdserverpb_pb2 import RangeRequest, RangeResponse
+from kvstore.pb.mvccpb_pb2 import KeyValue
+from kvstore.shared.scheduler import Budget, Job, run_to_end
+from kvstore.shared.sorting import Sorted
+
+_MORE, _COUNT = b"\x18\x01", b"\x20"
+SORTED_PAIR_BYTES: Final = 200
+"""The memory of the Python objects around each pair that is being sorted."""
+_SORT_BY: Final[dict[int, Callable[[KeyValue], Any]]] = {
+    RangeRequest.KEY: lambda kv: kv.key,
+    RangeRequest.VERSION: lambda kv: kv.version,
+    RangeRequest.CREATE: lambda kv: kv.create_revision,
+    RangeRequest.MOD: lambda kv: kv.mod_revision,
+    RangeRequest.VALUE: lambda kv: kv.value,
+}
+
+
+def answer(keyspace: Keyspace, request: RangeRequest, now: int | None = None) -> bytes:
+    """The encoded RangeResponse without its header. now: a revision to use as the newest, which is pinned. Raises
+    Compacted, FutureRevision."""
+    if request.range_end:
+        return b"".join(run_to_end(read(keyspace, request, now)))
+    kv = keyspace.get(request.key, _revision(keyspace, request, now))
+    if kv is None:
+        return b""
+    if request.count_only or (is_filtered(request) and not _passes(request, KeyValue.FromString(bytes(kv)))):
+        return _tail(False, 1)
+    return _without_values(_only(kv)) if request.keys_only else _only(kv)
+
+
+def answer_get(keyspace: Keyspace, key: bytes) -> bytes:
+    """answer() for a request with this key and nothing else."""
+    kv = keyspace.get(key)
+    return b"" if kv is None else _only(kv)
+
+
+def _only(kv: Buffer) -> bytes:
+    """The response with one pair, and a count of 1."""
+    return b"".join((PAIR_HEADS[len(kv)], kv, b"\x20\x01"))
+
+
+Parts = list[bytes]
+"""An encoded message in parts that follow one another: to copy a large one as a whole would take long."""
+
+
+def read(keyspace: Keyspace, request: RangeRequest, now: int | None = None) -> Job[Parts]:
+    """Returns the same response as answer(), but reads a long range in several steps."""
+    if not request.range_end:
+        response = answer(keyspace, request, now)
+        keyspace.meter.response_bytes += len(response)
+        return [response]
+    start, end = key_range(request.key, request.range_end)
+    with ReadView(keyspace, _revision(keyspace, request, now)) as view:
+        if request.count_only:
+            return [_tail(False, (yield from view.count(start, end)))]
+        collector, is_cut = Collector(request, keyspace.budget), False
+        try:
+            for page in view.pages(start, end, collector.keys_max, bulk=collector.is_bulk):
+                keyspace.meter.response_bytes += collector.add(page)
+                is_cut = page.has_more
+                if is_cut and not 0 < collector.keys_max <= collector.seen:
+                    yield
+            count = (yield from view.count(start, end)) if is_cut else collector.seen
+            return (yield from collector.response(count))
+        finally:
+            if len(collector.runs) > 1:
+                keyspace.scheduler.free(list(collector.runs))
+
+
+def _revision(keyspace: Keyspace, request: RangeRequest, now: int | None) -> int:
+    """Returns the revision to read. If `now` is given, the caller has checked and pinned that revision."""
+    if request.revision <= 0:
+        return now or keyspace.read_revision
+    if now is None:
+        keyspace.check_readable(request.revision)
+    return request.revision
+
+
+class Collector:
+    """Builds the response to a range from its pages: filters, sorts and limits the pairs."""
+
+    def __init__(self, request: RangeRequest, budget: Budget) -> None:
+        self._request = request
+        self._budget = budget
+        self._is_filtered = is_filtered(request)
+        order, target, limit = request.sort_order, request.sort_target, request.limit
+        if order == RangeRequest.ASCEND and target == RangeRequest.KEY:
+            order = RangeRequest.NONE  # the order in which they are read
+        all_are_wanted = bool(order) or self._is_filtered
+        is_sorted = bool(order or target)
+        self._by = _SORT_BY[target] if is_sorted else None
+        self._chosen = Sorted(
+            budget.bulk_items, descending=order == RangeRequest.DESCEND, limit=max(0, limit)
+        )
+        self.runs = self._chosen.runs
+        self._parts: Parts = []  # of the reply, unless pairs are sorted
+        self._passed = 0
+        self._read_bytes = self._sorted_bytes = 0
+        self.seen = 0
+        self.keys_max = 0 if limit <= 0 or all_are_wanted else limit + is_sorted
+        """How many keys to read; 0: all."""
+        self.is_bulk = not (is_sorted or self._is_filtered or request.keys_only)
+
+    def add(self, page: Page) -> int:
+        """Copies the pairs of a page, and returns an estimate of the bytes of memory that this has added."""
+        self.seen += page.count
+        encoded, request, limit = b"".join(page.fields), self._request, self._request.limit
+        if self._by is None and not self._is_filtered:
+            self._passed = self.seen
+            self._parts.append(_without_values(encoded) if request.keys_only else encoded)
+            return len(self._parts[-1])
+        chosen = list(zip(page.pairs(), page.encoded_pairs, strict=True))
+        if self._is_filtered:
+            chosen = [(pair, kv) for pair, kv in chosen if _passes(request, pair)]
+        before, self._passed = self._passed, self._passed + len(chosen)
+        if self._by is not None:
+            by = self._by
+            self._chosen.add([(by(pair), bytes(kv)) for pair, kv in chosen])
+            return self._sorted_growth(len(encoded))
+        if limit <= 0 or before < limit:
+            kvs = [kv for _, kv in chosen]
+            self._parts.append(self._encoded(kvs if limit <= 0 else kvs[: limit - before]))
+            return len(self._parts[-1])
+        return 0
+
+    def _sorted_growth(self, read_bytes: int) -> int:
+        """Estimates the growth of the sorted pairs from their number and the mean size of all pairs read."""
+        self._read_bytes += read_bytes
+        copies = 2 if self._request.sort_target == RangeRequest.VALUE else 1
+        pair_bytes = SORTED_PAIR_BYTES + copies * self._read_bytes // max(1, self.seen)
+        before, self._sorted_bytes = self._sorted_bytes, pair_bytes * sum(map(len, self._chosen.runs))
+        return self._sorted_bytes - before
+
+    def _encoded(self, kvs: Iterable[Buffer]) -> bytes:
+        fields = [part for kv in kvs for part in (PAIR_HEADS[len(kv)], kv)]
+        return pairs(fields, keys_only=self._request.keys_only)
+
+    def response(self, count: int) -> Job[Parts]:
+        """The encoded response. count: the number of keys in the range."""
+        parts = self._parts
+        if self._by is not None:
+            chosen, has_more = self._chosen.items(), True
+            while has_more:
+                kvs, has_more = take(chosen, self._budget.items, self._budget.bytes_max)
+                parts.append(self._encoded(kvs))
+                if has_more:
+                    yield
+        total = self._passed if self._by is not None or self._is_filtered else count
+        parts.append(_tail(0 < self._request.limit < total, count))
+        return parts
+
+
+def pairs(fields: Sequence[Buffer], *, keys_only: bool) -> bytes:
+    """The fields of a Page, as a part of a RangeResponse."""
+    encoded = b"".join(fields)
+    return _without_values(encoded) if keys_only else encoded
+
+
+def value_of(latest: Latest | None) -> bytes:
+    """The value of a key's newest version."""
+    return KeyValue.FromString(latest.record[KV_AT:]).value if latest is not None else b""
+
+
+def is_filtered(request: RangeRequest) -> bool:
+    return bool(
+        request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
+    )
+
+
+def _tail(more: bool, count: int) -> bytes:
+    counted = _COUNT + varint(count) if count else b""
+    return _MORE + counted if more else counted
+
+
+def _passes(request: RangeRequest, pair: KeyValue) -> bool:
+    """Whether the pair passes the revision filters."""
+    low_mod, high_mod = request.min_mod_revision, request.max_mod_revision
+    low_create, high_create = request.min_create_revision, request.max_create_revision
+    return not (
+        (high_mod and pair.mod_revision > high_mod)
+        or (low_mod and pair.mod_revision < low_mod)
+        or (high_create and pair.create_revision > high_create)
+        or (low_create and pair.create_revision < low_create)
+    )
+
+
+def _without_values(encoded: bytes) -> bytes:
+    """encoded: kvs fields of a RangeResponse."""
+    response = RangeResponse.FromString(encoded)
+    for pair in response.kvs:
+        pair.ClearField("value")
+    return response.SerializeToString()

@@ -1,0 +1,177 @@
+"""Reads the key space at one revision, over any number of steps. Pure."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from kvstore.member.state.encoding.key_ranges import Bounds
+from kvstore.member.state.encoding.protobuf import PAIR_HEADS
+from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT, SHORT_MAX, Buffer, LongKeys, bound
+from kvstore.member.state.mvcc.keyspace import Keyspace
+from kvstore.pb.etcdserverpb_pb2 import RangeResponse
+from kvstore.pb.mvccpb_pb2 import KeyValue
+from kvstore.shared.scheduler import Job
+
+_SHORT_RANGE_SHARE: Final = 8
+"""Any page costs one eighth of a step, because even an empty one may have visited many deleted keys."""
+
+
+class Page:
+    """Consecutive key-value pairs, which are valid only during the step that read them.
+
+    `fields` has two items per pair, which together are a `kvs` field of a RangeResponse: the tag with the length, and
+    the encoded KeyValue. `next_key` is where the range continues, or None at its end."""
+
+    __slots__ = ("fields", "next_key")
+
+    def __init__(self, fields: list[Buffer], next_key: bytes | None) -> None:
+        self.fields = fields
+        self.next_key = next_key
+
+    @property
+    def count(self) -> int:
+        return len(self.fields) // 2
+
+    @property
+    def has_more(self) -> bool:
+        return self.next_key is not None
+
+    @property
+    def encoded_pairs(self) -> list[Buffer]:
+        return self.fields[1::2]
+
+    def pairs(self) -> Sequence[KeyValue]:
+        """Parses all pairs together, which takes half the time of parsing them one by one."""
+        return RangeResponse.FromString(b"".join(self.fields)).kvs
+
+
+class ReadView:
+    """Pins a revision until it is closed, so that neither writes nor compactions change what it reads.
+
+    with ReadView(keyspace, revision) as view:
+        for page in view.pages(start, end):
+            ...
+            if page.has_more:
+                yield
+    """
+
+    __slots__ = ("_keyspace", "_was_newest", "revision")
+
+    def __init__(self, keyspace: Keyspace, revision: int) -> None:
+        """The revision must be readable (Keyspace.check_readable), or pinned by another view."""
+        self._keyspace = keyspace
+        self._was_newest = revision == keyspace.read_revision
+        self.revision = revision
+        keyspace.pins[revision] = keyspace.pins.get(revision, 0) + 1
+
+    def close(self) -> None:
+        pins = self._keyspace.pins
+        pins[self.revision] -= 1
+        if not pins[self.revision]:
+            del pins[self.revision]
+
+    def __enter__(self) -> ReadView:
+        return self
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        self.close()
+
+    def get(self, key: bytes) -> KeyValue | None:
+        encoded = self._keyspace.get(key, self.revision)
+        return None if encoded is None else KeyValue.FromString(bytes(encoded))
+
+    def pages(self, start: bytes, end: bytes | None, limit: int = 0, *, bulk: bool = False) -> Iterator[Page]:
+        """Yields one page per step, with `limit` pairs in total unless that is 0. See page() for `bulk`."""
+        next_key: bytes | None = start
+        count = 0
+        while next_key is not None and not 0 < limit <= count:
+            page = self.page(next_key, end, limit and limit - count, bulk=bulk)
+            next_key, count = page.next_key, count + page.count
+            yield page
+
+    def page(self, start: bytes, end: bytes | None, limit: int = 0, *, bulk: bool = False) -> Page:
+        """Reads one step's worth of pairs, or `limit` if that is fewer. A `bulk` page is too large to parse."""
+        budget = self._keyspace.budget
+        bounds = Bounds(budget.bulk_items if bulk else budget.items, budget.bytes_max)
+        budget.charge(budget.items // _SHORT_RANGE_SHARE)
+        if len(start) <= SHORT_MAX:
+            with contextlib.suppress(LongKeys):
+                page = self._stored_page(start, end, limit, bounds)
+                if page is not None:
+                    return page
+        return self._merged_page(start, end, limit, bounds)
+
+    def _stored_page(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Page | None:
+        """The fast path: copies a page from LMDB and patches it. Returns None if too many keys are not flushed."""
+        keyspace, highest = self._keyspace, self._highest(self.revision)
+        unflushed_max = keyspace.budget.bulk_items // 4
+        unflushed: list[tuple[bytes, Buffer]] = list(
+            islice(keyspace.write_buffer.items(start, end), unflushed_max + 1)
+        )
+        if (
+            len(unflushed) > unflushed_max
+            or sum([len(record) for _, record in unflushed]) > bounds.bytes_max // 2
+        ):
+            keyspace.write_buffer.is_urgent = True  # so that the next reader has the fast path
+            return None
+        if highest is not None:
+            unflushed = [(key, keyspace.as_of(record, highest)) for key, record in unflushed]
+            if self.revision >= keyspace.committed_revision:
+                highest = None  # LMDB has nothing newer
+        pairs = keyspace.store.first(start, end, limit, bounds, highest, keyspace.as_of)
+        pairs.update(unflushed, min(limit or bounds.keys_max, bounds.keys_max))
+        return Page(pairs.fields, pairs.rest)
+
+    def _merged_page(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Page:
+        keyspace, highest = self._keyspace, self._highest(self.revision)
+        fields: list[Buffer] = []
+        bytes_left, newest = bounds.bytes_max, keyspace.newest_in(start, end)
+        for key, record in islice(newest, bounds.keys_max):
+            version = record if highest is None else keyspace.as_of(record, highest)
+            if not version[FLAGS_AT]:
+                kv = version[KV_AT:]
+                fields += PAIR_HEADS[len(kv)], kv
+                bytes_left -= len(kv)
+                if bytes_left <= 0 or len(fields) == 2 * limit:
+                    return Page(fields, key + b"\0")
+        following = next(newest, None)
+        return Page(fields, None if following is None else following[0])
+
+    def count(self, start: bytes, end: bytes | None) -> Job[int]:
+        """Counts the keys with start <= key < end."""
+        keyspace = self._keyspace
+        if self._was_newest:
+            # Writes keep the current counts up to date, so later listings need not visit the keys again.
+            yield from self._prepare_count(start, end, follows_writes=True)
+        if not keyspace.is_newest(self.revision):
+            yield from self._prepare_count(start, end, follows_writes=False)
+        return keyspace.counts_at(self.revision).count(start, end, partial(self._look, self.revision))
+
+    def _prepare_count(self, start: bytes, end: bytes | None, *, follows_writes: bool) -> Job[None]:
+        keyspace = self._keyspace
+        # LMDB's binding touches every page of a large value.
+        keys_max = max(1, keyspace.budget.bulk_items // (6 if keyspace.store.has_large_values() else 2))
+        next_key: bytes | None = start
+        while (
+            next_key is not None and keyspace.store.places() + keyspace.write_buffer.record_count > keys_max
+        ):
+            revision = keyspace.read_revision if follows_writes else self.revision
+            next_key = keyspace.counts_at(revision).learn(
+                next_key, end, partial(self._look, revision), keys_max
+            )
+            if next_key is not None:
+                yield
+
+    def _look(self, revision: int, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bool]]:
+        """Yields each key and whether it exists at a revision, without copying large values."""
+        keyspace, highest = self._keyspace, self._highest(revision)
+        for key, record in keyspace.newest_in(start, end, to_count=True):
+            yield key, not (record if highest is None else keyspace.as_of(record, highest))[FLAGS_AT]
+
+    def _highest(self, revision: int) -> bytes | None:
+        """Returns the last position of a revision, or None if every key's newest version is visible."""
+        return None if self._keyspace.is_newest(revision) else bound(revision)

@@ -1,0 +1,94 @@
+"""Encodes and decodes the record of one version of a key, in the format that records.py describes. Pure."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from kvstore.member.state.encoding.protobuf import varint
+from kvstore.member.state.encoding.records import (
+    ANCHOR_AT,
+    ANCHOR_EVERY,
+    DEPTH_AND_FLAGS,
+    DEPTH_AT,
+    FLAGS_AT,
+    KV_AT,
+    NO_REVISION,
+    REVISION,
+)
+from kvstore.member.state.storage.write_buffer import Latest
+from kvstore.pb.mvccpb_pb2 import KeyValue
+
+_DEPTH_MASK: Final = ANCHOR_EVERY - 1
+_pack: Final = REVISION.pack
+# Creates a named tuple without the Python call of its class: 0.12 us instead of 0.23.
+_new: Final = tuple.__new__
+_FIRST: Final = NO_REVISION + NO_REVISION + DEPTH_AND_FLAGS[0][0]
+_CONTINUED: Final = [bytes((low | 0x80,)) for low in range(0x80)]
+"""The low 7 bits of a varint as a byte that is followed by others."""
+_KEY, _CREATE_REVISION, _MOD_REVISION, _VERSION, _VALUE, _LEASE = (
+    b"\x0a",
+    b"\x10",
+    b"\x18",
+    b"\x20",
+    b"\x2a",
+    b"\x30",
+)
+"""The tags of KeyValue's fields, in the order in which protobuf writes them."""
+_LEASE_AT_END: Final = re.compile(_LEASE + rb"[\x80-\xff]*[\x00-\x7f]\Z").search
+_LEASE_BYTES_MAX: Final = 11
+_TAGS: Final = _KEY + _CREATE_REVISION + _MOD_REVISION  # the tags in Latest.head
+
+
+class VersionEncoder:
+    """Builds the record of a put from the previous version, without protobuf, because every put needs one."""
+
+    def __init__(self) -> None:
+        self._high_of, self._high = -1, b""  # cached varint bytes that 128 consecutive revisions share
+
+    def next_version(
+        self, main: int, sub: int, key: bytes, value: bytes, lease: int, before: Latest | None
+    ) -> Latest:
+        if main >> 7 != self._high_of:
+            self._high_of = main >> 7
+            self._high = varint(self._high_of)
+        mod = _CONTINUED[main & 0x7F] + self._high if main > 0x7F else varint(main)
+        if before is None:
+            links = _FIRST
+            is_new = True
+        else:
+            old, create, version, _, head = before
+            depth, own = old[DEPTH_AT], old[:12]
+            anchor = old[ANCHOR_AT:DEPTH_AT] if depth else own
+            links = own + anchor + DEPTH_AND_FLAGS[depth + 1 & _DEPTH_MASK][0]
+            is_new = not version
+        if is_new:
+            create, version = main, 1
+            head = b"".join((_KEY, varint(len(key)), key, _CREATE_REVISION, mod, _MOD_REVISION))
+        else:
+            version += 1
+        # One copy of the value, which may be large.
+        value_head = _VALUE + varint(len(value)) if value else b""
+        tail = _LEASE + varint(lease) if lease else b""
+        number = varint(version)
+        record = b"".join((_pack(main, sub), links, head, mod, _VERSION, number, value_head, value, tail))
+        return _new(Latest, (record, create, version, lease, head))
+
+
+def lease_of(record: bytes) -> int:
+    """The lease that a version is attached to, or 0. Looks first whether that field may be at the end, because parsing
+    takes three times as long."""
+    if _LEASE_AT_END(record, len(record) - _LEASE_BYTES_MAX) is None:
+        return 0
+    return KeyValue.FromString(record[KV_AT:]).lease
+
+
+def decoded(record: bytes) -> Latest:
+    if record[FLAGS_AT]:
+        return Latest(record, 0, 0, 0, b"")
+    kv = KeyValue.FromString(record[KV_AT:])
+    create, key_size = kv.create_revision, len(kv.key)
+    numbers = (key_size.bit_length() + 6) // 7 + (create.bit_length() + 6) // 7  # size of their varints
+    return Latest(
+        record, create, kv.version, kv.lease, record[KV_AT : KV_AT + len(_TAGS) + key_size + numbers]
+    )

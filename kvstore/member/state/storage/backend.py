@@ -1,0 +1,298 @@
+"""Two backends that commit frames to LMDB: in a separate process, or synchronously in this one.
+
+Both use storage_process.commit(), so they write the same bytes. submit() takes the frames of one transaction; the
+caller waits for `committed` before the next.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import queue
+import select
+import socket
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from kvstore import log
+from kvstore.member.child_process import ChildFoundCorruption, ChildProcess
+from kvstore.member.state.encoding.checksums import Damaged
+from kvstore.member.state.storage import file_checksum
+from kvstore.member.state.storage.disk_room import is_full
+from kvstore.member.state.storage.process import (
+    DAMAGED,
+    OK,
+    REPLY,
+    SIZE,
+    WORKING,
+    commit,
+    open_environment,
+    open_tables,
+    sync_directory,
+)
+from kvstore.member.state.storage.reader import Reader
+
+DATABASE: Final = "state.mdb"
+SLOW_START_MS: Final = 10_000
+CLOSE_TIMEOUT_S: Final = 60.0
+ALIVE_CHECK_S: Final = 1.0
+Committed = Callable[[int], None]
+Failed = Callable[[Exception], None]
+CallSoon = Callable[[Callable[[], None]], object]
+Encode = Callable[[], bytes]
+"""Returns a frame."""
+
+
+class StorageFailed(Exception):
+    """The storage process could not commit, or has died. Later changes are only in the write-ahead log, so the member
+    must stop, and replays the log after a restart."""
+
+
+class DatabaseDamaged(StorageFailed):
+    """What is stored is not what was written. Whatever is not damaged can still be read."""
+
+
+class Backend(Protocol):
+    reader: Reader
+
+    def submit(self, encode: Encode) -> None:
+        """Starts to encode and commit a frame. `committed(number)` is called later, by poll(), by drain() or on the
+        loop. What is encoded must not change until then."""
+
+    def poll(self) -> None:
+        """Reports finished commits. Does not block."""
+
+    def drain(self) -> None:
+        """Blocks until the submitted frame is committed, and reports it. Raises StorageFailed."""
+
+    def close(self) -> None:
+        """Closes the database, after committing the submitted frame."""
+
+
+@dataclass(frozen=True)
+class BackendOptions:
+    """in_process: commits in this process instead of the storage process. map_bytes: address space for the database.
+    sync: False for tests. inherit_fds: held open by the storage process while it lives."""
+
+    in_process: bool
+    map_bytes: int
+    sync: bool
+    inherit_fds: tuple[int, ...] = ()
+
+
+OpenBackend = Callable[..., Backend]
+"""open_backend(), or the simulator's function."""
+
+
+class SyncBackend:
+    """Commits inside submit(). For tests, the simulator and short-lived tools."""
+
+    def __init__(self, path: str, options: BackendOptions, committed: Committed) -> None:
+        self._env = open_environment(path, map_bytes=options.map_bytes, sync=options.sync)
+        self._tables = open_tables(self._env, create=True)
+        self._committed = committed
+        self.reader = Reader(self._env, self._tables)
+
+    def submit(self, encode: Encode) -> None:
+        self._committed(commit(self._env, self._tables, memoryview(encode())))
+
+    def poll(self) -> None:
+        """Nothing to do: submit() reports its commit."""
+
+    def drain(self) -> None:
+        """Nothing to do: submit() commits at once."""
+
+    def close(self) -> None:
+        self.reader.close()
+        self._env.close()
+
+
+class ProcessBackend:
+    """Commits through the storage process, with which a thread communicates.
+
+    The thread encodes each frame, because a large one takes longer than the loop may stand still, and sends it. It
+    passes the reply to the loop with call_soon. committed and failed are called on the loop's thread only.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        options: BackendOptions,
+        *,
+        call_soon: CallSoon,
+        committed: Committed,
+        failed: Failed,
+    ) -> None:
+        self._committed = committed
+        self._failed = failed
+        self._call_soon = call_soon
+        self._path = path
+        self._channel, self._process = _start(path, options)
+        try:
+            self._await_open()
+            self._env = open_environment(path, map_bytes=options.map_bytes, sync=options.sync, read_only=True)
+            self.reader = Reader(self._env, open_tables(self._env, create=False))
+        except BaseException:
+            self._channel.close()
+            self._process.stop()
+            raise
+        self._frames: queue.SimpleQueue[Encode | None] = queue.SimpleQueue()
+        self._replies: queue.SimpleQueue[int | Exception] = queue.SimpleQueue()
+        self._under_way = False
+        self._broken = False
+        self._closed = False
+        self._worker = threading.Thread(target=self._talk, name="storage", daemon=True)
+        self._worker.start()
+
+    def submit(self, encode: Encode) -> None:
+        assert not self._under_way, "a frame is under way already"
+        self._under_way = True
+        self._frames.put(encode)
+
+    def poll(self) -> None:
+        """Called in every turn. Checks empty() first, because an exception would cost more than all the rest."""
+        while not self._closed and not self._replies.empty():  # it may be called after close()
+            self._report(self._replies.get_nowait())
+
+    def drain(self) -> None:
+        if self._under_way:
+            self._report(self._replies.get())
+        if self._broken:
+            raise StorageFailed("the storage process failed")
+
+    def close(self) -> None:
+        self._closed = True
+        self._frames.put(None)
+        self._worker.join(CLOSE_TIMEOUT_S)  # until the submitted frame is committed
+        if self._worker.is_alive():
+            self._process.popen.kill()  # a hanging disk must not block the member's shutdown
+            self._worker.join()
+        self._channel.close()
+        self._process.stop(CLOSE_TIMEOUT_S)
+        self.reader.close()
+        self._env.close()
+
+    def _report(self, reply: int | Exception) -> None:
+        self._under_way = False
+        if isinstance(reply, Exception):
+            self._broken = True
+            self._failed(reply)
+        else:
+            self._committed(reply)
+
+    def _talk(self) -> None:
+        """Runs on the thread: encodes and sends a frame, and receives its reply. Regularly checks that the process is
+        alive."""
+        while True:
+            try:
+                encode = self._frames.get(timeout=ALIVE_CHECK_S)
+            except queue.Empty:
+                if self._process.popen.poll() is None:
+                    continue
+                encode = bytes  # sending an empty frame fails and reports the error
+            if encode is None:
+                return
+            try:
+                frame = encode()
+                del encode
+                # The process may have ended, as its missing reply tells.
+                with contextlib.suppress(ConnectionError):
+                    self._channel.sendall(SIZE.pack(len(frame)))
+                    self._channel.sendall(frame)
+                del frame
+                reply: int | Exception = self._reply()
+            except Exception as problem:  # whatever it is, the member must stop
+                reply = problem
+            self._replies.put(reply)
+            with contextlib.suppress(RuntimeError):  # the loop is closed; drain() still gets the reply
+                self._call_soon(self.poll)
+            if isinstance(reply, Exception):
+                return
+
+    def _await_open(self) -> None:
+        """Everything that is stored is checked first. A slow disk may take minutes for what was just copied to it."""
+        reply = select.poll()
+        reply.register(self._channel, select.POLLIN)
+        while not reply.poll(SLOW_START_MS):
+            log.warn("waiting for the disk, to open the database", database=self._path)
+        self._reply()
+
+    def _reply(self) -> int:
+        """Waits for the process's reply. Raises StorageFailed."""
+        try:
+            return _read_reply(self._channel, self._path)
+        except StorageFailed as problem:
+            if isinstance(self._process.stop(CLOSE_TIMEOUT_S), ChildFoundCorruption):
+                raise DatabaseDamaged(str(problem)) from None
+            raise
+
+
+def _start(path: str, options: BackendOptions) -> tuple[socket.socket, ChildProcess]:
+    """Starts the storage process. Raises DatabaseDamaged if the file differs from its checksum."""
+    try:
+        is_whole = file_checksum.is_unchanged(path)
+    except Damaged as problem:
+        raise DatabaseDamaged(f"{path}: {problem}") from None
+    near, far = socket.socketpair()
+    with far:
+        arguments = (
+            str(far.fileno()),
+            path,
+            str(options.map_bytes),
+            str(int(options.sync)),
+            str(int(is_whole)),
+        )
+        descriptors = (far.fileno(), *options.inherit_fds)
+        return near, ChildProcess(
+            commit.__module__, *arguments, pass_fds=descriptors, is_service=True, is_minimal=True
+        )
+
+
+def _read_reply(channel: socket.socket, path: str) -> int:
+    """path: the database's, for errors. Raises StorageFailed."""
+    status = OK
+    try:
+        while True:
+            status, number, size = REPLY.unpack(_read(channel, REPLY.size))
+            if status == OK:
+                return int(number)
+            text = _read(channel, size).decode(errors="replace")
+            if status != WORKING:
+                break
+            log.info(text, percent=int(number), database=path)
+    except (EOFError, ConnectionError):
+        text = "the storage process ended"
+    if status != DAMAGED and (full := is_full(os.path.dirname(path))):
+        text = os.strerror(full)
+    kind = DatabaseDamaged if status == DAMAGED else StorageFailed
+    raise kind(text if path in text else f"{path}: {text}")
+
+
+def _read(channel: socket.socket, size: int) -> bytes:
+    parts = b""
+    while len(parts) < size:
+        more = channel.recv(size - len(parts))
+        if not more:
+            raise EOFError
+        parts += more
+    return parts
+
+
+def open_backend(
+    directory: str,
+    options: BackendOptions,
+    *,
+    call_soon: CallSoon,
+    committed: Committed,
+    failed: Failed,
+) -> SyncBackend | ProcessBackend:
+    """Opens or creates the database in `directory`, and syncs the directory's own entry."""
+    path = os.path.join(directory, DATABASE)
+    if not options.in_process:
+        return ProcessBackend(path, options, call_soon=call_soon, committed=committed, failed=failed)
+    backend = SyncBackend(path, options, committed)
+    if options.sync:
+        sync_directory(directory)
+    return backend

@@ -1,0 +1,262 @@
+"""The log of changes: which keys each revision changed, and who did it. It outlives compactions. Pure.
+
+    commands of a batch, then Kind.AUTHORS ─► memtable: keys and authors ─► pack() ─► table `changes`, in pieces
+
+There is nothing for each put but a reference to its key. The rest is done when a memtable is stored, outside the event
+loop. What was applied and not stored yet is packed when somebody asks.
+
+Limits count from the newest change, by its time and by the bytes logged since the first. So they depend on the log's
+entries alone, never on a member's clock. Whole pieces are removed, so members may differ in what they have beyond the
+limits.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import repeat
+from typing import Final, NamedTuple
+
+from kvstore.member.commands import AT_MS_BYTES
+from kvstore.member.state.encoding.key_ranges import KeyRange
+from kvstore.member.state.encoding.records import CHANGES, REVISION, main_of
+from kvstore.member.state.storage.reader import Reader
+from kvstore.member.state.storage.write_buffer import NO_AUTHORS, MemTable, WriteBuffer
+from kvstore.pb.internal_pb2 import Author, Authors, ChangedKeys
+
+PIECE_KEYS: Final = 500
+PIECE_BYTES: Final = 256 << 10
+"""Of keys in one piece, unless it has only one."""
+CHANGE_BYTES: Final = 48
+"""Worst-case overhead per change, in bytes: unbatched writes each store their author."""
+EXCLUDED_RUN: Final = 32
+"""Consecutive excluded changes that end a piece. Fewer are stored as empty keys, which is smaller than a new piece."""
+UNKNOWN: Final = Author()
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeLogLimits:
+    """What is kept. excluded: prefixes of keys that are left out."""
+
+    retention_ms: int = 30 * 24 * 3600 * 1000
+    bytes_max: int = 256 << 20  # 0: nothing is logged
+    excluded: tuple[bytes, ...] = ()
+
+
+class Change(NamedTuple):
+    """at_ms: Unix time; 0 if the author is unknown."""
+
+    revision: int
+    sub: int  # its place among the changes of this revision
+    key: bytes
+    deleted: bool
+    at_ms: int
+    author: Author
+
+
+class ChangeLog:
+    def __init__(self, reader: Reader, write_buffer: WriteBuffer, limits: ChangeLogLimits) -> None:
+        self._reader = reader
+        self._write_buffer = write_buffer
+        self._limits = limits
+        newest = reader.last_below(CHANGES, b"\xff")
+        self._logged_bytes = 0 if newest is None else ChangedKeys.FromString(newest[1]).logged_bytes
+        """Written by pack(), which runs on another thread."""
+
+    def pack(self, memtable: MemTable) -> None:
+        """Adds the changes of a memtable to what it stores. Called once for each, in order."""
+        if not self._limits.bytes_max:
+            return
+        for start, end in _logged_runs(memtable.changed, self._limits.excluded):
+            while start < end:
+                stop = min(start + PIECE_KEYS, end)
+                while stop - start > 1 and sum(map(len, memtable.changed[start:stop])) > PIECE_BYTES:
+                    stop = start + (stop - start) // 2
+                piece = packed(memtable, start, stop, self._limits.excluded)
+                keys = list(piece.keys)
+                self._logged_bytes += sum(map(len, keys)) + CHANGE_BYTES * (len(keys) - keys.count(b""))
+                piece.logged_bytes = self._logged_bytes
+                position = memtable.records[start][: REVISION.size]
+                memtable.operations[CHANGES, position] = piece.SerializeToString()
+                start = stop
+
+    @property
+    def excludes_keys(self) -> bool:
+        return bool(self._limits.excluded)
+
+    def remove_old(self, memtable: MemTable, changes_max: int) -> None:
+        """Removes pieces that are beyond the limits, with about this many changes in total."""
+        if not memtable.authors:
+            return
+        newest = at_ms_of(memtable.authors[-1])
+        left = changes_max
+        for place, stored in self._reader.table(CHANGES):
+            piece = ChangedKeys.FromString(stored)
+            if left <= 0:
+                return
+            left -= len(piece.keys) + EXCLUDED_RUN  # the addition bounds the number of pieces
+            is_old = max(_times(piece), default=0) < newest - self._limits.retention_ms
+            if not is_old and self._logged_bytes - piece.logged_bytes < self._limits.bytes_max:
+                return
+            memtable.operations[CHANGES, place] = None
+
+    def author_of(self, key: bytes, revision: int, sub: int) -> tuple[int, Author]:
+        """Returns the Unix time in ms and the author of one change, or (0, UNKNOWN) if it was not logged."""
+        piece = self.below(REVISION.pack(revision, sub + 1))
+        change = None if piece is None else next(piece.changes((key, key + b"\0")), None)
+        if change is None or change.revision != revision:
+            return 0, UNKNOWN
+        return change.at_ms, change.author
+
+    def below(self, position: bytes) -> Piece | None:
+        """The newest changes below a position, at most PIECE_KEYS."""
+        if not self._limits.bytes_max:
+            return None
+        for memtable in reversed(self._write_buffer.memtables):
+            end = bisect_left(memtable.records, position)
+            if not end and memtable.tombstones is not None and (stop := memtable.tombstones.below(position)):
+                memtable = memtable.expanded(max(0, stop - PIECE_KEYS), stop)[0]
+                end = len(memtable.records)
+            if end:
+                piece = packed(memtable, max(0, end - PIECE_KEYS), end, self._limits.excluded)
+                return Piece(piece, position)
+        found = self._reader.last_below(CHANGES, position)
+        return None if found is None else Piece(ChangedKeys.FromString(found[1]), position)
+
+
+class Piece:
+    """Consecutive changes and their authors, without those from `end` on. internal.proto explains what is stored."""
+
+    def __init__(self, stored: ChangedKeys, end: bytes) -> None:
+        self._stored = stored
+        self._end = REVISION.unpack(end)
+        self._known: dict[int, Authors] = {}
+
+    @property
+    def first(self) -> bytes:
+        """The position of the oldest change."""
+        return REVISION.pack(self._stored.revision, self._stored.sub)
+
+    @property
+    def last_revision(self) -> int:
+        stored = self._stored
+        return stored.revision + len(stored.keys) - 1 - len(stored.joined)
+
+    def times(self) -> Iterator[tuple[int, int, int]]:
+        """Yields (first revision, last revision, Unix time in ms) of the revisions with a known time, newest first."""
+        stored, last = self._stored, self.last_revision
+        times = [at_ms_of(authors) for authors in stored.authors]
+        for first, place in zip(reversed(stored.revisions), reversed(stored.author_places)):
+            if times[place] and max(first, stored.revision) <= last:
+                yield max(first, stored.revision), last, times[place]
+            last = min(last, first - 1)
+
+    @property
+    def span_ms(self) -> tuple[int, int]:
+        """Unix times of the earliest and the latest known change. Members' clocks may differ."""
+        times = _times(self._stored)
+        return (min(times), max(times)) if times else (0, 0)
+
+    def changes(self, key_range: KeyRange) -> Iterator[Change]:
+        """Those of the keys in a range, the newest first."""
+        start, end = key_range
+        stored, keys = self._stored, list(self._stored.keys)
+        if end == start + b"\0":
+            places = [place for place, key in enumerate(keys) if key == start] if start in keys else []
+        else:
+            places = [
+                place for place, key in enumerate(keys) if key and key >= start and (end is None or key < end)
+            ]
+        if not places:
+            return
+        joined, deleted = list(stored.joined), set(stored.deleted)
+        subs = [stored.sub, *repeat(0, len(keys) - 1)]  # of each key among those of its revision
+        for place in joined:
+            subs[place] = subs[place - 1] + 1
+        for place in reversed(places):
+            revision = stored.revision + place - bisect_right(joined, place)
+            if (revision, subs[place]) >= self._end:
+                continue
+            at_ms, author = self.author(revision)
+            yield Change(revision, subs[place], keys[place], place in deleted, at_ms, author)
+
+    def author(self, revision: int) -> tuple[int, Author]:
+        """(Unix time in ms, who made this revision); (0, UNKNOWN) if that was not logged."""
+        stored = self._stored
+        entry = bisect_right(stored.revisions, revision) - 1
+        if entry < 0:
+            return 0, UNKNOWN
+        place = stored.author_places[entry]
+        if place not in self._known:
+            self._known[place] = Authors.FromString(stored.authors[place])
+        authors, left = self._known[place], revision - stored.revisions[entry]
+        for author, count in zip(authors.authors, authors.counts or (left + 1,)):
+            if left < count:
+                return authors.at_ms, author
+            left -= count
+        return 0, UNKNOWN
+
+
+def _logged_runs(keys: list[bytes], excluded: tuple[bytes, ...]) -> list[tuple[int, int]]:
+    """Returns the slices [start, end) of the keys that are stored. They begin and end with a key that is logged."""
+    if not excluded:
+        return [(0, len(keys))]
+    runs: list[tuple[int, int]] = []
+    for place, key in enumerate(keys):
+        if not key.startswith(excluded):
+            start = runs.pop()[0] if runs and place - runs[-1][1] < EXCLUDED_RUN else place
+            runs.append((start, place + 1))
+    return runs
+
+
+def _without_excluded(
+    piece: ChangedKeys, revisions: list[int], authors: list[bytes]
+) -> tuple[list[int], list[bytes]]:
+    """Returns the first revisions and authors of log entries, without the authors who changed only excluded keys."""
+    joined = list(piece.joined)
+    needed = {
+        bisect_right(revisions, piece.revision + place - bisect_right(joined, place)) - 1
+        for place, key in enumerate(piece.keys)
+        if key
+    }
+    # One entry without authors replaces each run, so that the previous author does not extend over it.
+    kept = [entry for entry in range(len(revisions)) if entry in needed or entry - 1 in needed]
+    return [revisions[at] for at in kept], [authors[at] if at in needed else NO_AUTHORS for at in kept]
+
+
+def _times(stored: ChangedKeys) -> list[int]:
+    return [at_ms_of(authors) for authors in stored.authors if authors]
+
+
+def at_ms_of(payload: bytes) -> int:
+    """The time in an encoded Authors."""
+    return int.from_bytes(payload[1:AT_MS_BYTES], "little")
+
+
+def packed(memtable: MemTable, start: int, stop: int, excluded: tuple[bytes, ...]) -> ChangedKeys:
+    """The changes [start, stop) of a memtable."""
+    records, keys = memtable.records, memtable.changed[start:stop]
+    revision, sub = REVISION.unpack_from(records[start])
+    last = main_of(records[stop - 1])
+    piece = ChangedKeys(revision=revision, sub=sub)
+    if last - revision + 1 < len(keys):
+        heads = [record[:8] for record in records[start:stop]]
+        piece.joined.extend([place for place in range(1, len(heads)) if heads[place] == heads[place - 1]])
+    if memtable.deleted:
+        first, end = bisect_left(memtable.deleted, start), bisect_left(memtable.deleted, stop)
+        piece.deleted.extend([place - start for place in memtable.deleted[first:end]])
+    piece.keys.extend([b"" if key.startswith(excluded) else key for key in keys] if excluded else keys)
+    first = max(0, bisect_right(memtable.author_revisions, revision) - 1)
+    end = bisect_right(memtable.author_revisions, last)
+    revisions, authors = memtable.author_revisions[first:end], memtable.authors[first:end]
+    if memtable.named_to < last:
+        revisions.append(memtable.named_to + 1)
+        authors.append(NO_AUTHORS)
+    if excluded:
+        revisions, authors = _without_excluded(piece, revisions, authors)
+    piece.revisions.extend(revisions)
+    places = {entry: place for place, entry in enumerate(dict.fromkeys(authors))}
+    piece.authors.extend(places)
+    piece.author_places.extend(map(places.__getitem__, authors))
+    return piece

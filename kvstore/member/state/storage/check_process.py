@@ -1,0 +1,31 @@
+"""Checks every record of a database in a child process, because a corrupt file can crash LMDB.
+
+The child imports only this module and the storage code, so that it needs little memory.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Final
+
+from kvstore.member.child_exit import exit_with
+from kvstore.member.state.encoding.checksums import check_database
+from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
+
+MAP_BYTES: Final = 1 << 40
+BACKGROUND_NICENESS: Final = 19
+
+
+def main() -> None:
+    """argv: the database, and "1" if a member is using it or "" if it is a copy."""
+    path, is_in_use = sys.argv[1], bool(sys.argv[2])
+    if is_in_use:
+        os.nice(BACKGROUND_NICENESS)
+    try:
+        env = open_environment(path, map_bytes=MAP_BYTES, sync=False, read_only=is_in_use)
+        # A copy from an older version gets its missing tables and checksums here.
+        check_database(env, open_tables(env, create=not is_in_use, is_whole=True), lambda what, percent: None)
+        env.close()
+    except DAMAGE as problem:
+        exit_with(str(problem), is_corruption=True)

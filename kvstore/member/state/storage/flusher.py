@@ -1,0 +1,229 @@
+"""Writes applied changes to LMDB, one memtable of the write buffer at a time.
+
+Keyspace, Lessor, … ─► write_buffer.filling ─ is_due() ─► sealed ─► backend ─► committed ─► reader
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+
+from kvstore import log
+from kvstore.member.large_files import free
+from kvstore.member.state.encoding.records import LEASE_KEYS
+from kvstore.member.state.meters import StateMeter
+from kvstore.member.state.storage import mapped_pages, snapshot
+from kvstore.member.state.storage.backend import (
+    DATABASE,
+    Backend,
+    BackendOptions,
+    CallSoon,
+    Failed,
+    OpenBackend,
+)
+from kvstore.member.state.storage.change_log import PIECE_KEYS, ChangeLog, ChangeLogLimits
+from kvstore.member.state.storage.process import COMMITS_A_MAP, encode_frame
+from kvstore.member.state.storage.tables import attachment
+from kvstore.member.state.storage.write_buffer import FLUSH_SIZE, MemTable, WriteBuffer
+from kvstore.shared.scheduler import Scheduler
+
+
+@dataclass(frozen=True, slots=True)
+class Replacement:
+    """A database that Storage.replace() has opened. former: a descriptor of the file that it replaced."""
+
+    backend: Backend
+    former: int
+
+
+class Storage:
+    """open() must be called first."""
+
+    def __init__(
+        self,
+        directory: str,
+        options: BackendOptions,
+        *,
+        opener: OpenBackend,
+        call_soon: CallSoon,
+        meter: StateMeter,
+        scheduler: Scheduler,
+        on_seal: Callable[[MemTable], None],
+        on_committed: Callable[[MemTable], None],
+        on_failure: Failed,
+        flush_bytes: int,
+        change_log: ChangeLogLimits,
+    ) -> None:
+        """on_seal: adds what belongs to a memtable as a whole, before it is closed. on_committed: this memtable is
+        read from LMDB from now on."""
+        self._directory = directory
+        self._options = options
+        self._opener = opener
+        self._call_soon = call_soon
+        self._meter = meter
+        self._scheduler = scheduler
+        self._on_seal = on_seal
+        self._on_committed = on_committed
+        self._on_failure = on_failure
+        self._flush_bytes = flush_bytes
+        self._change_log_limits = change_log
+        self.map_lock = threading.Lock()
+        """Held while another thread reads the database, whose file must stay open and mapped."""
+
+    def open(self) -> None:
+        """Opens or creates the database. Blocks for the start of the storage process."""
+        self._begin(self._open())
+
+    def replace(self, path: str) -> Replacement:
+        """Durably replaces the database's file by a snapshot, and opens that. The former one goes on being used until
+        switch_to() is called. Blocking, but may be called in a thread. Raises BadSnapshot, UnknownState."""
+        former = os.open(os.path.join(self._directory, DATABASE), os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            snapshot.install(self._directory, path)
+            return Replacement(self._open(), former)
+        except BaseException:
+            os.close(former)
+            raise
+
+    def switch_to(self, new: Replacement) -> Callable[[], None]:
+        """Drops what is in the write buffer. Returns a function that closes the former database, and frees its space.
+        It blocks, and may be called in a thread."""
+        former = self.backend
+        readers = former.reader.env.readers()
+        former.reader.close()
+        self._begin(new.backend)
+
+        def close() -> None:
+            with self.map_lock:
+                former.close()
+            if _is_read_by_others(readers):
+                os.close(new.former)
+            else:
+                free(new.former)
+
+        return close
+
+    def _open(self) -> Backend:
+        opened: list[Backend] = []
+
+        def committed(number: int) -> None:
+            if opened[0] is self.backend:  # else it was replaced
+                self._committed(number)
+
+        backend = self._opener(
+            self._directory,
+            self._options,
+            call_soon=self._call_soon,
+            committed=committed,
+            failed=self._failed,
+        )
+        opened.append(backend)
+        return backend
+
+    def _begin(self, backend: Backend) -> None:
+        self.backend = backend
+        self.reader = backend.reader
+        self.write_buffer = WriteBuffer(self._flush_bytes)
+        self.change_log = ChangeLog(self.reader, self.write_buffer, self._change_log_limits)
+        self.is_committing = False
+        self._committing_since = 0.0
+
+    def close(self) -> None:
+        """Drops what is in the write buffer. A commit that has begun is finished."""
+        with self.map_lock:
+            self.backend.close()
+
+    @property
+    def is_flushed(self) -> bool:
+        """Whether everything applied is in LMDB."""
+        write_buffer = self.write_buffer
+        is_last = write_buffer.memtables[0] is write_buffer.filling
+        return is_last and write_buffer.filling.empty and not self.is_committing
+
+    def flush(self) -> None:
+        """Starts to commit the first memtable, unless a commit is under way."""
+        if self.is_committing:
+            return
+        first = self.write_buffer.numbered(self.write_buffer.memtables[0].number)
+        if first[-1] is self.write_buffer.filling:
+            self.seal()
+        self.write_buffer.waiting_since = None
+        self.is_committing = True
+        self._committing_since = self._meter.clock()
+        self.backend.submit(partial(_encoded, first, self.change_log))
+
+    def seal(self) -> None:
+        """Closes the current memtable and starts another."""
+        # Twice as many changes may expire as a memtable adds, so that the change log can shrink.
+        self.change_log.remove_old(self.write_buffer.filling, 2 * FLUSH_SIZE)
+        self._on_seal(self.write_buffer.filling)
+        self.write_buffer.seal()
+
+    def _committed(self, number: int) -> None:
+        self.is_committing = False
+        self._meter.commit_seconds.observe(self._meter.clock() - self._committing_since)
+        self._renew_reader(number)
+        spent = self.write_buffer.drop_first(number)
+        self._on_committed(spent[-1])
+        self._scheduler.free([container for memtable in spent for container in memtable.containers()])
+
+    def _renew_reader(self, number: int) -> None:
+        """Now and then releases the memory of the pages that were read."""
+        if number % COMMITS_A_MAP or not self.map_lock.acquire(blocking=False):
+            self.reader.renew()
+        elif mapped_pages.are_many():
+            threading.Thread(target=self._unmap, name="unmap", daemon=True).start()
+            self.reader.renew()
+        else:
+            try:
+                self.reader.renew(map_anew=True)
+            finally:
+                self.map_lock.release()
+
+    def _unmap(self) -> None:
+        try:
+            mapped_pages.unmap(os.path.join(self._directory, DATABASE))
+        except (OSError, ImportError) as problem:
+            log.warn("cannot release the memory of the database's pages", error=str(problem))
+        finally:
+            self.map_lock.release()
+
+    def _failed(self, problem: Exception) -> None:
+        self.is_committing = False
+        self._on_failure(problem)
+
+    def snapshot_to(self, path: str) -> tuple[int, int, int]:
+        """Writes a snapshot, as StateMachine.snapshot_to() describes."""
+        with self.map_lock:
+            began = self._meter.clock()
+            written = snapshot.write(self.reader.env, path)
+            self._meter.snapshot_seconds.observe(self._meter.clock() - began)
+            return written
+
+
+def _encoded(memtables: list[MemTable], change_log: ChangeLog) -> bytes:
+    """Runs on another thread than the event loop's."""
+    frames = []
+    for each in _expanded(memtables):
+        change_log.pack(each)
+        frames.append(encode_frame(each.number, each.records, each.drops, each.forgets, each.operations))
+    return b"".join(frames)
+
+
+def _expanded(memtables: list[MemTable]) -> Iterator[MemTable]:
+    """The same, with the tombstones of large deletions as small memtables."""
+    for memtable in memtables:
+        for start in range(0, memtable.tombstones.count if memtable.tombstones else 0, PIECE_KEYS):
+            part, leases = memtable.expanded(start, start + PIECE_KEYS)
+            part.operations = {(LEASE_KEYS, attachment(lease, key)[0]): None for key, lease in leases.items()}
+            yield part
+        yield memtable
+
+
+def _is_read_by_others(readers: str) -> bool:
+    """readers: LMDB's table of read transactions, with a process in each line but the first. Another process may still
+    make a snapshot for a client, and would be killed if the file became shorter."""
+    return any(line.split()[0] != str(os.getpid()) for line in readers.splitlines()[1:])

@@ -1,0 +1,354 @@
+"""The storage process: the only writer of LMDB. Receives batches of packed bytes, and commits each in one transaction.
+
+It is a process and not a thread, because py-lmdb releases and reacquires the GIL for every put: beside a busy event
+loop a thread stored nothing until the loop stopped (docs/decisions/0003). It imports very little (no typing, no
+socket, no signal), which saves 2 MiB for each member. Its signals are blocked, so only SIGKILL ends it; else it exits
+when its socket is closed, after the current batch. It keeps the inherited descriptors open, including the data
+directory's lock, so no second member can open the directory meanwhile.
+
+    frame := number u64 | counts 4 x u32 | lengths u32 * | records | drops 12 * | forgets | operations
+    forget    := key length u32 | own 12 | key                     the key's record, if it still is that one
+    operation := table u8 | key length u32 | value length u32 (ABSENT: delete) | key | value
+    reply := status u8 | number u64 | text length u32 | text
+             OK: frame `number` is committed, 0: the database is open; WORKING: it is being checked, `number` percent
+
+On the socket the frames of a batch, usually one, are preceded by their length, u64. Tests and simulations call commit()
+in their own process (backend.py), so they write the same bytes.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import sys
+from zlib import adler32
+
+import lmdb
+
+from kvstore.member.state.encoding.checksums import (
+    check_database,
+    checks_of,
+    load_sums,
+    store_sums,
+    sum_of,
+    sum_of_newest,
+)
+from kvstore.member.state.encoding.records import (
+    BATCH_RECORDS,
+    CHECKS,
+    HISTORY,
+    KEYS,
+    SHORT_MAX,
+    TABLES,
+    Buffer,
+    changed,
+    find,
+    is_bucket,
+    key_of,
+    place_of,
+    records_in,
+)
+
+TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
+if TYPE_CHECKING:
+    from typing import Any
+
+    from kvstore.member.state.encoding.checksums import Progress
+
+HEAD = struct.Struct(">QIIII")
+FORGET = struct.Struct(">I12s")
+OPERATION = struct.Struct(">BII")
+ABSENT = 0xFFFF_FFFF
+REPLY = struct.Struct(">BQI")
+SIZE = struct.Struct(">Q")
+META_BYTES = 2 * 4096  # at least: LMDB's first two pages, which hold no data
+COMMITS_A_MAP = 8
+"""After this many commits the database file is mapped again, which takes 0.1 ms. Otherwise all pages that were ever
+read stay mapped and count as memory of this process and of the member."""
+OK, FAILED, DAMAGED, WORKING = range(4)
+DAMAGE = (
+    *(lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.BadTxnError, lmdb.PanicError),
+    *(lmdb.InvalidError, lmdb.VersionMismatchError, lmdb.CursorFullError, lmdb.IncompatibleError),
+)
+"""What LMDB raises when it reads damaged pages. The errors do not name the file."""
+
+
+class BadFrame(ValueError):
+    """The frame contradicts the stored data, which only a bug can cause."""
+
+
+def open_environment(path: str, *, map_bytes: int, sync: bool, read_only: bool = False) -> Any:
+    """Opens the database with LMDB's safe defaults: two meta pages, and data synced before them."""
+    if not read_only and os.path.isfile(path) and os.path.getsize(path) < META_BYTES:
+        os.unlink(path)  # the disk was full when it was created, and LMDB would call it damaged
+    folder = lock_folder(os.path.dirname(path) or ".", exclusive=False) if read_only else None
+    try:
+        return _environment(path, map_bytes, sync, read_only)
+    finally:
+        if folder is not None:
+            os.close(folder)
+
+
+def lock_folder(path: str, *, exclusive: bool) -> int:
+    """Returns a descriptor, which holds the lock until it is closed. LMDB opens a database and its lock file one after
+    the other, and a snapshot must not replace them in between: the writer would take up the old file's last commit."""
+    import fcntl  # the storage process does without
+
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    fcntl.flock(descriptor, fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH)
+    return descriptor
+
+
+def _environment(path: str, map_bytes: int, sync: bool, read_only: bool) -> Any:
+    return lmdb.Environment(
+        path,
+        map_size=map_bytes,
+        subdir=False,
+        readonly=read_only,
+        sync=sync,
+        metasync=sync,
+        meminit=False,
+        max_dbs=len(TABLES) + 8,
+        max_readers=64,
+        max_spare_txns=4,
+    )
+
+
+def open_tables(
+    env: Any, *, create: bool, is_whole: bool = False, progress: Progress = lambda what, percent: None
+) -> list[Any]:
+    """The tables in the order of their numbers. create: creates missing ones, and checks everything that is stored,
+    which takes some seconds for each GiB, unless it is known to be whole. Raises Damaged."""
+    tables = [env.open_db(name, create=create) for name in TABLES]
+    if create and not is_whole:
+        check_database(env, tables, progress)
+    return tables
+
+
+def encode_frame(
+    number: int,
+    records: list[bytes],
+    drops: list[bytes],
+    forgets: list[tuple[bytes, bytes]],
+    operations: dict[tuple[int, bytes], bytes | None],
+) -> bytes:
+    """forgets: (key, own) pairs; operations: (table, key) -> value, None to delete."""
+    parts = [HEAD.pack(number, len(records), len(drops), len(forgets), len(operations))]
+    parts.append(struct.pack(f">{len(records)}I", *map(len, records)))
+    parts += records
+    parts += drops
+    for key, own in forgets:
+        parts += (FORGET.pack(len(key), own), key)
+    for (table, key), value in operations.items():
+        size = ABSENT if value is None else len(value)
+        parts += (OPERATION.pack(table, len(key), size), key, value or b"")
+    return b"".join(parts)
+
+
+def commit(env: Any, tables: list[Any], frames: memoryview) -> int:
+    """Stores frames in one transaction and returns their number. After an error nothing of them is stored."""
+    number = HEAD.unpack_from(frames)[0]
+    with env.begin(write=True) as txn:
+        sums = load_sums(txn, tables)
+        while frames:
+            if len(frames) < HEAD.size or HEAD.unpack_from(frames)[0] != number:
+                raise BadFrame(f"{len(frames)} bytes after frame {number} are not understood")
+            frames = frames[_store(txn, tables, frames, sums) :]
+        store_sums(txn, tables, sums)
+    return int(number)
+
+
+def _store(txn: Any, tables: list[Any], frame: memoryview, sums: list[int]) -> int:
+    """Stores the first frame, adds to the sums of the tables, and returns where it ends."""
+    _, records, drops, forgets, operations = HEAD.unpack_from(frame)
+    at, latest, added = _store_history(txn, tables, frame, records)
+    sums[HISTORY] += added
+    for _ in range(drops):
+        own = frame[at : at + 12]
+        sums[HISTORY] -= _sum_of_one(own, txn.pop(own, db=tables[HISTORY]))
+        txn.delete(own, db=tables[CHECKS])
+        at += 12
+    gone: dict[bytes, bytes] = {}
+    for _ in range(forgets):
+        size, own = FORGET.unpack_from(frame, at)
+        at += FORGET.size
+        gone[bytes(frame[at : at + size])] = own
+        at += size
+    sums[KEYS] += store_latest(txn, tables[KEYS], latest, gone)
+    for _ in range(operations):
+        table, key_size, value_size = OPERATION.unpack_from(frame, at)
+        at += OPERATION.size
+        key = frame[at : at + key_size]
+        at += key_size
+        if value_size == ABSENT:
+            before = txn.pop(key, db=tables[table])
+        else:
+            value = frame[at : at + value_size]
+            before = txn.replace(key, value, db=tables[table])
+            sums[table] += _sum_of_one(key, value)
+            at += value_size
+        sums[table] -= _sum_of_one(key, before)
+    if at > len(frame):
+        raise BadFrame(f"frame of {len(frame)} bytes, {at} expected")
+    return at
+
+
+def _sum_of_one(key: Buffer, value: Buffer | None) -> int:
+    return 0 if value is None else adler32(value, adler32(key))
+
+
+def sync_directory(path: str) -> None:
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    except OSError as problem:
+        problem.filename = path
+        raise
+    finally:
+        os.close(descriptor)
+
+
+def serve(channel: int, path: str, *, map_bytes: int, sync: bool, is_whole: bool) -> None:
+    """Commits frames until the socket is closed. channel: its descriptor. is_whole: the database need not be checked.
+    The first reply, for number 0, says that it is open."""
+    env = open_environment(path, map_bytes=map_bytes, sync=sync)
+    env.reader_check()  # else the reader entries of a killed member would prevent reuse of pages
+
+    def progress(what: str, percent: int) -> None:
+        text = what.encode()
+        _send(channel, REPLY.pack(WORKING, percent, len(text)) + text)
+
+    tables = open_tables(env, create=True, is_whole=is_whole, progress=progress)
+    env.set_mapsize(map_bytes)  # as every COMMITS_A_MAP: all pages were read
+    sync_directory(os.path.dirname(path))
+    _send(channel, REPLY.pack(OK, 0, 0))
+    commits = 0
+    while True:
+        head = _receive(channel, SIZE.size)
+        if head is None:
+            break
+        body = _receive(channel, SIZE.unpack(head)[0])
+        if body is None:
+            break
+        number = commit(env, tables, memoryview(body))
+        del body
+        _send(channel, REPLY.pack(OK, number, 0))
+        commits += 1
+        if commits % COMMITS_A_MAP == 0:
+            env.set_mapsize(map_bytes)
+    env.close()
+
+
+def main() -> None:
+    """argv: the socket's descriptor, database path, map size in bytes, 1 to sync, 1 if the database is whole."""
+    channel, path, map_bytes, sync, is_whole = sys.argv[1:6]
+    _lower_priority()
+    try:
+        serve(int(channel), path, map_bytes=int(map_bytes), sync=sync == "1", is_whole=is_whole == "1")
+    except Exception as problem:  # report any error to the member, which must stop
+        kind = "" if isinstance(problem, lmdb.Error | OSError) else f"{type(problem).__name__}: "
+        text = f"{kind}{problem}".encode()[:4096]
+        status = DAMAGED if isinstance(problem, DAMAGE) else FAILED
+        try:
+            _send(int(channel), REPLY.pack(status, 0, len(text)) + text)
+        except OSError:
+            sys.exit(2)  # the member has exited
+        sys.exit(1)
+
+
+def _lower_priority() -> None:
+    """Lowers this process's priority, so that it does not preempt a member that clients wait for. Ignores errors,
+    because a sandbox may forbid it."""
+    if hasattr(os, "SCHED_BATCH"):
+        try:
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+        except OSError:
+            return
+
+
+def _store_history(
+    txn: Any, tables: list[Any], frame: memoryview, count: int
+) -> tuple[int, dict[bytes, bytes], int]:
+    """Appends the records, which are in ascending order. Returns the offset of their end, the last record of each key
+    with its check, and what the sum of the table has grown by. Raises BadFrame."""
+    latest: dict[bytes, bytes] = {}
+    at, total = HEAD.size + 4 * count, 0
+    history, checks = txn.cursor(tables[HISTORY]), txn.cursor(tables[CHECKS])
+    sizes = struct.unpack_from(f">{count}I", frame, HEAD.size)
+    for first in range(0, count, BATCH_RECORDS):
+        some = sizes[first : first + BATCH_RECORDS]
+        # One call for all of them takes a fraction of the time of slices.
+        parts = struct.Struct("".join([f"12s{size - 12}s" for size in some])).unpack_from(frame, at)
+        at += sum(some)
+        items = list(zip(parts[::2], parts[1::2]))
+        found = list(checks_of(items))
+        records = list(map(b"".join, zip(parts[::2], parts[1::2], found)))
+        latest.update(zip(map(key_of, records), records))
+        if history.putmulti(items, append=True)[1]:
+            checks.putmulti(zip(parts[::2], found), append=True)
+            total += sum_of(items)
+            continue
+        for own, rest in items:  # not above the highest revision: this frame was stored before
+            if txn.get(own, db=tables[HISTORY]) != rest:
+                raise BadFrame(f"revision {own.hex()} is below the highest stored and differs from it")
+    return at, latest, total
+
+
+def store_latest(txn: Any, table: Any, latest: dict[bytes, bytes], gone: dict[bytes, bytes]) -> int:
+    """latest: records with their checks. Returns what the sum of the table has grown by."""
+    buckets: dict[bytes, dict[bytes, Buffer | None]] = {}
+    short: list[bytes] = []
+    total = 0
+    for key in sorted(latest):
+        if len(key) <= SHORT_MAX:
+            short.append(key)
+        else:
+            total += sum_of_newest([(place_of(key), latest[key])])
+            buckets.setdefault(place_of(key), {})[key] = latest[key]
+    cursor = txn.cursor(table)
+    for at in range(0, len(short), BATCH_RECORDS):
+        keys = short[at : at + BATCH_RECORDS]
+        items = [(key, latest[key]) for key in keys]
+        total += sum_of_newest(items) - sum_of_newest(cursor.getmulti(keys))
+        cursor.putmulti(items)
+    for key, own in gone.items():  # tombstones, which are in no sum
+        if key in latest:
+            continue
+        place = place_of(key)
+        stored: Buffer | None = txn.get(place, db=table)
+        if stored is not None and is_bucket(place):
+            stored = find(stored, key)
+        if stored is None or stored[:12] != own:
+            continue
+        if is_bucket(place):
+            buckets.setdefault(place, {})[key] = None
+        else:
+            txn.delete(key, db=table)
+    for place, changes in sorted(buckets.items()):
+        before = txn.get(place, default=b"", db=table)
+        for record in records_in(before):
+            if key_of(record) in changes:
+                total -= sum_of_newest([(place, record)])
+        after = changed(before, changes)
+        if after:
+            txn.put(place, after, db=table)
+        elif before:
+            txn.delete(place, db=table)
+    return total
+
+
+def _receive(channel: int, size: int) -> bytearray | None:
+    """Receives exactly size bytes; None if the socket was closed before."""
+    buffer = bytearray(size)
+    view, got = memoryview(buffer), 0
+    while got < size:
+        count = os.readv(channel, [view[got:]])
+        if not count:
+            return None
+        got += count
+    return buffer
+
+
+def _send(channel: int, data: bytes) -> None:
+    while data:
+        data = data[os.write(channel, data) :]

@@ -1,0 +1,135 @@
+"""Keeps ranges that are read again and again in memory, so that only their first readers wait for LMDB. Pure.
+
+Many clients list the same keys: every router of a fleet, or every node of Kubernetes. A range is kept when it is read
+for the second time, so a pass through a large store does not displace those in use. It also answers ranges inside it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from dataclasses import dataclass
+from typing import Final
+
+from kvstore.member.state.encoding.key_ranges import Bounds
+from kvstore.member.state.encoding.protobuf import PAIR_HEADS
+from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT, Buffer
+
+CACHE_BYTES: Final = 4 << 20
+RANGES_MAX: Final = 16
+RANGE_KEYS_MIN: Final = 50
+"""Shorter ranges are read from LMDB almost as fast."""
+RECENT_MAX: Final = 64
+PAIR_OVERHEAD_BYTES: Final = 160  # memory for one pair, besides the bytes of its KeyValue
+
+
+class _Kept:
+    """All existing keys with start <= key < end (None: no end)."""
+
+    __slots__ = ("end", "fields", "kept_bytes", "keys", "kv_bytes", "start")
+
+    def __init__(self, start: bytes, end: bytes | None, pairs: Pairs) -> None:
+        self.start = start
+        self.end = end
+        self.keys = pairs.keys.copy()
+        self.fields = pairs.fields.copy()
+        self.kv_bytes = sum(map(len, pairs.fields))
+        self.kept_bytes = self.kv_bytes + PAIR_OVERHEAD_BYTES * len(self.keys)
+
+    def find(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Pairs | None:
+        """start is in this range. None if more is needed than is here, or more than the bounds allow."""
+        is_complete = self.end is None or (end is not None and end <= self.end)
+        low = bisect_left(self.keys, start)
+        high = len(self.keys) if end is None or not is_complete else bisect_left(self.keys, end, low)
+        rest = None
+        if limit and high - low >= limit:
+            high = low + limit
+            rest = self.keys[high - 1] + b"\0"
+        elif not is_complete:
+            return None
+        if self.kv_bytes > bounds.bytes_max or high - low > bounds.keys_max:
+            return None
+        return Pairs(self.keys[low:high], self.fields[2 * low : 2 * high], rest)
+
+
+class RangeCache:
+    def __init__(self) -> None:
+        self._kept: list[_Kept] = []  # the most recently used last
+        self._recent: deque[bytes] = deque(maxlen=RECENT_MAX)
+        """The starts of ranges that were read and not kept."""
+
+    def find(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Pairs | None:
+        """As Reader.first(), but None if the range is not in the cache. The caller may change the result."""
+        for kept in reversed(self._kept):
+            if kept.start <= start and (kept.end is None or start < kept.end):
+                found = kept.find(start, end, limit, bounds)
+                if found is not None:
+                    if kept is not self._kept[-1]:
+                        self._kept.remove(kept)
+                        self._kept.append(kept)
+                    return found
+        return None
+
+    def offer(self, start: bytes, end: bytes | None, pairs: Pairs) -> None:
+        """Tells what was read from LMDB for a range: all of it, or up to pairs.rest."""
+        if len(pairs.keys) < RANGE_KEYS_MIN:
+            return
+        if start not in self._recent:
+            self._recent.append(start)
+            return
+        kept = _Kept(start, end if pairs.rest is None else pairs.rest, pairs)
+        if kept.kept_bytes > CACHE_BYTES:
+            return
+        self._kept = [each for each in self._kept if each.start != start]
+        self._kept.append(kept)
+        while len(self._kept) > RANGES_MAX or sum(each.kept_bytes for each in self._kept) > CACHE_BYTES:
+            del self._kept[0]
+
+    def clear(self) -> None:
+        """Called when LMDB has newer data. What was read recently stays known, and is kept at once when it is read
+        again."""
+        self._kept.clear()
+
+
+@dataclass(slots=True, eq=False)
+class Pairs:
+    """Consecutive pairs of the key space, as a RangeResponse has them.
+
+    keys: in order. fields: two items for each key, which together are a field `kvs` of a RangeResponse: its head,
+    and the encoded KeyValue. rest: the key where the range continues, None if there are no more."""
+
+    keys: list[bytes]
+    fields: list[Buffer]
+    rest: bytes | None
+
+    def extend(self, keys: list[bytes], kvs: list[Buffer]) -> None:
+        """Adds pairs that follow. kvs: encoded KeyValues."""
+        fields: list[Buffer] = [b""] * (2 * len(kvs))
+        fields[::2] = map(PAIR_HEADS.__getitem__, map(len, kvs))
+        fields[1::2] = kvs
+        self.keys += keys
+        self.fields += fields
+
+    def update(self, newer: list[tuple[bytes, Buffer]], limit: int) -> None:
+        """Takes in newer versions of keys in this range: (key, record) in order. They may be tombstones, so that less
+        than `limit` pairs may be left although the range continues."""
+        for key, record in newer:
+            if self.rest is not None and key >= self.rest:
+                break
+            at = bisect_left(self.keys, key)
+            is_known = at < len(self.keys) and self.keys[at] == key
+            if record[FLAGS_AT]:
+                if is_known:
+                    del self.keys[at], self.fields[2 * at : 2 * at + 2]
+                continue
+            kv = record[KV_AT:]
+            self.fields[2 * at : 2 * (at + is_known)] = PAIR_HEADS[len(kv)], kv
+            if not is_known:
+                self.keys.insert(at, key)
+        if len(self.keys) >= limit:
+            self.cut(limit)
+
+    def cut(self, count: int) -> None:
+        """Leaves the first `count` pairs, at least one. The range continues behind them."""
+        self.rest = self.keys[count - 1] + b"\0"
+        del self.keys[count:], self.fields[2 * count :]

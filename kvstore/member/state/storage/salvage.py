@@ -1,0 +1,178 @@
+"""Writes a whole database from a damaged one, in a process of its own, because damage may crash LMDB.
+
+The newest version of each key is stored twice, in the tables `history` and `keys`, so either can be made from the
+other. The sums of the tables prove that the result is what was written.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, Final
+
+import lmdb
+
+from kvstore.member.state.encoding.checksums import (
+    CHECK_SIZE,
+    SUMS_KEY,
+    Damaged,
+    load_sums,
+    store_sums,
+    sum_of,
+    sum_of_keys,
+    with_check,
+)
+from kvstore.member.state.encoding.records import (
+    BATCH_RECORDS,
+    CHANGES,
+    CHECKS,
+    FLAGS_AT,
+    HISTORY,
+    KEYS,
+    KV_AT,
+    LEASE_KEYS,
+    META,
+    TABLES,
+    is_bucket,
+    key_of,
+    records_in,
+)
+from kvstore.member.state.storage.process import open_environment, open_tables, store_latest
+from kvstore.member.state.storage.tables import APPLIED, APPLIED_KEY, Applied, attachment
+from kvstore.pb.mvccpb_pb2 import KeyValue
+
+MAP_BYTES: Final = 1 << 40
+MADE_AGAIN: Final = {HISTORY, KEYS, LEASE_KEYS}
+
+
+def mend(damaged: str, target: str, *, may_lose: bool) -> bool:
+    """Writes the database to a new file `target`. may_lose: if the history is damaged, or the log of who changed what,
+    leaves it out; for the history that is a compaction. Returns whether it had to. Raises Damaged if more is lost."""
+    source = open_environment(damaged, map_bytes=MAP_BYTES, sync=False, read_only=True)
+    new = open_environment(target, map_bytes=MAP_BYTES, sync=False)
+    tables = open_tables(new, create=True)
+    damaged_tables = [_opened(source, name) for name in TABLES]
+    with source.begin() as txn:
+        wanted = load_sums(txn, damaged_tables)
+        sums = [
+            0 if number == CHECKS else _copied(txn, table, new, tables, number)  # made when it is opened
+            for number, table in enumerate(damaged_tables)
+        ]
+    lost = {number for number, each in enumerate(sums) if each != wanted[number]}
+    if not lost <= (MADE_AGAIN | {CHANGES} if may_lose else MADE_AGAIN) or {HISTORY, KEYS} <= lost:
+        raise Damaged(f"lost: {', '.join(TABLES[number].decode() for number in sorted(lost))}")
+    left_out = {CHANGES} & lost if may_lose else set()
+    with new.begin(write=True) as txn:
+        if HISTORY in lost:
+            _add_newest(txn, tables)
+            sums[HISTORY] = sum_of(txn.cursor(tables[HISTORY]))
+            if may_lose and sums[HISTORY] != wanted[HISTORY]:
+                left_out.add(HISTORY)
+        if KEYS in lost:
+            txn.drop(tables[KEYS], delete=False)
+            sums[KEYS] = _newest_of_history(txn, tables)
+        if LEASE_KEYS in lost:
+            txn.drop(tables[LEASE_KEYS], delete=False)
+            sums[LEASE_KEYS] = _attached(txn, tables)
+        if HISTORY in left_out:
+            sums[HISTORY], sums[META] = _compact(txn, tables)
+        if CHANGES in left_out:
+            txn.drop(tables[CHANGES], delete=False)
+            sums[CHANGES] = 0
+        if any(sums[number] != wanted[number] for number in lost - left_out):
+            raise Damaged("what is left does not add up to what was written")
+        store_sums(txn, tables, sums)
+    new.sync(True)
+    new.close()
+    os.unlink(target + "-lock")
+    return bool(left_out)
+
+
+def _opened(source: Any, name: bytes) -> Any:
+    try:
+        return source.open_db(name, create=False)
+    except lmdb.Error:
+        return None
+
+
+def _copied(reading: Any, table: Any, new: Any, tables: list[Any], number: int) -> int:
+    """Copies what can be read of a table. Returns its sum, or -1 after an error."""
+    total = 0
+    if table is None:
+        return -1
+
+    def items() -> Iterator[tuple[bytes, bytes]]:
+        nonlocal total
+        for place, stored in reading.cursor(table).iternext():
+            if number == KEYS:
+                found, unchecked = sum_of_keys([(place, stored)])
+                if unchecked:
+                    raise Damaged("a record differs from its check")
+                total += found
+            elif number != META or place != SUMS_KEY:
+                total += sum_of([(place, stored)])
+            else:
+                continue
+            yield place, stored
+
+    try:
+        with new.begin(write=True) as txn:
+            copied, added = txn.cursor(tables[number]).putmulti(items(), append=True)
+            return total if copied == added else -1
+    except lmdb.Error:
+        return -1
+
+
+def _add_newest(txn: Any, tables: list[Any]) -> None:
+    """Adds the newest version of each key to the history, in place of a damaged one."""
+    for _, record in _newest(txn, tables):
+        txn.put(record[:12], record[12:], db=tables[HISTORY])
+
+
+def _compact(txn: Any, tables: list[Any]) -> tuple[int, int]:
+    """Leaves only the newest versions in the history. Returns the sums of that and of the meta table."""
+    txn.drop(tables[HISTORY], delete=False)
+    _add_newest(txn, tables)
+    applied = Applied(*APPLIED.unpack(txn.get(APPLIED_KEY, db=tables[META])))
+    applied = applied._replace(compact_revision=applied.revision, compacted_to=applied.revision)
+    txn.put(APPLIED_KEY, APPLIED.pack(*applied), db=tables[META])
+    return sum_of(txn.cursor(tables[HISTORY])), sum_of(txn.cursor(tables[META]))
+
+
+def _newest_of_history(txn: Any, tables: list[Any]) -> int:
+    total, items = 0, txn.cursor(tables[HISTORY]).iternext()
+    while some := [own + rest for own, rest in islice(items, BATCH_RECORDS)]:
+        total += store_latest(txn, tables[KEYS], {key_of(record): with_check(record) for record in some}, {})
+    return total
+
+
+def _attached(txn: Any, tables: list[Any]) -> int:
+    total = 0
+    for key, record in _newest(txn, tables):
+        lease = 0 if record[FLAGS_AT] else KeyValue.FromString(record[KV_AT:]).lease
+        if lease:
+            place, content = attachment(lease, key)
+            txn.put(place, content, db=tables[LEASE_KEYS])
+            total += sum_of([(place, content)])
+    return total
+
+
+def _newest(txn: Any, tables: list[Any]) -> Iterator[tuple[bytes, bytes]]:
+    for place, stored in txn.cursor(tables[KEYS]).iternext():
+        for record in records_in(stored) if is_bucket(place) else (stored,):
+            yield key_of(record), bytes(record[:-CHECK_SIZE])
+
+
+def main() -> None:
+    """argv: the damaged file, the new one, and anything if it may lose the history, else "". Fails with one line."""
+    damaged, target, may_lose = sys.argv[1:4]
+    try:
+        mend(damaged, target, may_lose=bool(may_lose))
+    except (lmdb.Error, ValueError, IndexError) as problem:
+        sys.exit(str(problem))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,98 @@
+"""Snapshots: creates complete copies of the database while it is in use, and installs them.
+
+A snapshot is a single compacted LMDB file. Its meta table has its index, term and revision. It is created with a
+separate read transaction, so LMDB cannot reuse the pages it needs until it is finished.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from typing import Any
+
+import lmdb
+
+from kvstore.member.state.encoding.records import META, TABLES
+from kvstore.member.state.storage import file_checksum
+from kvstore.member.state.storage.backend import DATABASE
+from kvstore.member.state.storage.process import lock_folder, sync_directory
+from kvstore.member.state.storage.tables import APPLIED, APPLIED_KEY, LEVEL_KEY, Applied, known_level
+
+UNCONFIRMED = ".unconfirmed"
+"""The suffix of a marker file for a database that was copied from another member and has not been compared since."""
+
+
+class BadSnapshot(Exception):
+    """The file is damaged, or no kvstore database."""
+
+
+class NoTables(BadSnapshot):
+    """The file is a database without kvstore's tables."""
+
+
+def write(env: Any, path: str) -> tuple[int, int, int]:
+    """Copies the database to a new file, and returns its (index, term, revision). It is there to be sent, and is not
+    synced: that would hold up the syncs of the log."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        env.copyfd(descriptor, compact=True)
+    finally:
+        os.close(descriptor)
+    applied = read_applied(path)
+    return applied.entry_index, applied.term, applied.revision
+
+
+def read_applied(path: str) -> Applied:
+    """The index, term and revision of a snapshot file. Raises BadSnapshot."""
+    stored = read_meta(path, APPLIED_KEY)
+    if stored is not None and len(stored) != APPLIED.size:
+        raise BadSnapshot(f"{path}: its position has {len(stored)} bytes")
+    return Applied() if stored is None else Applied(*APPLIED.unpack(stored))
+
+
+def read_meta(path: str, key: bytes) -> bytes | None:
+    """A value in a snapshot's meta table. Raises BadSnapshot."""
+    return read_value(path, META, key)
+
+
+def read_value(path: str, number: int, key: bytes) -> bytes | None:
+    """A value in any table. Raises BadSnapshot, and NoTables if the table is missing."""
+    try:
+        with (
+            lmdb.Environment(path, subdir=False, readonly=True, lock=False, max_dbs=len(TABLES)) as env,
+            env.begin() as transaction,
+        ):
+            table = env.open_db(TABLES[number], txn=transaction, create=False)
+            stored: bytes | None = transaction.get(key, db=table)
+            return stored
+    except lmdb.NotFoundError as problem:
+        raise NoTables(f"{path}: {problem}") from problem
+    except lmdb.Error as problem:
+        raise BadSnapshot(f"{path}: {problem}") from problem
+
+
+def install(directory: str, path: str, *, is_copy: bool = True) -> None:
+    """Renames the snapshot to the database's name, so that a crash leaves either the old or the new state complete.
+    LMDB's lock file is deleted, and created again when the database is opened. Raises BadSnapshot, UnknownState.
+
+    `is_copy` says that the file comes from another member, which marks the database as UNCONFIRMED."""
+    read_applied(path)
+    known_level(read_meta(path, LEVEL_KEY), "the snapshot")
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+    target = os.path.join(directory, DATABASE)
+    if is_copy:
+        os.close(os.open(target + UNCONFIRMED, os.O_WRONLY | os.O_CREAT, 0o600))
+    folder = lock_folder(directory, exclusive=True)
+    try:
+        if os.path.exists(target + "-lock"):
+            os.unlink(target + "-lock")
+        os.replace(path, target)
+        with contextlib.suppress(FileNotFoundError):  # Only a copy that has been checked has a checksum.
+            os.replace(path + file_checksum.SUFFIX, target + file_checksum.SUFFIX)
+    finally:
+        os.close(folder)
+    sync_directory(directory)

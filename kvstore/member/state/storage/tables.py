@@ -1,0 +1,131 @@
+"""The replicated state besides the key space, and the format of its tables in LMDB.
+
+    meta        b"conf" -> the configuration as of the applied index, in raft's own bytes
+                b"removed" + member id u64 -> b"": removed for good
+                b"applied" -> index, term, revision, compaction point, compaction progress (u64 each)
+                b"batches" + origin u64 -> incarnation u64 | sequence u64
+                b"keys" -> how many keys there are, u64
+                b"level" -> the highest level of a command that changed the state, u64; absent: 0
+                b"sums" -> checksums of all tables                                    (checksums.py)
+    leases      id -> kvstore.internal.LeaseRecord
+    lease_keys  id | key (or a long key's beginning and its SHA-256) -> b"" (or the long key)
+    members     id -> kvstore.internal.MemberRecord
+    alarms      type u32 | member id u64 -> b""
+    auth        b"state" -> enabled u8 | auth revision u64 | ended revision u64          (auth.py)
+                b"u" + name -> kvstore.internal.UserRecord
+                b"r" + name -> authpb.Role
+    quotas      prefix -> kvstore.internal.QuotaRecord, use included                     (quotas.py)
+    changes     revision u64 | sub u32 of the first -> kvstore.internal.ChangedKeys      (change_log.py)
+
+All of it but the last is also in memory, and read from LMDB only at start.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from functools import partial
+from typing import Final, NamedTuple, Protocol
+
+from kvstore.member.commands import LEVEL, UnknownState
+from kvstore.member.state.encoding.checksums import APPLIED_KEY as APPLIED_KEY
+from kvstore.member.state.encoding.checksums import SUMS_KEY
+from kvstore.member.state.encoding.records import (
+    ALARMS,
+    KEYS,
+    LEASE_KEYS,
+    LEASES,
+    META,
+    QUOTAS,
+    SHORT_MAX,
+    place_of_name,
+)
+from kvstore.pb.etcdserverpb_pb2 import AlarmMember
+
+BATCHES_PREFIX: Final = b"batches"
+batch_key = partial(struct.Struct(">7sQ").pack, BATCHES_PREFIX)
+"""Of the last batch from an origin."""
+CONF_KEY: Final = b"conf"
+KEY_COUNT_KEY: Final = b"keys"
+LEVEL_KEY: Final = b"level"
+REMOVED_PREFIX: Final = b"removed"
+APPLIED: Final = struct.Struct(">QQQQQ")
+BATCH_MARK: Final = struct.Struct(">QQ")
+ALARM: Final = struct.Struct(">IQ")
+ID: Final = struct.Struct(">Q")
+_MASK: Final = (1 << 64) - 1
+
+
+class Applied(NamedTuple):
+    """The position of the stored state. It starts at revision 1, as in etcd: the first write creates revision 2."""
+
+    entry_index: int = 0  # not `index`, which is a method of tuples
+    term: int = 0
+    revision: int = 1
+    compact_revision: int = 0
+    compacted_to: int = 0
+
+
+class Tables(Protocol):
+    def get(self, table: int, key: bytes) -> bytes | None: ...
+
+    def table(self, table: int) -> Iterator[tuple[bytes, bytes]]: ...
+
+    def count_keys(self) -> int: ...
+
+
+def load_applied(store: Tables) -> Applied:
+    stored = store.get(META, APPLIED_KEY)
+    return Applied() if stored is None else Applied(*APPLIED.unpack(stored))
+
+
+def load_batches(store: Tables) -> dict[int, tuple[int, int]]:
+    """origin -> (incarnation, sequence) of the last batch applied from it."""
+    marks: dict[int, tuple[int, int]] = {}
+    for key, value in store.table(META):
+        if key.startswith(BATCHES_PREFIX):
+            incarnation, sequence = BATCH_MARK.unpack(value)
+            marks[ID.unpack(key[len(BATCHES_PREFIX) :])[0]] = (incarnation, sequence)
+    return marks
+
+
+def load_key_count(store: Tables) -> int:
+    """Counts the keys if the number is not stored: in an older database, or in one restored from a backup."""
+    stored = store.get(META, KEY_COUNT_KEY)
+    return store.count_keys() if stored is None else int.from_bytes(stored, "big")
+
+
+def known_level(stored: bytes | None, where: str) -> int:
+    """The stored level of commands. Raises UnknownState if this version does not know that level."""
+    level = 0 if stored is None else int(ID.unpack(stored)[0])
+    if level > LEVEL:
+        raise UnknownState(where, level)
+    return level
+
+
+def comparable_sums(store: Tables) -> bytes:
+    """The sums of the tables that are equal on all members with the same state, whatever compaction has done."""
+    stored = store.get(META, SUMS_KEY) or b""
+    return b"".join(stored[1 + 8 * number : 9 + 8 * number] for number in (KEYS, LEASES, LEASE_KEYS, QUOTAS))
+
+
+def removed_key(member_id: int) -> bytes:
+    return REMOVED_PREFIX + ID.pack(member_id)
+
+
+def lease_place(lease_id: int) -> bytes:
+    return ID.pack(lease_id & _MASK)
+
+
+def attachment(lease_id: int, key: bytes) -> tuple[bytes, bytes]:
+    """(LMDB key, value) for "this key is attached to this lease"."""
+    return place_of_name(lease_place(lease_id), key, SHORT_MAX), key if len(key) > SHORT_MAX else b""
+
+
+def load_alarms(store: Tables) -> list[AlarmMember]:
+    """All alarms, ordered by type and member."""
+    alarms = []
+    for key, _ in store.table(ALARMS):
+        kind, member_id = ALARM.unpack(key)
+        alarms.append(AlarmMember(memberID=member_id, alarm=kind))
+    return alarms

@@ -1,0 +1,192 @@
+"""The tombstones of a large deletion. They are collected while others write (deletions.py), so their revision is not
+known: place() sets it for all at once, and a record is put together when it is read. Pure."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from itertools import accumulate, count
+from typing import Final
+
+from kvstore.member.state.encoding.key_ranges import KeyRange
+from kvstore.member.state.encoding.protobuf import field, varint
+from kvstore.member.state.encoding.records import (
+    ANCHOR_AT,
+    ANCHOR_EVERY,
+    DEPTH_AND_FLAGS,
+    DEPTH_AT,
+    KV_AT,
+    REVISION,
+    TOMBSTONE,
+)
+from kvstore.pb.mvccpb_pb2 import KeyValue
+from kvstore.shared.scheduler import Container
+
+KEY_OVERHEAD_BYTES: Final = 160
+"""Memory for a key, besides its own bytes."""
+_KEY, _MOD_REVISION = b"\x0a", b"\x18"
+_AFTER: Final = [DEPTH_AND_FLAGS[(depth + 1) % ANCHOR_EVERY][TOMBSTONE] for depth in range(ANCHOR_EVERY)]
+"""The depth and flags of a tombstone, by the depth of the version before."""
+
+
+def links_after(old: bytes) -> bytes:
+    """What a tombstone has between its position and its KeyValue. old: the record that it replaces."""
+    own, depth = old[:12], old[DEPTH_AT]
+    return b"".join((own, old[ANCHOR_AT:DEPTH_AT] if depth else own, _AFTER[depth]))
+
+
+def tombstones_of(keys: list[bytes], links: list[bytes], revision: int, first: int) -> list[bytes]:
+    """Their records. first: the sub-revision of the first."""
+    mod, pack = _MOD_REVISION + varint(revision), REVISION.pack
+    return [
+        b"".join((pack(revision, sub), link, field(_KEY, key), mod))
+        for sub, link, key in zip(count(first), links, keys)
+    ]
+
+
+class Block:
+    """Consecutive keys."""
+
+    def __init__(self) -> None:
+        self.keys: list[bytes] = []
+        self.links: list[bytes] = []
+        self.sizes: array[int] = array("I")  # of key and value, which quotas count
+        self.size = 0  # their sum
+        self.leases: dict[bytes, int] = {}  # of the keys that have one
+
+    def size_of(self, start: int, stop: int) -> int:
+        return self.size if stop - start == len(self.keys) else sum(self.sizes[start:stop])
+
+
+class Tombstones:
+    """append(), add() and discard() come before place(), reading after it. Then another thread may read too."""
+
+    def __init__(self, block_keys: int) -> None:
+        """Keys are kept in blocks of about `block_keys`, because a longer list could not grow within one step."""
+        self._block_keys = block_keys
+        self.blocks = [Block()]
+        self._fences = [b""]  # no key of a block is below its fence
+        self._starts: list[int] = []  # how many keys are before each block
+        self.count = 0
+        self.key_bytes = 0
+        self.lease_counts: dict[int, int] = {}  # lease -> how many of the keys it has
+        self.revision = 0
+        self.first = 0  # sub-revision
+
+    def append(self, keys: list[bytes], records: list[bytes]) -> None:
+        """keys: in order, and above all others. records: the newest of each, which are no tombstones."""
+        if keys and len(self.blocks[-1].keys) >= self._block_keys:
+            self.blocks.append(Block())
+            self._fences.append(keys[0])
+        block = self.blocks[-1]
+        for key, record in zip(keys, records):
+            self._insert(block, len(block.keys), key, record)
+
+    def add(self, key: bytes, record: bytes) -> None:
+        """Adds a key that is not here."""
+        block = self.blocks[bisect_right(self._fences, key) - 1]
+        self._insert(block, bisect_left(block.keys, key), key, record)
+
+    def _insert(self, block: Block, at: int, key: bytes, record: bytes) -> None:
+        pair = KeyValue.FromString(record[KV_AT:])
+        size, lease = len(key) + len(pair.value), pair.lease
+        block.keys.insert(at, key)
+        block.links.insert(at, links_after(record))
+        block.sizes.insert(at, size)
+        block.size += size
+        self.count += 1
+        self.key_bytes += len(key)
+        if lease:
+            block.leases[key] = lease
+            self.lease_counts[lease] = self.lease_counts.get(lease, 0) + 1
+
+    def discard(self, key: bytes) -> None:
+        block = self.blocks[bisect_right(self._fences, key) - 1]
+        at = bisect_left(block.keys, key)
+        if at == len(block.keys) or block.keys[at] != key:
+            return
+        del block.keys[at]
+        del block.links[at]
+        block.size -= block.sizes.pop(at)
+        self.count -= 1
+        self.key_bytes -= len(key)
+        if lease := block.leases.pop(key, 0):
+            self.lease_counts[lease] -= 1
+            if not self.lease_counts[lease]:
+                del self.lease_counts[lease]
+
+    def place(self, revision: int, first: int) -> None:
+        """Gives them their positions, from this sub-revision on. There must be some."""
+        self.revision, self.first = revision, first
+        self.blocks = [block for block in self.blocks if block.keys]
+        self._fences = [block.keys[0] for block in self.blocks]
+        self._starts = [0, *accumulate([len(block.keys) for block in self.blocks])]
+
+    @property
+    def key_range(self) -> KeyRange:
+        return self._fences[0], self.blocks[-1].keys[-1] + b"\0"
+
+    @property
+    def record_bytes(self) -> int:
+        """Estimated."""
+        return self.key_bytes + self.count * (KV_AT + 8)
+
+    @property
+    def memory_bytes(self) -> int:
+        return self.key_bytes + self.count * KEY_OVERHEAD_BYTES
+
+    def get(self, key: bytes) -> bytes | None:
+        number = bisect_right(self._fences, key) - 1
+        if number < 0:
+            return None
+        block = self.blocks[number]
+        at = bisect_left(block.keys, key)
+        if at == len(block.keys) or block.keys[at] != key:
+            return None
+        sub = self.first + self._starts[number] + at
+        return tombstones_of([key], [block.links[at]], self.revision, sub)[0]
+
+    def keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
+        for number in range(max(0, bisect_right(self._fences, start) - 1), len(self.blocks)):
+            keys = self.blocks[number].keys
+            stop = len(keys) if end is None else bisect_left(keys, end)
+            for at in range(bisect_left(keys, start), stop):
+                yield keys[at]
+            if stop < len(keys):
+                return
+
+    def below(self, position: bytes) -> int:
+        """How many are before a position in the history."""
+        revision, sub = REVISION.unpack(position)
+        if revision != self.revision:
+            return 0 if revision < self.revision else self.count
+        return int(min(max(0, sub - self.first), self.count))
+
+    def between(self, start: int, stop: int) -> tuple[list[bytes], list[bytes], dict[bytes, int]]:
+        """(keys, records, the lease of those keys that have one) of the tombstones [start, stop)."""
+        keys: list[bytes] = []
+        links: list[bytes] = []
+        leases: dict[bytes, int] = {}
+        for number in range(bisect_right(self._starts, start) - 1, len(self.blocks)):
+            block, before = self.blocks[number], self._starts[number]
+            if before >= stop:
+                break
+            some = block.keys[max(0, start - before) : stop - before]
+            keys += some
+            links += block.links[max(0, start - before) : stop - before]
+            if block.leases:
+                leases.update([(key, block.leases[key]) for key in some if key in block.leases])
+        return keys, tombstones_of(keys, links, self.revision, self.first + start), leases
+
+    def records(self, start: int) -> Iterator[bytes]:
+        """Yields the records from the tombstone with this index on."""
+        for block, before in zip(self.blocks, self._starts):
+            for at in range(max(0, start - before), len(block.keys)):
+                yield tombstones_of(
+                    [block.keys[at]], [block.links[at]], self.revision, self.first + before + at
+                )[0]
+
+    def containers(self) -> list[Container]:
+        """Returns what Scheduler.free() should empty."""
+        return [each for block in self.blocks for each in (block.keys, block.links, block.leases)]

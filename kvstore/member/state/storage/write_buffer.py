@@ -1,0 +1,305 @@
+"""Applied changes that are not in LMDB yet, as a queue of memtables, the newest last. Pure.
+
+A memtable (MemTable) has the changes that are stored in one transaction. The first may be being stored, the last is
+being filled, and those in between are full and wait. After the commit, and after the read transaction is renewed, a
+memtable is dropped as a whole, which costs nothing for each key.
+
+A log entry that changes very many keys fills several memtables, because a large list or dictionary grows in one long
+step. These have the same number, and are stored in one transaction. A large deletion begins one of them, too.
+"""
+
+from __future__ import annotations
+
+import bisect
+import heapq
+from array import array
+from collections import deque
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from kvstore.member.state.storage.tombstones import Tombstones
+from kvstore.shared.scheduler import Container
+
+RECORD_OVERHEAD_BYTES: Final = 256  # memory for one record in dictionaries and lists, besides its bytes
+INSERT_ONE_BY_ONE_MAX: Final = 64
+FLUSH_SIZE: Final = 5_000
+"""Changes that are stored without waiting. Encoding them takes 2 ms."""
+FLUSH_BYTES: Final = 16 << 20
+FLUSH_AFTER_S: Final = 5.0
+"""The write-ahead log already holds every change, so a few of them may wait. Storing them ten times a second would make
+LMDB's sync delay the log's sync of the next write."""
+URGENT_FLUSH_AFTER_S: Final = 0.1
+"""For what needs the changes in LMDB: a compaction, a snapshot, a range with hundreds of unflushed keys (slower), or a
+change of members. After a restart the member table is consulted before the log is replayed, to refuse a peer that lost
+its data directory."""
+JITTER_MIN: Final = 0.6
+
+
+NO_AUTHORS: Final = b""
+
+
+class Latest(NamedTuple):
+    """The newest version of a key. For a tombstone all fields except `record` are zero or empty.
+
+    head: the first bytes of its KeyValue, which the next version has too: key, create_revision, the tag of
+    mod_revision.
+    """
+
+    record: bytes
+    create_revision: int
+    version: int
+    lease: int
+    head: bytes
+
+
+@dataclass(slots=True, eq=False)
+class MemTable:
+    number: int
+    tombstones: Tombstones | None = None
+    """Of a large deletion. They come before `records`, and are in none of the other fields."""
+    records: list[bytes] = field(default_factory=list)  # ascending, because a record begins with its revision
+    latest: dict[bytes, Latest | bytes] = field(default_factory=dict)
+    """By key. A tombstone is only its record, which takes less time and memory."""
+    operations: dict[tuple[int, bytes], bytes | None] = field(default_factory=dict)
+    """Changes of the other tables: (table, LMDB key) -> value, None to delete."""
+    drops: list[bytes] = field(default_factory=list)
+    """Positions of the versions that compaction removes."""
+    forgets: list[tuple[bytes, bytes]] = field(default_factory=list)
+    """(key, position of its tombstone) for each deleted key that compaction removes completely."""
+    record_bytes: int = 0
+    # For the log of changes (change_log.py).
+    changed: list[bytes] = field(default_factory=list)  # the key of each record
+    deleted: array[int] = field(default_factory=lambda: array("I"))  # which records are tombstones
+    authors: list[bytes] = field(default_factory=list)
+    """kvstore.internal.Authors of each log entry that has some."""
+    author_revisions: list[int] = field(default_factory=list)  # their first ones
+    named_to: int = 0  # the last revision that has an author
+    # What the database contains after the commit. Set when the memtable is sealed.
+    applied_index: int = 0
+    last_revision: int = 0
+    compacted_to: int = 0  # progress of physical compaction, as a revision
+    _sorted: list[bytes] = field(default_factory=list)
+    _unsorted: list[bytes] = field(default_factory=list)
+
+    def add(self, key: bytes, latest: Latest) -> None:
+        record = latest.record
+        self.records.append(record)
+        self.changed.append(key)
+        if key not in self.latest:
+            self._unsorted.append(key)
+        self.latest[key] = latest
+        self.record_bytes += len(record)
+
+    def add_tombstones(self, keys: list[bytes], records: list[bytes]) -> None:
+        """As add() for each."""
+        latest, first = self.latest, len(self.records)
+        self.records += records
+        self.changed += keys
+        self.deleted.extend(range(first, len(self.records)))
+        self._unsorted += (
+            keys if latest.keys().isdisjoint(keys) else [key for key in keys if key not in latest]
+        )
+        latest.update(zip(keys, records, strict=True))
+        self.record_bytes += sum(map(len, records))
+
+    def expanded(self, start: int, stop: int) -> tuple[MemTable, dict[bytes, int]]:
+        """tombstones[start:stop] as a memtable of their own, and the leases that their keys had."""
+        assert self.tombstones is not None, "it begins with no large deletion"
+        keys, records, leases = self.tombstones.between(start, stop)
+        part = MemTable(self.number, records=records, changed=keys, deleted=array("I", range(len(keys))))
+        part.authors, part.author_revisions = self.authors, self.author_revisions
+        part.named_to = self.named_to
+        return part, leases
+
+    def add_authors(self, before: int, revision: int, authors: bytes) -> None:
+        """Who made the revisions after `before`, up to this one."""
+        if self.named_to not in (0, before):  # some in between have no author
+            self.author_revisions.append(self.named_to + 1)
+            self.authors.append(NO_AUTHORS)
+        self.author_revisions.append(before + 1)
+        self.authors.append(authors)
+        self.named_to = revision
+
+    def keys(self, start: bytes, end: bytes | None) -> Iterator[bytes] | None:
+        """The keys in `latest` with start <= key < end, in order; None if there are none. Sorted on first use."""
+        ordered, fresh = self._sorted, self._unsorted
+        if fresh:
+            if len(fresh) <= INSERT_ONE_BY_ONE_MAX:
+                for key in fresh:
+                    bisect.insort(ordered, key)
+            else:
+                fresh.sort()
+                come_last = not ordered or ordered[-1] < fresh[0]
+                ordered += fresh
+                if not come_last:
+                    ordered.sort()
+            self._unsorted = []
+        low = bisect.bisect_left(ordered, start)
+        high = len(ordered) if end is None else bisect.bisect_left(ordered, end)
+        return map(ordered.__getitem__, range(low, high)) if low < high else None
+
+    def version(self, position: bytes) -> bytes | None:
+        at = bisect.bisect_left(self.records, position)
+        if at < len(self.records) and self.records[at].startswith(position):
+            return self.records[at]
+        return None
+
+    def containers(self) -> list[Container]:
+        """Returns what Scheduler.free() should empty after the commit."""
+        own: list[Container] = [
+            self.records,
+            self.changed,
+            self._sorted,
+            self._unsorted,
+            self.latest,
+            self.operations,
+        ]
+        return own if self.tombstones is None else own + self.tombstones.containers()
+
+    @property
+    def size(self) -> int:
+        """The number of changes to store."""
+        return len(self.records) + len(self.operations)
+
+    @property
+    def empty(self) -> bool:
+        return not (self.records or self.operations or self.drops or self.forgets or self.applied_index)
+
+
+class WriteBuffer:
+    def __init__(self, flush_bytes: int = FLUSH_BYTES) -> None:
+        """flush_bytes: records of this size are stored without waiting."""
+        self._flush_bytes = flush_bytes
+        self._last_number = 1
+        self.waiting_since: float | None = None  # the oldest change that is not being committed
+        self.is_urgent = False  # the memtable that is being filled should be stored soon
+        self.jitter = 1.0
+        """The share of each limit at which it is due. All members get the same changes, and would else sync their
+        databases at the same moment: a write then finds no majority whose disks are free."""
+        self.is_partial = False  # it has a part of a log entry, and must not be stored yet
+        self.filling = MemTable(1)
+        self.memtables: deque[MemTable] = deque([self.filling])
+
+    def is_due(self, now: float | None, urgent: bool = False) -> bool:
+        """Whether the first memtable should be stored: it is large or old enough. now: monotonic seconds; without it no
+        change waits."""
+        first = self.filling
+        if self.memtables[0] is not first:
+            return not self.is_partial or self.memtables[0].number != first.number
+        if first.empty or self.is_partial:
+            return False
+        jitter = self.jitter
+        if (
+            now is None
+            or first.size >= FLUSH_SIZE * jitter
+            or first.record_bytes >= self._flush_bytes * jitter
+        ):
+            return True
+        if self.waiting_since is None:
+            self.waiting_since = now
+        return now - self.waiting_since >= jitter * (
+            URGENT_FLUSH_AFTER_S if urgent or self.is_urgent else FLUSH_AFTER_S
+        )
+
+    def seal(self) -> None:
+        """Starts a new memtable."""
+        self._last_number += 1
+        self.is_urgent = False
+        self.filling = MemTable(self._last_number)
+        self.memtables.append(self.filling)
+
+    def split(self, records_max: int) -> None:
+        """Continues a long log entry in another memtable, if the current one has this many records."""
+        full = self.filling
+        if len(full.records) >= records_max:
+            full.keys(b"", b"")  # sorts them
+            self.filling = MemTable(full.number)
+            self.memtables.append(self.filling)
+
+    def add(self, tombstones: Tombstones) -> None:
+        self.filling = MemTable(self.filling.number, tombstones)
+        self.memtables.append(self.filling)
+
+    def numbered(self, number: int) -> list[MemTable]:
+        """Those that are stored in one transaction."""
+        return [memtable for memtable in self.memtables if memtable.number == number]
+
+    def drop_first(self, number: int) -> list[MemTable]:
+        """Removes the first memtables, which are in LMDB."""
+        assert self.memtables[0].number == number, f"memtable {number} committed, which is not the first"
+        return [self.memtables.popleft() for _ in self.numbered(number)]
+
+    def latest(self, key: bytes) -> Latest | None:
+        for memtable in reversed(self.memtables):
+            found = memtable.latest.get(key)
+            if found is None and memtable.tombstones is not None:
+                found = memtable.tombstones.get(key)
+            if found is not None:
+                return Latest(found, 0, 0, 0, b"") if isinstance(found, bytes) else found
+        return None
+
+    def latest_of(self, keys: list[bytes]) -> dict[bytes, bytes]:
+        """The newest records of those keys that are here."""
+        found: dict[bytes, bytes] = {}
+        for memtable in self.memtables:  # the newest last
+            for key in memtable.latest.keys() & keys:
+                latest = memtable.latest[key]
+                found[key] = latest if isinstance(latest, bytes) else latest.record
+        return found
+
+    def items(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """(key, newest record) in key order. Valid until the next write. Lazy, so that reading a piece of a long range
+        does not visit the rest of it."""
+        found = [keys for part in self.memtables if (keys := part.keys(start, end)) is not None]
+        found += [each.keys(start, end) for each in self._tombstones()]
+        ordered: Iterable[bytes] = found[0] if len(found) == 1 else heapq.merge(*found)
+        before = None
+        for key in ordered:
+            if key != before:
+                before = key
+                latest = self.latest(key)
+                assert latest is not None, "listed and not there"
+                yield key, latest.record
+
+    def version(self, position: bytes) -> bytes | None:
+        for memtable in self.memtables:
+            tombstones, records = memtable.tombstones, memtable.records
+            if tombstones is not None and (at := tombstones.below(position)) < tombstones.count:
+                record = tombstones.between(at, at + 1)[1][0]
+                return record if record.startswith(position) else None
+            if records and records[-1][:12] >= position:
+                return memtable.version(position)
+        return None
+
+    def history(self, position: bytes) -> Iterator[bytes]:
+        for memtable in self.memtables:
+            tombstones, records = memtable.tombstones, memtable.records
+            if tombstones is not None:
+                yield from tombstones.records(tombstones.below(position))
+            if records and records[-1][:12] >= position:
+                for at in range(bisect.bisect_left(records, position), len(records)):
+                    yield records[at]
+
+    def _tombstones(self) -> list[Tombstones]:
+        return [memtable.tombstones for memtable in self.memtables if memtable.tombstones is not None]
+
+    @property
+    def record_count(self) -> int:
+        deleted = sum([each.count for each in self._tombstones()])
+        return deleted + sum([len(each.records) for each in self.memtables])
+
+    @property
+    def record_bytes(self) -> int:
+        deleted = sum([each.record_bytes for each in self._tombstones()])
+        return deleted + sum([each.record_bytes for each in self.memtables])
+
+    @property
+    def byte_count(self) -> int:
+        """The memory that it takes."""
+        size = 0
+        for each in self.memtables:
+            size += each.record_bytes + RECORD_OVERHEAD_BYTES * len(each.records)
+            if each.tombstones is not None:
+                size += each.tombstones.memory_bytes
+        return size

@@ -1,0 +1,510 @@
+"""Delivers events to watchers: each event once, in order, and as fast as the watcher reads.
+
+    live     has received everything up to `revision`; its group collects writes, and the next turn() delivers them.
+             Thousands of watchers take several turns
+    behind   starts in the past, or its sink was full: reads the history in slices, which watchers share
+    parked   behind with a full sink: waits for resume(), and needs no memory except its next revision
+
+Pure. Sinks are called only from turn(), never from watch(), cancel() or resume(). Invariants:
+  1. A watcher has received all its events below next_revision, and none at or above it.
+  2. All events of one revision are delivered in one call.
+  3. The group of a live watcher has all its undelivered events. Other watchers are in no group that collects events.
+  4. A partially applied revision (Keyspace.suspend) is delivered when it is complete. A watcher that is created
+     meanwhile and starts at it reads it from history.
+  5. The memory for a slow watcher does not grow: its undelivered live events are dropped, and read again from history.
+  6. The events of a large deletion are collected in later turns. Until then, groups that may get some get nothing.
+There is no timer: a watcher that starts in the past, or has room again, requests a turn through `wake`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from kvstore.member.state.encoding.key_ranges import KeyRange, overlap
+from kvstore.member.state.encoding.protobuf import varint
+from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT, REVISION, key_of, main_of
+from kvstore.member.state.watch.index import Events, Group, WatchIndex
+from kvstore.shared.scheduler import Budget, Job
+
+MERGED_BYTES_MAX: Final = 16 << 10
+"""Events of one revision are kept together up to this size: it may have a million."""
+_EVENTS, _KV, _PREV_KV, _DELETE = b"\x5a", b"\x12", b"\x1a", b"\x08\x01"
+
+
+class Sink(Protocol):
+    def ready(self, watcher: Watcher) -> bool:
+        """Whether the sink has room. If not, the hub asks again after resume()."""
+
+    def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
+        """Delivers complete revisions up to `revision`, in order. parts: each has whole `events` fields of a
+        WatchResponse, and at most one step's bytes unless it has only one. They are shared, and must not be changed."""
+
+    def compacted(self, watcher: Watcher, compact_revision: int) -> None:
+        """The history that the watcher needs is compacted. The watcher has been cancelled."""
+
+
+class History(Protocol):
+    """The key space (kvstore/member/state/mvcc/keyspace.py)."""
+
+    revision: int
+    compact_revision: int
+
+    @property
+    def changing(self) -> bool: ...
+
+    def history(self, revision: int, sub: int = 0) -> Iterator[bytes]: ...
+
+    def before(self, record: bytes) -> bytes | None: ...
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class Watcher:
+    key: bytes
+    range_end: bytes
+    next_revision: int  # only a lower bound for live watchers: see WatchHub.next_revision
+    no_put: bool
+    no_delete: bool
+    prev_kv: bool
+    sink: Sink
+    group: Group | None = None
+    behind: bool = False
+    parked: bool = False
+    alive: bool = True
+
+    def __repr__(self) -> str:
+        state = "cancelled" if not self.alive else "behind" if self.behind else "live"
+        return f"<Watcher {self.key!r}..{self.range_end!r} {state} next_revision={self.next_revision}>"
+
+
+@dataclass(slots=True, eq=False)
+class LargeDeletion:
+    """One whose events are made after it is applied (deletions.py)."""
+
+    revision: int
+    keys: KeyRange  # has all that were deleted
+    tombstones: Iterator[bytes]  # their records
+    replaced_by: Callable[[bytes], bytes]  # the KeyValue bytes before one of them
+    on_end: Callable[[], None]  # called when these two are not used any more
+    is_begun: bool = False
+    waiting: dict[Group, Events] = field(default_factory=dict)
+    """The groups that have events and wait for it, each with those of later writes."""
+
+
+class WatchHub:
+    """Matches writes to watchers, and lets watchers that are behind catch up from the history."""
+
+    def __init__(
+        self,
+        history: History,
+        *,
+        listening: Callable[[bool], None],
+        wake: Callable[[], None],
+        budget: Budget | None = None,
+    ) -> None:
+        """listening(True): written() must be called for writes from now on. wake(): turn() has something to do."""
+        self._history = history
+        self._listening = listening
+        self._wake = wake
+        self._budget = budget or Budget()
+        self._live = WatchIndex()
+        self._touched: dict[Group, None] = {}
+        self._deletions: deque[LargeDeletion] = deque()  # whose events are not all collected
+        self._deliveries: deque[_Delivery] = deque()  # of live events, the oldest first
+        self._behind: dict[Watcher, None] = {}  # those behind and not parked, the next one to serve first
+        self._behind_index = WatchIndex()
+        self._catching_up: Job[None] | None = None
+        self._joined: _Encoded | None = None
+        """The last events from history, and encoded."""
+        self.event_count = 0
+        self.is_idle = True
+        """turn() has nothing to do."""
+
+    # Called by services
+
+    def watch(
+        self,
+        key: bytes,
+        range_end: bytes,
+        start_revision: int,
+        *,
+        no_put: bool = False,
+        no_delete: bool = False,
+        prev_kv: bool = False,
+        sink: Sink,
+    ) -> Watcher:
+        """start_revision 0: from the next write on. Otherwise the first revision to deliver, past or future."""
+        now = self._history.revision
+        watcher = Watcher(
+            key,
+            range_end,
+            start_revision or now + 1,
+            no_put=no_put,
+            no_delete=no_delete,
+            prev_kv=prev_kv,
+            sink=sink,
+        )
+        if watcher.next_revision > now + self._history.changing:
+            self._go_live(watcher)
+        else:
+            self._fall_behind(watcher, watcher.next_revision)
+            self._wake()
+        return watcher
+
+    def cancel(self, watcher: Watcher) -> None:
+        """The sink is not called any more."""
+        if not watcher.alive:
+            return
+        watcher.alive = False
+        self._leave(watcher)
+
+    def resume(self, watcher: Watcher) -> None:
+        """Called when the watcher's sink has room again."""
+        if watcher.alive and watcher.parked:
+            watcher.parked = False
+            self._behind[watcher] = None
+            self.is_idle = False
+            self._wake()
+
+    def synced(self, watcher: Watcher) -> bool:
+        """Whether the watcher has received everything up to the current revision, and starts at or before it. Only
+        then may a progress response have that revision (etcd 15220, 20221)."""
+        group = watcher.group
+        return (
+            watcher.alive
+            and not watcher.behind
+            and watcher.next_revision <= self._history.revision + 1
+            and (group is None or (not group.pending and watcher.next_revision > group.handed_over))
+            and (group is None or self._awaited(group) is None)
+        )
+
+    def next_revision(self, watcher: Watcher) -> int:
+        """The lowest revision that the watcher has not received, even if it has no events for it."""
+        if self.synced(watcher):
+            return self._history.revision + 1
+        return watcher.next_revision
+
+    @property
+    def listening(self) -> bool:
+        return self._live.watcher_count > 0
+
+    @property
+    def watcher_count(self) -> int:
+        return self._live.watcher_count + self._behind_index.watcher_count
+
+    @property
+    def pending_count(self) -> int:
+        """Events that are not delivered yet, counted once for each watcher."""
+        collected = sum(_count(group.pending) * len(group.watchers) for group in self._touched)
+        return collected + sum(each.encoded.count * len(each.watchers) for each in self._deliveries)
+
+    @property
+    def behind_count(self) -> int:
+        return self._behind_index.watcher_count
+
+    # Called by the state machine
+
+    def written(self, revision: int, key: bytes, kv: bytes, prev: bytes | None, deleted: bool) -> None:
+        """Called for each written version while listening. kv and prev: KeyValue bytes."""
+        encoded: dict[bool, bytes] = {}
+        for group in self._live.groups_of(key):
+            awaited = self._awaited(group) if self._deletions else None
+            events = group.pending if awaited is None else awaited.waiting.setdefault(group, [])
+            _collect(group, events, revision, kv, prev if group.prev_kv else None, deleted, encoded)
+            if group.pending:
+                self._touched[group] = None
+                self.is_idle = False
+
+    def deleted(self, deletion: LargeDeletion) -> None:
+        """Called instead of written() for each of its keys."""
+        self._deletions.append(deletion)
+        self.is_idle = False
+
+    def turn(self) -> bool:
+        """Delivers collected events, then some history. True: there is more to deliver, so call it again soon."""
+        if self._deletions:
+            self._collect_deleted(self._deletions[0])
+        touched, self._touched = self._touched, {}
+        for group in touched:
+            awaited = self._awaited(group) if self._deletions else None
+            if awaited is not None:
+                awaited.waiting.setdefault(group, [])
+            elif group.pending:
+                self._deliveries.append(_Delivery(group, self._budget.bytes_max))
+        self._budget.renew()
+        while self._deliveries and not self._budget.is_exhausted:
+            self._hand_over(self._deliveries[0])
+            if not self._deliveries[0].watchers:
+                self._deliveries.popleft()
+        if self._behind and not self._budget.is_exhausted:
+            self._catching_up = self._catching_up or self._catch_up()
+            if next(self._catching_up, True):
+                self._catching_up = None
+        if not self._behind:
+            self._catching_up = self._joined = None
+        self.is_idle = not (self._touched or self._deletions or self._deliveries or self._behind)
+        return not self.is_idle
+
+    def replaced(self, history: History, revision_before: int) -> None:
+        """Called when a snapshot has replaced the key space by a later one. Every watcher continues where it was, from
+        the new history, or learns that this is compacted. No event is delivered twice, and none from before a
+        watcher's start (etcd 15271, 20221)."""
+        self._history = history
+        self._catching_up = None
+        undelivered: dict[Watcher, int] = {}
+        for delivery in reversed(self._deliveries):
+            undelivered.update(dict.fromkeys(delivery.watchers, delivery.first))
+        self._deliveries.clear()
+        for deletion in self._deletions:
+            self._touched.update(dict.fromkeys(deletion.waiting))
+            revision_before = min(revision_before, deletion.revision - 1)
+        self._deletions.clear()
+        for watcher in list(self._live.watchers()):
+            pending = watcher.group.pending if watcher.group is not None else []
+            missed = undelivered.get(watcher, pending[0][0] if pending else revision_before + 1)
+            start = max(watcher.next_revision, missed)
+            watcher.next_revision = start
+            if start <= history.revision:
+                self._leave(watcher)
+                self._fall_behind(watcher, start)
+        for group in self._touched:
+            group.pending.clear()
+        self._touched = {}
+        if self._behind:
+            self._wake()
+
+    # Large deletions
+
+    def _awaited(self, group: Group) -> LargeDeletion | None:
+        """The last one that may have events for a group."""
+        for deletion in reversed(self._deletions):
+            if overlap(deletion.keys, group.keys):
+                return deletion
+        return None
+
+    def _collect_deleted(self, deletion: LargeDeletion) -> None:
+        """Collects some of its events. After the last, its groups go on."""
+        if deletion.is_begun or any(overlap(deletion.keys, group.keys) for group in self._live.groups()):
+            deletion.is_begun = True
+            self._budget.renew()
+            for record in deletion.tombstones:
+                encoded: dict[bool, bytes] = {}
+                prev: bytes | None = None
+                for group in self._live.groups_of(key_of(record)):
+                    if group.prev_kv and prev is None:
+                        prev = deletion.replaced_by(record)
+                    wanted = prev if group.prev_kv else None
+                    _collect(group, group.pending, deletion.revision, record[KV_AT:], wanted, True, encoded)
+                    deletion.waiting.setdefault(group, [])
+                if self._budget.should_yield(1, len(prev or b"")):
+                    return
+        self._deletions.popleft().on_end()
+        for group, later in deletion.waiting.items():
+            group.pending += later
+            self._touched[group] = None
+
+    # Delivery
+
+    def _hand_over(self, delivery: _Delivery) -> None:
+        """Delivers a live group's events until the budget is exhausted. Watchers without room fall behind."""
+        first, last, encoded, watchers = delivery.first, delivery.last, delivery.encoded, delivery.watchers
+        parts, count, budget = encoded.parts, encoded.count, self._budget
+        while watchers and not budget.is_exhausted:
+            watcher = watchers.popleft()
+            if watcher.group is not delivery.group or watcher.next_revision > last:
+                continue
+            budget.charge(1, encoded.size)
+            sink = watcher.sink
+            if not sink.ready(watcher):
+                self._leave(watcher)
+                self._fall_behind(watcher, max(watcher.next_revision, first))
+                self._park(watcher)
+            elif watcher.next_revision > first:
+                self._deliver(watcher, encoded.events, last)
+            else:
+                watcher.next_revision = last + 1
+                self.event_count += count
+                sink.events(watcher, last, parts, count)
+
+    def _deliver(self, watcher: Watcher, events: Events, last: int) -> int:
+        """Delivers the events from the watcher's next revision on, in one call. It has then received everything up to
+        `last`. Returns their size."""
+        first = watcher.next_revision
+        watcher.next_revision = last + 1
+        if first > events[0][0]:
+            events = [event for event in events if event[0] >= first]
+            if not events:
+                return 0
+        if self._joined is None or self._joined.events != events:
+            self._joined = _Encoded(events, self._budget.bytes_max)
+        encoded = self._joined
+        self.event_count += encoded.count
+        watcher.sink.events(watcher, events[-1][0], encoded.parts, encoded.count)
+        return encoded.size
+
+    # History
+
+    def _catch_up(self) -> Job[None]:
+        """Reads one slice of history for the next watcher in the queue, and delivers it to all that need it."""
+        history, watchers = self._history, list(self._behind)
+        first = watchers[0].next_revision
+        if first < history.compact_revision:
+            self._refuse(watchers[0], history.compact_revision)
+            return
+        reading = _Slice(first)
+        while not self._read(reading):
+            yield
+            if first < history.compact_revision:
+                return
+        for watcher in watchers:
+            # A watcher may have been cancelled or parked since.
+            if watcher in self._behind and first <= watcher.next_revision <= reading.last:
+                self._serve(watcher, reading)
+                if self._budget.is_exhausted:
+                    yield
+
+    def _serve(self, watcher: Watcher, reading: _Slice) -> None:
+        if not watcher.sink.ready(watcher):
+            self._park(watcher)
+            return
+        del self._behind[watcher]
+        self._behind[watcher] = None  # moves it to the end of the queue
+        events = reading.events.get(watcher.group) if watcher.group is not None else None
+        self._budget.charge(1, self._deliver(watcher, events, reading.last) if events else 0)
+        watcher.next_revision = reading.last + 1
+        if watcher.alive and watcher.next_revision > self._history.revision:
+            self._leave(watcher)
+            self._go_live(watcher)
+
+    def _read(self, reading: _Slice) -> bool:
+        """Reads one step's worth of records, and returns whether the slice is complete."""
+        history, budget = self._history, self._budget
+        for record in history.history(*REVISION.unpack(reading.position)):
+            main = main_of(record)
+            if main != reading.last and (
+                reading.records >= budget.bulk_items or reading.size >= budget.bytes_max
+            ):
+                return True
+            if budget.is_exhausted:
+                reading.position = record[:12]
+                return False
+            size = len(record)
+            encoded: dict[bool, bytes] = {}
+            for group in self._behind_index.groups_of(key_of(record)):
+                prev = history.before(record) if group.prev_kv else None
+                size += len(prev or b"")
+                events = reading.events.setdefault(group, [])
+                _collect(group, events, main, record[KV_AT:], prev, bool(record[FLAGS_AT]), encoded)
+            reading.last, reading.records, reading.size = main, reading.records + 1, reading.size + size
+            budget.charge(1, size)
+        reading.last = history.revision
+        return True
+
+    def _refuse(self, watcher: Watcher, compact_revision: int) -> None:
+        if not watcher.sink.ready(watcher):
+            self._park(watcher)
+            return
+        self.cancel(watcher)
+        watcher.sink.compacted(watcher, compact_revision)
+
+    # Changes of a watcher's place: live, behind, parked
+
+    def _go_live(self, watcher: Watcher) -> None:
+        watcher.behind = watcher.parked = False
+        self._live.add(watcher)
+        self._listening(True)
+
+    def _fall_behind(self, watcher: Watcher, next_revision: int) -> None:
+        watcher.behind = True
+        watcher.next_revision = next_revision
+        self._behind_index.add(watcher)
+        self._behind[watcher] = None
+        self.is_idle = False
+
+    def _park(self, watcher: Watcher) -> None:
+        watcher.parked = True
+        self._behind.pop(watcher, None)
+
+    def _leave(self, watcher: Watcher) -> None:
+        if watcher.behind:
+            self._behind_index.remove(watcher)
+            self._behind.pop(watcher, None)
+        else:
+            self._live.remove(watcher)
+            if not self._live.watcher_count:
+                self._listening(False)
+
+
+class _Encoded:
+    """Events as sinks get them. Made once for all: they may share what they make of it."""
+
+    __slots__ = ("count", "events", "parts", "size")
+
+    def __init__(self, events: Events, joined_max: int) -> None:
+        self.events = events
+        self.count = _count(events)
+        parts = [part for _, part, _ in events]
+        self.size = sum(map(len, parts))
+        self.parts = [b"".join(parts)] if self.size <= joined_max else parts
+
+
+class _Delivery:
+    """Events of a live group, on their way to its watchers. watchers: those that are still to get them."""
+
+    __slots__ = ("encoded", "first", "group", "last", "watchers")
+
+    def __init__(self, group: Group, joined_max: int) -> None:
+        self.group = group
+        events, group.pending = group.pending, []
+        self.first, self.last = events[0][0], events[-1][0]
+        self.encoded = _Encoded(events, joined_max)
+        self.watchers = deque(group.watchers)
+        group.handed_over = self.last
+
+
+class _Slice:
+    """Whole revisions of the history, with the events of each group that is behind."""
+
+    def __init__(self, first: int) -> None:
+        self.position = REVISION.pack(first, 0)  # of the next record to read
+        self.last = first - 1  # the last revision that was begun
+        self.records = self.size = 0
+        self.events: dict[Group, Events] = {}
+
+
+def _collect(
+    group: Group,
+    events: Events,
+    revision: int,
+    kv: bytes,
+    prev: bytes | None,
+    deleted: bool,
+    encoded: dict[bool, bytes],
+) -> None:
+    """Adds the event to `events`, unless the group's filters exclude it. `encoded` caches encodings between groups."""
+    if group.no_delete if deleted else group.no_put:
+        return
+    with_prev = prev is not None
+    event = encoded.get(with_prev)
+    if event is None:
+        event = encoded[with_prev] = _encode(kv, prev, deleted)
+    if events and events[-1][0] == revision and len(events[-1][1]) + len(event) <= MERGED_BYTES_MAX:
+        _, before, count = events[-1]
+        events[-1] = revision, before + event, count + 1
+    else:
+        events.append((revision, event, 1))
+
+
+def _count(events: Events) -> int:
+    return sum([count for _, _, count in events])
+
+
+def _encode(kv: bytes, prev: bytes | None, deleted: bool) -> bytes:
+    """An encoded `events` field of a WatchResponse."""
+    parts: Iterable[bytes] = (_DELETE if deleted else b"", _KV, varint(len(kv)), kv)
+    if prev is not None:
+        parts = (*parts, _PREV_KV, varint(len(prev)), prev)
+    event = b"".join(parts)
+    return b"".join((_EVENTS, varint(len(event)), event))

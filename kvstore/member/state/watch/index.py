@@ -1,0 +1,156 @@
+"""Finds the watchers of a key. Watchers with the same range and options form a group, for which events are encoded
+once.
+
+A key is looked up in three places. The time does not depend on the number of watchers on other keys:
+  - single keys: one dictionary;
+  - prefixes, which are most ranges: a dictionary for each length in use, looked up with key[:length];
+  - other ranges: sorted by start, in blocks that know their highest end, so that a lookup skips blocks that cannot
+    match.
+Pure.
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.member.state.encoding.key_ranges import KeyRange, key_range, prefix_range
+
+if TYPE_CHECKING:
+    from kvstore.member.state.watch.hub import Watcher
+
+BLOCK: Final = 32
+Events = list[tuple[int, bytes, int]]
+"""(revision, encoded `events` fields, their number), ascending."""
+
+
+@dataclass(slots=True, eq=False)
+class Group:
+    """Watchers with the same range and options, and their undelivered events."""
+
+    keys: KeyRange
+    no_put: bool
+    no_delete: bool
+    prev_kv: bool
+    watchers: dict[Watcher, None] = field(default_factory=dict)
+    pending: Events = field(default_factory=list)
+    handed_over: int = 0
+    """Up to this revision, events were collected and are on their way, or delivered."""
+
+
+Groups = dict[tuple[bool, bool, bool], Group]
+
+
+class _Block:
+    """Ranges as (start, end) in order, and their highest end. b"" stands for no end."""
+
+    def __init__(self, ranges: list[tuple[bytes, bytes]]) -> None:
+        self.ranges = ranges
+        ends = [end for _, end in ranges]
+        self.highest = max(ends) if all(ends) else b""
+
+
+class WatchIndex:
+    def __init__(self) -> None:
+        self._single: dict[bytes, Groups] = {}
+        self._prefixes: dict[int, dict[bytes, Groups]] = {}
+        self._lengths: list[int] = []
+        self._ranges: dict[KeyRange, Groups] = {}
+        self._blocks: list[_Block] = []
+        self.watcher_count = 0
+
+    def add(self, watcher: Watcher) -> None:
+        table, place = self._place(watcher)
+        groups = table.get(place)
+        if groups is None:
+            groups = table[place] = {}
+            self._changed(table, place)
+        options = (watcher.no_put, watcher.no_delete, watcher.prev_kv)
+        group = groups.get(options)
+        if group is None:
+            group = groups[options] = Group(key_range(watcher.key, watcher.range_end), *options)
+        group.watchers[watcher] = None
+        watcher.group = group
+        self.watcher_count += 1
+
+    def remove(self, watcher: Watcher) -> None:
+        table, place = self._place(watcher)
+        group = watcher.group
+        assert group is not None, "the watcher is in no group here"
+        del group.watchers[watcher]
+        watcher.group = None
+        self.watcher_count -= 1
+        if not group.watchers:
+            del table[place][(group.no_put, group.no_delete, group.prev_kv)]
+            if not table[place]:
+                del table[place]
+                self._changed(table, place)
+
+    def groups_of(self, key: bytes) -> Iterator[Group]:
+        found = self._single.get(key)
+        if found is not None:
+            yield from found.values()
+        for length in self._lengths:
+            found = self._prefixes[length].get(key[:length])
+            if found is not None:
+                yield from found.values()
+        if self._ranges:
+            yield from self._ranges_of(key)
+
+    def groups(self) -> Iterator[Group]:
+        prefixed = (groups for table in self._prefixes.values() for groups in table.values())
+        for groups in itertools.chain(self._single.values(), prefixed, self._ranges.values()):
+            yield from groups.values()
+
+    def watchers(self) -> Iterator[Watcher]:
+        for group in self.groups():
+            yield from group.watchers
+
+    def _place(self, watcher: Watcher) -> tuple[dict[Any, Groups], bytes | KeyRange]:
+        """The table that has the groups of this watcher's range, and their key there."""
+        key, range_end = watcher.key, watcher.range_end
+        if not range_end:
+            return self._single, key
+        prefix = prefix_of(key, range_end)
+        if prefix is None:
+            return self._ranges, key_range(key, range_end)
+        return self._prefixes.setdefault(len(prefix), {}), prefix
+
+    def _changed(self, table: dict[Any, Groups], place: bytes | KeyRange) -> None:
+        """Called when a table has one range more or less."""
+        if not isinstance(place, bytes):
+            self._change_block(place)
+        elif table is not self._single and len(table) < 2:  # the first or the last of its length
+            self._prefixes = {length: each for length, each in self._prefixes.items() if each}
+            self._lengths = sorted(self._prefixes)
+
+    def _ranges_of(self, key: bytes) -> Iterator[Group]:
+        for block in self._blocks:
+            if block.ranges[0][0] > key:
+                return
+            if not block.highest or key < block.highest:
+                for start, end in block.ranges:
+                    if start <= key and (not end or key < end):
+                        yield from self._ranges[start, end or None].values()
+
+    def _change_block(self, place: KeyRange) -> None:
+        """Adds a range to its block, or removes it."""
+        blocks, entry = self._blocks, (place[0], place[1] or b"")
+        at = max(0, bisect.bisect_right(blocks, entry, key=lambda block: block.ranges[0]) - 1)
+        ranges = blocks[at].ranges if blocks else []
+        if place in self._ranges:
+            bisect.insort(ranges, entry)
+        else:
+            ranges.remove(entry)
+        parts = [ranges[:BLOCK], ranges[BLOCK:]] if len(ranges) > 2 * BLOCK else [ranges]
+        blocks[at : at + 1] = [_Block(part) for part in parts if part]
+
+
+def prefix_of(key: bytes, range_end: bytes) -> bytes | None:
+    """The prefix if the range [key, range_end) has exactly the keys with one prefix, else None. b"": all keys."""
+    if key == b"\0" and range_end == b"\0":
+        return b""
+    return key if (prefix_range(key)[1] or b"\0") == range_end else None

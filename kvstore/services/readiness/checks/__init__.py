@@ -1,0 +1,1 @@
+"""Health checks, which decide whether an instance is ready."""

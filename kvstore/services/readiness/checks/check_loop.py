@@ -1,0 +1,56 @@
+"""Checks an instance repeatedly, and reports when it becomes ready or unready."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import re
+import time
+from collections.abc import Callable
+
+from kvstore.services.readiness.checks.health import CheckPolicy, Health
+from kvstore.services.readiness.checks.probe import Answer, Probe
+from kvstore.shared.instance import State
+
+_NUMBERS = re.compile(r"\d+")
+ANSWER_CHARACTERS_MAX = 200
+# (state, answer of the last check for people, seconds for which the instance is not checked because it flaps)
+OnChange = Callable[[State, str, float], None]
+
+log = logging.getLogger(__name__)
+
+
+async def keep_checking(probe: Probe, policy: CheckPolicy, on_change: OnChange, state: State) -> None:
+    """Goes on until it is cancelled. on_change is called with READY and FAILED in turn, before the change is logged, to
+    lose no time, and with the same state again when there is another reason why it is not ready. state: at the
+    start."""
+    health = Health(probe.policy(policy), time.monotonic(), random.Random(), state)
+    last_logged, asked_at, recorded = "", 0.0, None
+
+    def record(answer: Answer) -> None:
+        nonlocal last_logged, recorded
+        has_changed = health.record(answer.ok, time.monotonic())
+        if has_changed and health.state is State.READY:
+            on_change(State.READY, f"passed in {1000 * (time.monotonic() - asked_at):.1f} ms", 0.0)
+            log.info("ready after %.1f ms", health.took_s * 1e3)
+        # A reason that differs only in numbers, such as a time or a process id, is not logged again.
+        text = _NUMBERS.sub("", answer.reason or answer.note)
+        if has_changed and health.state is State.FAILED:
+            on_change(State.FAILED, answer.reason[:ANSWER_CHARACTERS_MAX], health.held_s)
+            log.warning("check failed: %s: withdrawing", answer.reason)
+            if health.held_s:
+                log.warning("it flaps: held withdrawn and not checked for %g s", health.held_s)
+        elif text and text != last_logged:
+            if answer.reason and health.state is not State.READY:
+                on_change(health.state, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0)
+            log.info("%s", f"not ready: {answer.reason}" if answer.reason else answer.note)
+        last_logged, recorded = text, answer
+
+    probe.heard = record
+    while True:
+        await asyncio.sleep(max(0.0, health.next_probe_at - time.monotonic()))
+        asked_at = time.monotonic()
+        answer = await probe.ask()
+        if answer is not recorded:
+            record(answer)

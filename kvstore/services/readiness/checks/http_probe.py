@@ -1,0 +1,139 @@
+"""Checks an instance with a GET request: the status of the answer decides.
+
+It does not use aiohttp, whose import takes a quarter of a second: many instances are ready sooner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import http
+import re
+import ssl
+from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit, urlunsplit
+
+from kvstore.services.readiness.checks.network_probe import NetworkProbe, tls_reason
+from kvstore.services.readiness.checks.probe import Answer, InvalidCheck, NotReady, without_password
+from kvstore.transport.tls.verification import https_context
+
+_STATUS = re.compile(rb"HTTP/1\.[01] (\d{3})[ \r\n]")
+_LOCATION = re.compile(rb"^location:[ \t]*([^\r\n]*)", re.IGNORECASE | re.MULTILINE)
+_REST_BYTES = 4096
+_REST_TIMEOUT_S = 0.05
+
+
+class HttpProbe(NetworkProbe):
+    """Succeeds if the status is 200 to 399. verify: an https server needs a trusted certificate. Raises
+    InvalidCheck."""
+
+    def __init__(self, url: str, timeout_s: float, *, verify: bool = True) -> None:
+        try:
+            parts = urlsplit(url)
+            port = parts.port
+        except ValueError as problem:
+            raise InvalidCheck(f"check {without_password(url)!r}: {problem}") from None
+        if not parts.hostname:
+            raise InvalidCheck(f"check {without_password(url)!r} has no host")
+        is_tls = parts.scheme == "https"
+        super().__init__(
+            parts.hostname, port or (443 if is_tls else 80), timeout_s, _tls(verify) if is_tls else None
+        )
+        self._path = parts.path or "/"
+        self._has_login = parts.username is not None
+        self._request = _request(parts)
+
+    async def _ask(self) -> Answer:
+        reader, writer = await self._connect()
+        try:
+            writer.write(self._request)
+            status = await self._read_status(reader)
+            if status < 300:
+                return Answer(True)
+            return self._answer(status, await _read_rest(reader))
+        except ssl.SSLError as error:  # with TLS 1.3 a server rejects a missing client certificate only now
+            raise NotReady(tls_reason(error, self._host)) from None
+        except (OSError, ValueError) as error:
+            raise NotReady(f"the connection broke: {error}") from None
+        finally:
+            writer.transport.abort()
+
+    async def _read_status(self, reader: asyncio.StreamReader) -> int:
+        """The final status. Interim ones (1xx) may come first (RFC 9110, section 15.2)."""
+        while True:
+            try:
+                begin = await reader.readexactly(5)
+            except asyncio.IncompleteReadError as end:
+                begin = end.partial
+            match = _STATUS.match(begin + await reader.readline()) if begin == b"HTTP/" else None
+            if match is None:
+                raise NotReady(self._not_http(begin + (await _read_rest(reader) if begin else b"")))
+            status = int(match[1])
+            if status >= 200 or status == 101:
+                return status
+            while (await reader.readline()).strip():
+                pass  # the headers of an interim answer
+
+    def _answer(self, status: int, rest: bytes) -> Answer:
+        """rest: the beginning of what follows the status line."""
+        if status < 400:
+            location = _LOCATION.search(rest)
+            where = f" to {location[1].decode('latin-1')}" if location else ""
+            return Answer(
+                True, note=f"the check is redirected{where}, which counts as ready (HTTP status {status})"
+            )
+        if status == 400 and self._tls is None and b"https" in rest.lower():
+            hint = ": the server speaks TLS: check https://"
+        elif status == 401 and self._has_login:
+            hint = ": the server rejects the name and password in --check"
+        elif status == 401:
+            hint = ": it needs a name and password: --check http://NAME:PASSWORD@HOST:PORT/PATH"
+        elif status == 404:
+            hint = f": the server has no page {self._path}"
+        else:
+            hint = next((f" ({one.phrase})" for one in http.HTTPStatus if one == status), "")
+        return Answer(False, f"HTTP status {status}{hint}")
+
+    def _not_http(self, received: bytes) -> str:
+        """The reason for an answer that is not HTTP/1."""
+        if not received:
+            hint = "" if self._tls else ": if the server speaks TLS, check https://"
+            return f"the server closed the connection without an answer{hint}"
+        if received.startswith(b"\x15\x03"):  # a TLS alert (RFC 8446, section 5.1)
+            return "the server speaks TLS: check https://"
+        if received[3:5] == b"\x04\x00":  # a SETTINGS frame (RFC 9113, section 3.4)
+            return "the server speaks only HTTP/2, as gRPC servers do: check grpc"
+        shown = received[:40].decode("ascii", "replace").split("\n")[0].strip()
+        return f"the answer is not HTTP, it begins with {shown!r}: is it the right port?"
+
+
+def _tls(verify: bool) -> ssl.SSLContext:
+    context = https_context()
+    if not verify:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def _request(parts: SplitResult) -> bytes:
+    target = quote(urlunsplit(("", "", parts.path or "/", parts.query, "")), safe="/?=&%;:@!$'()*+,-._~")
+    lines = [
+        f"GET {target} HTTP/1.1",
+        f"Host: {parts.netloc.rpartition('@')[2]}",
+        "User-Agent: kvctl-announce",
+        "Accept: */*",
+        "Connection: close",
+    ]
+    if parts.username is not None:
+        # Percent-encoded in the URL (RFC 3986, section 3.2.1), plain in the header (RFC 7617, section 2).
+        login = unquote_to_bytes(parts.username) + b":" + unquote_to_bytes(parts.password or "")
+        lines.append(f"Authorization: Basic {base64.b64encode(login).decode()}")
+    return "".join(f"{line}\r\n" for line in [*lines, ""]).encode()
+
+
+async def _read_rest(reader: asyncio.StreamReader) -> bytes:
+    """Reads up to _REST_BYTES that arrive without delay."""
+    with contextlib.suppress(TimeoutError, OSError):
+        async with asyncio.timeout(_REST_TIMEOUT_S):
+            return await reader.read(_REST_BYTES)
+    return b""

@@ -1,0 +1,178 @@
+"""The check `notify`: the command itself reports when it is ready, by systemd's notify protocol (sd_notify(3)).
+
+    READY=1           the command is ready
+    STOPPING=1        it is not ready any more
+    STATUS=text       is logged
+    RELOADING=1       is ignored: a service goes on serving while it reloads
+    WATCHDOG=1        the command is alive; without it for the watchdog's time, it counts as not ready
+    WATCHDOG=trigger  it is not ready until the next WATCHDOG=1
+    WATCHDOG_USEC=n   sets the watchdog's time
+    BARRIER=1         the file descriptor that comes with it is closed, as the answer
+
+Messages are accepted from the command's process group, from the own user and from root. Other variables are ignored, as
+the protocol requires.
+"""
+
+from __future__ import annotations
+
+import array
+import asyncio
+import contextlib
+import logging
+import os
+import shutil
+import socket
+import struct
+import tempfile
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from kvstore.services.readiness.checks.health import CheckPolicy
+from kvstore.services.readiness.checks.probe import Answer, Probe
+from kvstore.services.readiness.process import Child
+
+REPORT_INTERVAL_S = 10.0
+MAX_MESSAGE_BYTES = 8192
+MAX_DESCRIPTORS = 64
+_CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
+_ANCILLARY_BYTES = socket.CMSG_SPACE(_CREDENTIALS.size) + socket.CMSG_SPACE(4 * MAX_DESCRIPTORS)
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class NotifyState:
+    """The readiness of a command, according to its messages. Pure: `now` is passed in, in seconds."""
+
+    watchdog_s: float = 0.0  # 0: no watchdog
+    is_ready: bool = False  # without regard to the watchdog
+    unready_reason: str = "the command has not sent READY=1 to NOTIFY_SOCKET yet (sd_notify)"
+    _alive_at: float = 0.0  # time of the last WATCHDOG=1
+    _is_triggered: bool = False  # by WATCHDOG=trigger
+
+    def apply(self, message: bytes, now: float) -> list[str]:
+        """Applies one datagram. Returns its STATUS texts."""
+        statuses = []
+        for line in message.decode("utf-8", "replace").splitlines():
+            name, _, value = line.partition("=")
+            if name == "READY" and value == "1":
+                self.is_ready, self._is_triggered, self._alive_at = True, False, now
+            elif name == "STOPPING" and value == "1":
+                self.is_ready, self.unready_reason = False, f"the command said {line}"
+            elif name == "WATCHDOG" and value == "1":
+                self._is_triggered, self._alive_at = False, now
+            elif name == "WATCHDOG" and value == "trigger":
+                self._is_triggered = True
+            elif name == "WATCHDOG_USEC" and value.isascii() and value.isdigit():
+                self.watchdog_s, self._alive_at = int(value) / 1e6, now
+            elif name == "STATUS":
+                statuses.append(value)
+        return statuses
+
+    def reason(self, now: float) -> str:
+        """Why the command is not ready; "" if it is."""
+        if not self.is_ready:
+            return self.unready_reason
+        if self._is_triggered:
+            return "the command said WATCHDOG=trigger"
+        if (deadline := self.deadline) is not None and now >= deadline:
+            return f"no WATCHDOG=1 for {self.watchdog_s:g} s"
+        return ""
+
+    @property
+    def deadline(self) -> float | None:
+        """The time at which the command becomes unready unless it sends WATCHDOG=1; None: no watchdog is active."""
+        is_watched = self.is_ready and self.watchdog_s > 0 and not self._is_triggered
+        return self._alive_at + self.watchdog_s if is_watched else None
+
+
+class NotifyProbe(Probe):
+    """ask() returns when the command's readiness changes, so nothing is polled. Without a change it returns after
+    REPORT_INTERVAL_S, so that the log shows what the command has not sent yet."""
+
+    def __init__(self, watchdog_s: float, forward: Callable[[bytes], None] | None = None) -> None:
+        """forward: called with each message of the command."""
+        super().__init__(REPORT_INTERVAL_S)
+        self._loop = asyncio.get_running_loop()
+        self._state = NotifyState(watchdog_s)
+        self._forward = forward
+        self._asking: asyncio.Future[Answer | None] | None = None  # ask() waits for it
+        self._was_ready = False
+        self._command_pid = 0
+        self._folder = tempfile.mkdtemp(prefix="kvctl-notify-")
+        os.chmod(self._folder, 0o711)  # the command may run as another user
+        path = os.path.join(self._folder, "socket")
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+        self._socket.bind(path)
+        os.chmod(path, 0o666)
+        self._loop.add_reader(self._socket, self._readable)
+        self.environment = {"NOTIFY_SOCKET": path}
+        if watchdog_s:
+            self.environment["WATCHDOG_USEC"] = str(round(watchdog_s * 1e6))
+
+    def policy(self, policy: CheckPolicy) -> CheckPolicy:
+        """The command's messages take effect at once, without `rise` and `fall`."""
+        return replace(policy, rise=1, fall=1, interval_s=0.001, jitter=0.0)
+
+    def started(self, child: Child) -> None:
+        self._command_pid, self._was_ready = child.pid, False
+
+    async def ask(self) -> Answer:
+        report_at = self._loop.time() + self._timeout_s
+        while (answer := self._change(is_due=self._loop.time() >= report_at)) is None:
+            # Only a command that is ready can become unready without a message.
+            watched_until = self._state.deadline if self._was_ready else None
+            self._asking = self._loop.create_future()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(min(report_at, watched_until or report_at)):
+                    if (answer := await self._asking) is not None:
+                        break
+        return answer
+
+    def _change(self, *, is_due: bool = False) -> Answer | None:
+        """None if the command's readiness is the same. is_due: an answer is due in any case."""
+        reason = self._state.reason(self._loop.time())
+        if self._was_ready != bool(reason) and not is_due:
+            return None
+        self._was_ready = not reason
+        return Answer(self._was_ready, reason)
+
+    def _readable(self) -> None:
+        try:
+            message, ancillary, _, _ = self._socket.recvmsg(MAX_MESSAGE_BYTES, _ANCILLARY_BYTES)
+        except (BlockingIOError, InterruptedError):
+            return
+        pid = uid = -1
+        for level, kind, data in ancillary:
+            if (level, kind) == (socket.SOL_SOCKET, socket.SCM_CREDENTIALS):
+                pid, uid, _ = _CREDENTIALS.unpack_from(data)
+            elif (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
+                descriptors = array.array("i", data[: len(data) - len(data) % 4])
+                for descriptor in descriptors:  # of BARRIER=1, which waits until it is closed
+                    os.close(descriptor)
+        if uid not in (0, os.getuid()) and not self._is_of_command(pid):
+            log.warning(
+                "ignored a message from process %d, user %d, which do not belong to the command", pid, uid
+            )
+            return
+        for status in self._state.apply(message, self._loop.time()):
+            log.info("status: %s", status)
+        if self._asking is not None and not self._asking.done():
+            answer = self._change()
+            self._asking.set_result(answer)
+            if answer is not None:
+                self.heard(answer)
+        if self._forward is not None:
+            self._loop.call_soon(self._forward, message)  # later, so that the announcement is not delayed
+
+    def _is_of_command(self, pid: int) -> bool:
+        try:
+            return pid > 0 and os.getpgid(pid) == self._command_pid
+        except ProcessLookupError:
+            return False
+
+    def close(self) -> None:
+        self._loop.remove_reader(self._socket)
+        self._socket.close()
+        shutil.rmtree(self._folder, ignore_errors=True)

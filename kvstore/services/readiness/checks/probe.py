@@ -1,0 +1,94 @@
+"""The base class of health checks, and what the text of a check may show to others."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+
+from kvstore.services.readiness.checks.health import CheckPolicy
+from kvstore.services.readiness.process import Child
+
+AND = " && "
+_PASSWORD = re.compile(r"(//[^/?#@:]*:)[^/?#@]*@")
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """The result of one check."""
+
+    ok: bool
+    reason: str = ""  # why it failed, and what may help; "" if ok
+    note: str = ""  # for the log of a check that succeeded
+
+
+class InvalidCheck(ValueError):
+    """The text of a check cannot be parsed."""
+
+
+class NotReady(Exception):
+    """Raised by a probe's _ask(). The text becomes the reason in the answer."""
+
+
+class Probe:
+    """One kind of check. ask() is called for each check. Subclasses implement _ask(), which returns an answer or raises
+    NotReady."""
+
+    # Environment variables that the command needs for this check.
+    environment: Mapping[str, str] = {}
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        # A probe that is told of a change calls it with the answer that ask() is about to return: the task that waits
+        # for ask() runs later.
+        self.heard: Callable[[Answer], None] = lambda answer: None
+
+    def policy(self, policy: CheckPolicy) -> CheckPolicy:
+        """The policy to use, made from the one that the user has set."""
+        return policy
+
+    def started(self, child: Child) -> None:
+        """Called when the command has been started, or has survived a signal and is checked anew."""
+
+    def close(self) -> None:
+        """Ends what the check holds open."""
+
+    async def ask(self) -> Answer:
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                return await self._ask()
+        except NotReady as problem:
+            return Answer(False, str(problem))
+        except TimeoutError:
+            return Answer(False, self._timeout_reason())
+        except Exception as problem:  # the next check may succeed
+            return Answer(False, f"the check cannot be done: {problem!r}")
+
+    async def _ask(self) -> Answer:
+        raise NotImplementedError
+
+    def _timeout_reason(self) -> str:
+        return f"no answer within {self._timeout_s:g} s"
+
+
+def without_password(check: str) -> str:
+    """The text of a check with *** in place of a password in its URL, for errors and logs (RFC 3986, section 3.2.1)."""
+    return _PASSWORD.sub(r"\1***@", check)
+
+
+def each_of(check: str) -> list[str]:
+    """The checks that && joins. A command has the rest of the text."""
+    first, joined, rest = check.partition(AND)
+    return [first, *each_of(rest)] if joined and not check.startswith("cmd:") else [check]
+
+
+@lru_cache  # of a few texts
+def public_text(check: str) -> str:
+    """The text of a check as it is stored with the instance. It lacks what may hold a secret: a command, and a URL's
+    password and query."""
+    return AND.join(
+        "cmd" if each.startswith("cmd:") else without_password(each).partition("?")[0]
+        for each in each_of(check)
+    )

@@ -1,0 +1,185 @@
+"""Makes the probe for the text of a check, the value of --check. An instance is ready if
+
+    tcp                         its announced address accepts a connection
+    tcp:HOST:PORT               this address accepts one
+    /PATH                       GET /PATH at its address has a status from 200 to 399
+    http://…, https://…         the same for this URL
+    grpc                        the gRPC health service (grpc.health.v1) at its address reports SERVING
+    grpc:[HOST:PORT][/SERVICE]  the same at this address, or for this service
+    file:PATH                   the file exists
+    cmd:COMMAND                 the command exits with status 0
+    notify                      it has sent READY=1 (notify.py)
+    none                        it has been started
+    CHECK && CHECK              both succeed; those that connect name their address, and a command comes last
+
+A probe does not raise if its check fails. The reason is in its answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import tempfile
+from collections.abc import Callable, Sequence
+from typing import IO
+
+from kvstore.services.readiness.checks.http_probe import HttpProbe
+from kvstore.services.readiness.checks.network_probe import TcpProbe
+from kvstore.services.readiness.checks.notify import NotifyProbe
+from kvstore.services.readiness.checks.probe import Answer, InvalidCheck, Probe, each_of, without_password
+from kvstore.services.readiness.process import Children, CommandNotStarted
+from kvstore.shared.instance import InvalidInstance
+
+SHELL = "/bin/sh"
+KINDS = (
+    *("tcp", "tcp:HOST:PORT", "http://…", "https://…", "/PATH", "grpc[:[HOST:PORT][/SERVICE]]"),
+    *("file:PATH", "cmd:COMMAND", "notify", "none"),
+)
+_OUTPUT_BYTES = 2048
+
+
+class NoProbe(Probe):
+    """The check `none`."""
+
+    async def _ask(self) -> Answer:
+        return Answer(True)
+
+
+class AllProbe(Probe):
+    """Several checks, made at the same time. The first failure is the reason."""
+
+    def __init__(self, probes: Sequence[Probe], timeout_s: float) -> None:
+        super().__init__(timeout_s)
+        self._probes = probes
+
+    async def ask(self) -> Answer:
+        answers = await asyncio.gather(*(probe.ask() for probe in self._probes))
+        return next((answer for answer in answers if not answer.ok), answers[0])
+
+
+class FileProbe(Probe):
+    """The check `file:PATH`."""
+
+    def __init__(self, path: str, timeout_s: float) -> None:
+        super().__init__(timeout_s)
+        self._path = path
+
+    async def _ask(self) -> Answer:
+        try:
+            # In a thread, because a network file system may hang.
+            await asyncio.to_thread(os.stat, self._path)
+        except FileNotFoundError:
+            return Answer(False, f"there is no file {os.path.abspath(self._path)}")
+        except OSError as error:
+            return Answer(False, f"{os.path.abspath(self._path)}: {(error.strerror or str(error)).lower()}")
+        return Answer(True)
+
+
+class CommandProbe(Probe):
+    """The check `cmd:COMMAND`. The reason of a failure includes the last line of the command's output. After the
+    timeout, the command's process group is killed."""
+
+    def __init__(self, command: str, timeout_s: float, children: Children) -> None:
+        super().__init__(timeout_s)
+        self._command = command
+        self._children = children
+
+    async def _ask(self) -> Answer:
+        with _output_file() as output:
+            try:
+                child = self._children.start(
+                    [SHELL, "-c", self._command],
+                    stdin=asyncio.subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                )
+            except CommandNotStarted as problem:
+                return Answer(False, str(problem))
+            try:
+                status = await asyncio.shield(child.exited)
+            finally:
+                child.signal_group(signal.SIGKILL)
+            if status == 0:
+                return Answer(True)
+            said = _last_line(output)
+            return Answer(False, f"exit status {status}: {said}" if said else f"exit status {status}")
+
+    def _timeout_reason(self) -> str:
+        return f"the check's command has not ended within {self._timeout_s:g} s, and was killed"
+
+
+def make_probe(
+    check: str,
+    address: str,
+    timeout_s: float,
+    children: Children,
+    *,
+    watchdog_s: float = 0.0,
+    verify: bool = True,
+    forward: Callable[[bytes], None] | None = None,
+) -> Probe:
+    """address: of the instance. verify: an https check needs a trusted certificate. watchdog_s, forward: for the check
+    `notify` only, see NotifySocket. Raises InvalidCheck."""
+    if len(checks := each_of(check)) > 1:
+        if wrong := next((each for each in checks if each == "notify" or is_at_address(each)), ""):
+            raise InvalidCheck(
+                f"check {wrong!r} cannot be one of several checks: tcp:HOST:PORT, http://… and others can"
+            )
+        return AllProbe(
+            [make_probe(each, address, timeout_s, children, verify=verify) for each in checks], timeout_s
+        )
+    if check == "notify":
+        return NotifyProbe(watchdog_s, forward)
+    if watchdog_s:
+        raise InvalidCheck(f"--watchdog works only with check 'notify', not with {without_password(check)!r}")
+    kind, _, rest = check.partition(":")
+    if kind == "cmd" and rest.strip():
+        return CommandProbe(rest, timeout_s, children)
+    if kind == "file" and rest:
+        return FileProbe(rest, timeout_s)
+    return make_network_probe(check, address, timeout_s, verify=verify)
+
+
+def is_at_address(check: str) -> bool:
+    """Whether the check connects to the announced address."""
+    return len(each_of(check)) == 1 and (check in ("tcp", "grpc") or check.startswith(("/", "grpc:/")))
+
+
+def make_network_probe(check: str, address: str, timeout_s: float, *, verify: bool = True) -> Probe:
+    """Accepts only checks that work from any machine: those over the network, and `none`. Raises InvalidCheck."""
+    kind, _, rest = check.partition(":")
+    if check == "none":
+        return NoProbe(timeout_s)
+    if check == "tcp":
+        return TcpProbe(address, timeout_s)
+    if check.startswith("/"):
+        return HttpProbe(f"http://{address}{check}", timeout_s)
+    try:
+        if kind == "tcp":
+            return TcpProbe(rest, timeout_s)
+        if kind == "grpc":
+            from kvstore.services.readiness.checks.grpc_probe import GrpcProbe
+
+            other_address, _, service = rest.partition("/")
+            return GrpcProbe(other_address or address, service, timeout_s)
+    except InvalidInstance as problem:
+        raise InvalidCheck(f"check {check!r}: {problem.reason}") from None
+    if kind in ("http", "https") and rest.startswith("//") and len(rest) > 2:
+        return HttpProbe(check, timeout_s, verify=verify)
+    raise InvalidCheck(f"check {without_password(check)!r} is not one of: {', '.join(KINDS)}")
+
+
+def _output_file() -> IO[bytes]:
+    """A file in memory if the system has them, because a container's disk may be read-only. A full pipe would block the
+    command."""
+    if hasattr(os, "memfd_create"):
+        return os.fdopen(os.memfd_create("check output"), "w+b", buffering=0)
+    return tempfile.TemporaryFile(buffering=0)
+
+
+def _last_line(output: IO[bytes]) -> str:
+    size = output.seek(0, os.SEEK_END)
+    output.seek(max(0, size - _OUTPUT_BYTES))
+    lines = output.read().decode("utf-8", "replace").split("\n")
+    return next((line.strip()[:200] for line in reversed(lines) if line.strip()), "")

@@ -1,0 +1,1 @@
+"""Announces the containers of a Docker engine."""

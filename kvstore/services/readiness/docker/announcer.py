@@ -1,0 +1,126 @@
+"""Runs `kvctl announce docker`: announces the labelled containers of a Docker engine while they are ready."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import signal
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from kvstore.client import ClientError
+from kvstore.client.errors import PermissionDenied
+from kvstore.services.readiness.announcer import Plan, validate
+from kvstore.services.readiness.announcer_pool import AnnouncerPool, announcing_many
+from kvstore.services.readiness.checks.probe import InvalidCheck
+from kvstore.services.readiness.docker.containers import Containers
+from kvstore.services.readiness.docker.engine import Engine
+from kvstore.services.readiness.docker.handover import take_over
+from kvstore.services.readiness.own_address import own_host, store_addresses
+from kvstore.services.readiness.registration import advertised_urls
+from kvstore.services.readiness.retry_backoff import RetryBackoff
+from kvstore.shared.instance import ROOT
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+log = logging.getLogger(__name__)
+
+
+async def run(
+    engine: str,
+    containers: Containers,
+    make_plan: Callable[..., Plan],
+    make_client: Callable[[], Client],
+    linger_ms: int,
+) -> int:
+    """Announces the containers until a signal asks to stop. The containers keep running.
+
+    After SIGTERM, ready instances stay registered for linger_ms, so that a restart costs no request. Other signals
+    withdraw them. engine: its URL; "": DOCKER_HOST, or the local engine. make_plan: takes an instance and its check.
+    """
+    async with announcing_many(make_client) as (pool, shutdown):
+        following = asyncio.create_task(_follow(engine, containers, make_plan, pool))
+        try:
+            await asyncio.wait((shutdown.reason, following), return_when=asyncio.FIRST_COMPLETED)
+            if following.done():
+                following.result()  # raises the unexpected error that ended it
+        finally:
+            following.cancel()
+            await asyncio.wait((following,))
+        if linger_ms and shutdown.signal == signal.SIGTERM:
+            log.info("SIGTERM received: ready instances stay registered for %g s", linger_ms / 1000)
+            pool.linger(linger_ms)
+    return 0
+
+
+async def _follow(
+    url: str, containers: Containers, make_plan: Callable[..., Plan], pool: AnnouncerPool
+) -> None:
+    plans = ContainerPlans(containers, make_plan)
+    is_prepared = False
+
+    def announce() -> None:
+        if is_prepared:
+            pool.announce(plans())
+
+    engine = Engine(url, containers, announce)
+    async with asyncio.TaskGroup() as group:
+        group.create_task(engine.run())
+        await engine.listed.wait()
+        await _prepare(pool.client, containers)
+        is_prepared = True
+        announce()
+
+
+async def _prepare(client: Client, containers: Containers) -> None:
+    """Reads what determines IDs and addresses from the store. Retries until the store responds."""
+    backoff = RetryBackoff("trying again until it does")
+    while True:
+        try:
+            await take_over(client, containers, await _locate_store(client, containers))
+        except ClientError as problem:
+            await backoff.failed(problem)
+        else:
+            backoff.succeeded()
+            return
+
+
+async def _locate_store(client: Client, containers: Containers) -> str:
+    """Records the addresses of the store's members, and returns the address of this machine."""
+    with contextlib.suppress(PermissionDenied):
+        await client.get(ROOT)  # finds an endpoint that responds
+    endpoint = client.caller.choice.pinned
+    urls = await advertised_urls(client, endpoint)
+    containers.site.store_addresses = await store_addresses([endpoint.name, *urls])
+    return await own_host(endpoint.name, lambda: advertised_urls(client, endpoint))
+
+
+class ContainerPlans:
+    """What to announce of the containers. Their problems are logged, each once for as long as it persists."""
+
+    def __init__(self, containers: Containers, make_plan: Callable[..., Plan]) -> None:
+        self._containers = containers
+        self._make_plan = make_plan
+        self._logged: set[str] = set()
+
+    def __call__(self) -> dict[bytes, Plan]:
+        wanted, problems = self._containers.desired()
+        lines = [f"container {name} is not announced: {text}" for name, text in sorted(problems.items())]
+        plans = {}
+        for key, one in wanted.items():
+            plan = self._make_plan(one.instance, one.check)
+            try:
+                validate(plan)
+                plans[key] = plan
+            except InvalidCheck as problem:
+                name = f"{one.instance.service}/{one.instance.id}"
+                lines.append(f"{name} is not announced: kvstore.{problem}")
+        for name, remarks in sorted(self._containers.unknown_labels().items()):
+            lines += [f"container {name}: {line}" for line in remarks]
+        for line in lines:
+            if line not in self._logged:
+                log.warning("%s", line)
+        self._logged = set(lines)
+        return plans

@@ -1,0 +1,342 @@
+"""Decides which instances to announce for the containers of a Docker engine, and in which state. Pure.
+
+Invariant: a ready instance belongs to exactly one running container that was started to serve, its address leads to
+that container from every host that can reach the store, and its default ID is shared with no container of another name
+or host.
+
+Its input is the engine's JSON: events (GET /events) and descriptions of containers (GET /containers/ID/json).
+
+An event that ends a container takes effect at once. After other events apply_event() returns the container to inspect.
+The description may be older than an event that came after the request for it, so each container has a version(), which
+its events increase, and a description for an earlier version is ignored.
+
+    container                                  instance
+    running, healthy or without health check   ready
+    running, no result of the check yet        starting, unless kvstore.check passes
+    running, unhealthy                         failed
+    told to stop, paused, not running          none
+
+A container that was told to stop has no instance until it is started again, even if it runs on.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import Any
+
+from kvstore.services.readiness.docker.address import Site
+from kvstore.services.readiness.docker.kinds import exclusion, runs_another_command
+from kvstore.services.readiness.docker.labels import (
+    SERVICE,
+    InvalidLabel,
+    Labels,
+    read_labels,
+    unknown_label_lines,
+)
+from kvstore.shared.instance import InvalidInstance, State, at_host, check, default_id
+
+# SIGINT, SIGKILL and SIGTERM. Other signals count only if they are the container's StopSignal: SIGQUIT does not stop
+# Java.
+STOP_SIGNALS = {"2", "9", "15"}
+REALTIME_SIGNALS = {"MIN": 34, "MAX": 64}  # SIGRTMIN and SIGRTMAX, as Docker numbers them
+END_EVENTS = {"die", "stop", "pause", "destroy"}
+INSPECT_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill"}
+PODMAN_EVENTS = {"died": "die", "cleanup": "die", "remove": "destroy"}  # Podman's names -> Docker's
+MAX_VERSIONS = 4096  # of containers, current and former, that are remembered
+ENGINE_SAYS = {
+    State.STARTING: "the container's HEALTHCHECK has not passed yet",
+    State.FAILED: "the container's HEALTHCHECK fails",
+}
+HEALTH = {"healthy": State.READY, "unhealthy": State.FAILED, "starting": State.STARTING}
+
+
+@dataclass(slots=True)
+class Container:
+    """A labelled container, as it was last inspected, with the state from later events."""
+
+    id: str
+    name: str
+    created: str
+    labels: Mapping[str, str]
+    state: State | None  # None: it has no instance
+    stop_signal: str  # number, as text
+    shares_host: bool  # it uses the host's network
+    exposed: tuple[int, ...]  # TCP ports, sorted
+    published: Mapping[int, list[tuple[str, int]]]  # port in the container -> (IP, port) on the host
+    networks: Mapping[str, str]  # name -> IP of the container in it
+    network_of: str  # id of the container whose network it uses; "": its own
+    has_lost_network: bool  # that container was started again after this one, which keeps the former network
+    started_at: datetime
+    exclusion: str  # why it is never announced; "": it may be a server
+    runs_another_command: bool  # than the image from which it inherits its labels
+
+
+def network_container(document: Mapping[str, Any]) -> str:
+    """The id of the container whose network this one uses, as with `network_mode: service:NAME`; "" if none."""
+    kind, _, container_id = str((document.get("HostConfig") or {}).get("NetworkMode")).partition(":")
+    return container_id if kind == "container" else ""
+
+
+def read_container(
+    document: Mapping[str, Any],
+    network: Mapping[str, Any] | None = None,
+    image: Mapping[str, Any] | None = None,
+) -> Container:
+    """Parses the response to GET /containers/ID/json. network: the same for the container whose network it uses; None:
+    its own. image: the description of its image. Raises ValueError if a description cannot be parsed."""
+    try:
+        network = network or document
+        settings, state = network["NetworkSettings"], document["State"]
+        published = {
+            port: [(each["HostIp"], int(each["HostPort"])) for each in places]
+            for port, places in _by_tcp_port(settings.get("Ports")).items()
+            if places
+        }
+        exposed = set(_by_tcp_port(document["Config"].get("ExposedPorts")))
+        if network is document:
+            exposed |= published.keys()
+        return Container(
+            id=document["Id"],
+            name=document["Name"].lstrip("/"),
+            created=document.get("Created", ""),
+            labels=document["Config"].get("Labels") or {},
+            state=_state(state),
+            stop_signal=_signal_number(document["Config"].get("StopSignal") or ""),
+            shares_host=network["HostConfig"].get("NetworkMode") == "host",
+            exposed=tuple(sorted(exposed)),
+            published=published,
+            networks={
+                name: place["IPAddress"] or f"[{place['GlobalIPv6Address']}]"
+                for name, place in (settings.get("Networks") or {}).items()
+                if place.get("IPAddress") or place.get("GlobalIPv6Address")
+            },
+            network_of="" if network is document else network["Id"],
+            has_lost_network=_started_at(state) < _started_at(network["State"]),
+            started_at=_started_at(state),
+            exclusion=exclusion(document),
+            runs_another_command=runs_another_command(document, image),
+        )
+    except (KeyError, TypeError, AttributeError, ValueError) as problem:
+        raise ValueError(f"cannot parse the engine's description: {problem!r}") from None
+
+
+def _started_at(state: Mapping[str, Any]) -> datetime:
+    return datetime.fromisoformat(state.get("StartedAt") or "2000-01-01T00:00:00Z")
+
+
+def _by_tcp_port(ports: Mapping[str, Any] | None) -> dict[int, Any]:
+    return {int(name.removesuffix("/tcp")): of for name, of in (ports or {}).items() if name.endswith("/tcp")}
+
+
+def _signal_number(name: str) -> str:
+    """Returns the signal's number as events report it: "15" for "SIGTERM", "term" and "15"; "37" for "SIGRTMIN+3"."""
+    full = "SIG" + name.upper().removeprefix("SIG")
+    if realtime := re.fullmatch(r"SIGRT(MIN|MAX)([+-][0-9]+)?", full):
+        return str(REALTIME_SIGNALS[realtime[1]] + int(realtime[2] or 0))
+    return str(int(signal.Signals[full])) if full in signal.Signals.__members__ else name
+
+
+def _state(state: Mapping[str, Any]) -> State | None:
+    if not state["Running"] or state.get("Paused") or state.get("Restarting") or state.get("Dead"):
+        return None
+    return HEALTH.get((state.get("Health") or {}).get("Status", ""), State.READY)
+
+
+@dataclass(slots=True)
+class Containers:
+    """All labelled containers of an engine, by id."""
+
+    site: Site
+    # The names and addresses of containers that keep the ID that an earlier version gave them.
+    named_by_address: set[tuple[str, str]] = field(default_factory=set)
+    _containers: dict[str, Container] = field(default_factory=dict)
+    _versions: dict[str, int] = field(default_factory=dict)
+    # Containers whose description cannot be parsed, and why.
+    _invalid: dict[str, str] = field(default_factory=dict)
+    # The signals that each container has received since it started. Its stop signal may not be known yet.
+    _signals: dict[str, set[str]] = field(default_factory=dict)
+    # Containers that have not been inspected since the event stream was interrupted.
+    _missed_events: set[str] = field(default_factory=set)
+
+    def version(self, container_id: str) -> int:
+        """How many events of this container have come."""
+        return self._versions.get(container_id, 0)
+
+    def apply_event(self, event: Mapping[str, Any]) -> str:
+        """Returns the id of the container to inspect after this event; "" if none."""
+        actor = event.get("Actor") or {}
+        attributes = actor.get("Attributes") or {}
+        action = str(event.get("Action", ""))
+        if event.get("Type") == "network" and action in ("connect", "disconnect"):
+            return self._new_version(str(attributes.get("container", "")))
+        if event.get("Type") != "container":
+            return ""
+        container_id = str(actor.get("ID", ""))
+        kind, _, rest = action.partition(": ")
+        kind = PODMAN_EVENTS.get(kind, kind)
+        known = self._containers.get(container_id)
+        # As text; Podman does not report it.
+        number = str(attributes.get("signal", "")) if kind == "kill" else ""
+        if number and SERVICE in attributes:
+            self._signals.setdefault(container_id, set()).add(number)
+        elif kind in ("die", "start", "destroy"):
+            self._signals.pop(container_id, None)
+        is_stopping = number in STOP_SIGNALS or (known is not None and number == known.stop_signal != "")
+        if kind in END_EVENTS or is_stopping:
+            self._new_version(container_id)
+            if known is not None:
+                known.state = None
+            if kind == "destroy":
+                self._forget(container_id)
+        elif kind == "health_status" and rest in HEALTH and known is not None and known.state is not None:
+            self._new_version(container_id)
+            known.state = HEALTH[rest]
+        elif (kind in INSPECT_EVENTS or kind == "health_status") and SERVICE in attributes:
+            return self._new_version(container_id)
+        return ""
+
+    def sharing_network(self, event: Mapping[str, Any]) -> list[str]:
+        """The ids of containers to inspect because the one whose network they use has got another, or none."""
+        actor, action = event.get("Actor") or {}, event.get("Action")
+        if event.get("Type") == "network":
+            changed = (actor.get("Attributes") or {}).get("container")
+        else:
+            changed = actor.get("ID") if action in ("start", "die", "died") else None
+        found = [each.id for each in self._containers.values() if changed and each.network_of == changed]
+        return [self._new_version(container_id) for container_id in found]
+
+    def apply_description(
+        self,
+        container_id: str,
+        document: Mapping[str, Any] | None,
+        version: int,
+        network: Mapping[str, Any] | None = None,
+        image: Mapping[str, Any] | None = None,
+    ) -> bool:
+        """Applies the engine's description of a container. document: None if the container does not exist. version: of
+        the container when the description was requested. network, image: as for read_container(). Returns False if
+        an event has come since: inspect it again."""
+        if version != self.version(container_id):
+            return False
+        self._invalid.pop(container_id, None)
+        if document is None:
+            self._forget(container_id)
+            return True
+        try:
+            found = read_container(document, network, image)
+        except ValueError as problem:
+            self._containers.pop(container_id, None)
+            self._invalid[container_id] = str(problem)
+            return True
+        known = self._containers.get(container_id)
+        if known is not None and known.started_at != found.started_at and container_id in self._missed_events:
+            self._signals.pop(container_id, None)  # they were sent to its previous run
+        self._missed_events.discard(container_id)
+        if self._is_stopping(found):
+            found.state = None
+        if found.labels.get(SERVICE):  # an empty value overrides the image's label
+            self._containers[container_id] = found
+        else:
+            self._containers.pop(container_id, None)
+        return True
+
+    def remove_all_but(self, container_ids: Iterable[str]) -> None:
+        """Removes the containers that are not in the engine's list, which is read after each new connection."""
+        for container_id in self._containers.keys() - set(container_ids):
+            self._forget(container_id)
+        self._missed_events = set(self._containers)
+
+    def desired(self) -> tuple[dict[bytes, Labels], dict[str, str]]:
+        """Returns the instances to announce, by key, and the problems of containers that get no traffic, by name.
+
+        If containers of one service have the same ID or address, only the oldest is announced.
+        """
+        wanted: dict[bytes, Labels] = {}
+        holders: dict[tuple[str, str], str] = {}  # container names by service and address
+        problems: dict[str, str] = {cid[:12]: problem for cid, problem in self._invalid.items()}
+        for container in sorted(self._containers.values(), key=lambda each: (each.created, each.id)):
+            if container.state is None:
+                continue
+            try:
+                one = self._desired_instance(container, container.state)
+            except (InvalidLabel, InvalidInstance) as problem:
+                problems[container.name] = str(problem)
+                continue
+            instance = one.instance
+            if other := wanted.get(instance.key):
+                problems[container.name] = (
+                    f"{instance.service}/{instance.id} is already container {other.instance.name}; "
+                    "set another name with the label kvstore.id"
+                )
+                continue
+            holder = holders.setdefault((instance.service, instance.address), container.name)
+            if holder != container.name and "kvstore.id" not in container.labels:
+                problems[container.name] = f"container {holder} is already announced at {instance.address}"
+                continue
+            if objection := self.site.objection(container, instance.address):
+                # It is registered as failed, so that `kvctl services` shows the reason.
+                problems[container.name] = objection
+                one = one._replace(instance=replace(instance, state=State.FAILED, answer=objection))
+            wanted[instance.key] = one
+        return wanted, problems
+
+    def unknown_labels(self) -> dict[str, list[str]]:
+        """Log lines about labels without effect, by the container's name."""
+        found = {
+            each.name: unknown_label_lines(each.labels)
+            for each in self._containers.values()
+            if each.state is not None
+        }
+        return {name: lines for name, lines in found.items() if lines}
+
+    def _desired_instance(self, container: Container, state: State) -> Labels:
+        if container.exclusion:
+            raise InvalidLabel(container.exclusion)
+        labels = read_labels(container.labels)
+        address = self.site.address_of(container, labels)
+        if state is State.STARTING and _check_is_conclusive(container, labels, address):
+            state = State.READY  # subject to the check, like every instance that has one
+        if container.runs_another_command and "kvstore.check" not in container.labels:
+            labels = labels._replace(check="tcp")
+        if (container.name, address) in self.named_by_address:
+            instance_id = default_id(address)
+        else:
+            instance_id = self.site.instance_id(container.name)
+        instance = replace(
+            labels.instance,
+            id=labels.instance.id or instance_id,
+            address=address,
+            state=state,
+            answer=ENGINE_SAYS.get(state, ""),
+            host=self.site.name,
+            name=container.name,
+        )
+        check(at_host(instance))
+        return labels._replace(instance=instance)
+
+    def _is_stopping(self, container: Container) -> bool:
+        return not self._signals.get(container.id, set()).isdisjoint({*STOP_SIGNALS, container.stop_signal})
+
+    def _new_version(self, container_id: str) -> str:
+        if container_id:
+            self._versions[container_id] = self._versions.pop(container_id, 0) + 1
+            while len(self._versions) > MAX_VERSIONS:  # drops the container whose last event is the oldest
+                del self._versions[next(iter(self._versions))]
+        return container_id
+
+    def _forget(self, container_id: str) -> None:
+        """Keeps the container's version, because a description of it may still come. Its id is never reused."""
+        self._containers.pop(container_id, None)
+        self._invalid.pop(container_id, None)
+        self._signals.pop(container_id, None)
+
+
+def _check_is_conclusive(container: Container, labels: Labels, address: str) -> bool:
+    """Returns whether a passing kvstore.check shows that the container serves. A TCP check of a published port does
+    not, because Docker's proxy accepts connections before the container listens."""
+    is_direct = container.shares_host or address.rpartition(":")[0] in container.networks.values()
+    return bool(labels.check) and (is_direct or labels.check.partition(":")[0] != "tcp")

@@ -1,0 +1,223 @@
+"""Follows a Docker engine: lists its containers, then reads its events.
+
+It starts again after a lost connection, and after silence_s without events, because a connection to a machine that was
+cut off stays open. While the engine cannot be reached, the containers stay announced: they can run without the engine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import ssl
+from collections.abc import Awaitable, Callable, Mapping
+from datetime import datetime
+from typing import Any
+from urllib.parse import urlsplit
+
+import aiohttp
+from aiodocker import Docker, DockerError
+
+from kvstore.services.readiness.docker.containers import Containers, network_container
+from kvstore.services.readiness.docker.labels import SERVICE
+from kvstore.services.readiness.own_address import is_own_address, resolve
+from kvstore.shared.backoff import Backoff
+from kvstore.transport.tls.verification import https_context, with_rules_of_go
+
+RETRY_S, MAX_RETRY_S = 0.1, 2.0
+LOG_INTERVAL_S = 30.0  # between log lines about the same failure
+STABLE_S = 5.0  # a connection that lasted this long resets the pauses
+MAX_INSPECTIONS = 8  # at the same time
+REQUEST_TIMEOUT_S = 10.0
+SILENCE_S = 25.0  # shorter than the idle timeouts of usual proxies and firewalls
+_PROBLEMS = (DockerError, aiohttp.ClientError, OSError, TimeoutError, ValueError)
+_FILTERS = json.dumps({"type": ["container", "network"]})
+
+log = logging.getLogger(__name__)
+
+
+class Engine:
+    """run() keeps `containers` up to date until it is cancelled, and calls changed() when they may have changed."""
+
+    def __init__(
+        self, url: str, containers: Containers, changed: Callable[[], None], *, silence_s: float = SILENCE_S
+    ) -> None:
+        """url: as DOCKER_HOST; "": the value of DOCKER_HOST, or the engine of this machine."""
+        self._url = url
+        self._containers = containers
+        self._changed = changed
+        self._silence_s = silence_s
+        self._inspections = asyncio.Semaphore(MAX_INSPECTIONS)
+        self._reading_networks = asyncio.Lock()  # so that an older response never replaces a newer one
+        self._logged_count: int | None = None  # of labelled containers
+        self.listed = asyncio.Event()  # set once all containers of the first list have been inspected
+
+    async def run(self) -> None:
+        clock = asyncio.get_running_loop().time
+        backoff, logged_at = Backoff(RETRY_S, MAX_RETRY_S), -LOG_INTERVAL_S
+        while True:
+            started_at = clock()
+            try:
+                async with self._connect() as docker:
+                    problem = await self._follow(docker)
+            except* Exception as caught:  # whatever it sends, the containers stay announced
+                problem = _first(caught)
+            if not problem:
+                continue
+            if clock() - started_at >= STABLE_S:
+                backoff.reset()
+                logged_at = -LOG_INTERVAL_S
+            if clock() - logged_at >= LOG_INTERVAL_S:
+                logged_at = clock()
+                log.warning("the Docker engine cannot be followed: %s; trying again", problem)
+            await asyncio.sleep(backoff.next_s())
+
+    def _connect(self) -> Docker:
+        try:
+            docker = Docker(self._url or None)
+        except AssertionError:  # aiodocker has found no socket
+            raise FileNotFoundError(
+                "found no Docker socket on this machine; is the engine running?"
+            ) from None
+        connector = docker.connector
+        if isinstance(connector, aiohttp.TCPConnector) and docker.docker_host.startswith("https:"):
+            # aiodocker makes the context, from Docker's variables and settings, and lets nobody change it.
+            context = connector._ssl if isinstance(connector._ssl, ssl.SSLContext) else https_context()
+            connector._ssl = with_rules_of_go(context)
+        return docker
+
+    async def _follow(self, docker: Docker) -> str:
+        """Returns why the connection ended; "" if it was only silent. The events start at the engine's time before the
+        list, so that none is missed in between."""
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
+            info = await docker.system.info()
+        since = datetime.fromisoformat(info["SystemTime"]).timestamp()
+        if not self.listed.is_set():
+            await self._locate(docker, info)
+        every: Any = docker.events  # aiodocker has no types for it
+        events = every.subscribe(since=f"{since:.6f}", filters=_FILTERS)
+        following: asyncio.Task[None] = every.task
+        try:
+            async with asyncio.TaskGroup() as inspecting:
+                await self._list(docker, inspecting)
+                while True:
+                    try:
+                        async with asyncio.timeout(self._silence_s):
+                            event = await events.get()
+                    except TimeoutError:
+                        return ""
+                    if event is None:
+                        break
+                    self._apply(event, docker, inspecting)
+            await following  # raises the error that ended it
+        finally:
+            if following.done():
+                # Otherwise Docker.close() would raise the error again, and leave connections open.
+                every.task = None
+        return "the engine closed the connection"
+
+    def _apply(self, event: dict[str, Any], docker: Docker, inspecting: asyncio.TaskGroup) -> None:
+        if event.get("Type") == "network" and event.get("Action") in ("create", "destroy"):
+            inspecting.create_task(self._read_networks(docker))
+        container_id = self._containers.apply_event(event)
+        for each in [container_id, *self._containers.sharing_network(event)]:
+            if each:
+                inspecting.create_task(self._inspect(docker, each))
+        if not container_id:
+            self._changed()
+
+    async def _locate(self, docker: Docker, info: Mapping[str, Any]) -> None:
+        """Finds out where the announcer runs: on the engine's host, in one of its containers, or on another machine."""
+        site = self._containers.site
+        site.name = info.get("Name") or site.name
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
+            running = await docker.containers.list()
+        site.is_announcer_in_container = any(
+            is_own_address(ip) for each in running for ip in _addresses(each)
+        )
+        url = urlsplit(self._url or os.environ.get("DOCKER_HOST", ""))
+        if url.scheme in ("tcp", "http", "https", "ssh") and (host := url.hostname):
+            is_here = any(map(is_own_address, await resolve(host)))
+            site.remote_host = "" if is_here else f"[{host}]" if ":" in host else host
+
+    async def _read_networks(self, docker: Docker) -> None:
+        async with self._reading_networks, asyncio.timeout(REQUEST_TIMEOUT_S):
+            self._containers.site.set_networks(await _optional(docker.networks.list()) or ())
+        self._changed()
+
+    async def _list(self, docker: Docker, inspecting: asyncio.TaskGroup) -> None:
+        await self._read_networks(docker)
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
+            found = await docker.containers.list(filters=json.dumps({"label": [SERVICE]}))
+        ids = [container.id for container in found]
+        self._containers.remove_all_but(ids)
+        if len(ids) != self._logged_count:
+            self._logged_count = len(ids)
+            log.info("the Docker engine runs %d labelled containers", len(ids))
+        inspections = [inspecting.create_task(self._inspect(docker, each)) for each in ids]
+        inspecting.create_task(self._finish_list(inspections))
+        self._changed()
+
+    async def _finish_list(self, inspections: list[asyncio.Task[None]]) -> None:
+        await asyncio.gather(*inspections)
+        self.listed.set()
+
+    async def _inspect(self, docker: Docker, container_id: str) -> None:
+        is_applied = False
+        while not is_applied:
+            async with self._inspections, asyncio.timeout(REQUEST_TIMEOUT_S):
+                version = self._containers.version(container_id)
+                network = document = await _describe(docker, container_id)
+                while network is not None and (other := network_container(network)):
+                    network = await _describe(docker, other)
+                image_id = (document or {}).get("Image")
+                image = await _optional(docker.images.inspect(image_id)) if image_id else None
+            is_applied = self._containers.apply_description(container_id, document, version, network, image)
+        self._changed()
+
+
+async def _describe(docker: Docker, container_id: str) -> dict[str, Any] | None:
+    """None if there is no such container."""
+    try:
+        found: dict[str, Any] = await docker.containers.container(container_id).show()
+    except DockerError as problem:
+        if problem.status != 404:
+            raise
+        return None
+    return found
+
+
+async def _optional(request: Awaitable[Any]) -> Any:
+    """Returns the response, or None if the object is gone or a proxy in front of the socket forbids the request."""
+    try:
+        return await request
+    except DockerError as problem:
+        if problem.status not in (403, 404):
+            raise
+        return None
+
+
+def _addresses(listed: Any) -> list[str]:
+    """Returns the IP addresses of a container in the engine's list."""
+    try:
+        networks = listed["NetworkSettings"]["Networks"].values()
+    except (KeyError, TypeError, AttributeError):
+        return []
+    return [ip for each in networks for name in ("IPAddress", "GlobalIPv6Address") if (ip := each.get(name))]
+
+
+def _first(group: BaseExceptionGroup[Any]) -> str:
+    """The message of the first error."""
+    error: BaseException = group
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    if isinstance(error, DockerError):
+        return str(error.message)
+    if isinstance(error, TimeoutError):
+        return f"no answer within {REQUEST_TIMEOUT_S:g} s"
+    if isinstance(error, aiohttp.ClientPayloadError):
+        return "the connection broke"
+    if not isinstance(error, _PROBLEMS):
+        return repr(error)
+    return " ".join(str(error).split()) or type(error).__name__

@@ -1,0 +1,56 @@
+"""Continues from what an earlier `kvctl announce docker` has left in the store."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterable
+
+from kvstore.client import Client, Compare, Op
+from kvstore.client.errors import PermissionDenied
+from kvstore.services.readiness.docker.containers import Containers
+from kvstore.services.readiness.terms import LINGERING
+from kvstore.shared.instance import ROOT, InvalidInstance, at_host, decode, default_id, drain_key, prefix
+
+log = logging.getLogger(__name__)
+
+
+async def take_over(client: Client, containers: Containers, own_host: str) -> None:
+    """Keeps the IDs that are in use, and deletes lingering instances of containers that have stopped.
+
+    Earlier versions named an instance after its address. A running container keeps such an ID if it is announced or
+    drained under it, so that an upgrade does not end a drain. own_host: the address of this machine. Raises
+    ClientError.
+    """
+    addresses = {one.instance.name: one.instance.address for one in containers.desired()[0].values()}
+    running = {one.instance.name: at_host(one.instance, own_host) for one in containers.desired()[0].values()}
+    stored = await _read(client, {one.service for one in running.values()})
+    instances = {}
+    for key, value in stored.items():
+        with contextlib.suppress(InvalidInstance):
+            instances[key] = decode(key, value)
+
+    for name, one in running.items():
+        former_key = prefix(one.service) + default_id(one.address).encode()
+        former = instances.get(former_key)
+        is_announced = former is not None and former.host == one.host and former.name in ("", name)
+        if one.key not in stored and (is_announced or drain_key(former_key) in stored):
+            containers.named_by_address.add((name, addresses[name]))
+
+    wanted = {at_host(one.instance, own_host).key for one in containers.desired()[0].values()}
+    for key, one in instances.items():
+        if one.answer == LINGERING and one.host == containers.site.name and key not in wanted:
+            with contextlib.suppress(PermissionDenied):
+                await client.txn([Compare.value(key) == stored[key]], [Op.delete(key)])
+                log.info("withdrew %s/%s, whose container no longer serves", one.service, one.id)
+
+
+async def _read(client: Client, services: Iterable[str]) -> dict[bytes, bytes]:
+    """Returns the keys of all services or, for a restricted user, of those given services that the user may read."""
+    with contextlib.suppress(PermissionDenied):
+        return {kv.key: kv.value for kv in (await client.get(ROOT, prefix=True)).kvs}
+    stored: dict[bytes, bytes] = {}
+    for service in services:
+        with contextlib.suppress(PermissionDenied):
+            stored |= {kv.key: kv.value for kv in (await client.get(prefix(service), prefix=True)).kvs}
+    return stored

@@ -1,0 +1,1 @@
+"""Announces the services that files define, in our format or Consul's."""

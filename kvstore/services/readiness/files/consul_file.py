@@ -1,0 +1,246 @@
+"""Reads a service definition of Consul's agent as one of `kvctl announce folder`.
+
+    {"service": {"name": "web", "port": 8080, "tags": ["blue"],
+                 "check": {"http": "http://localhost:8080/health", "interval": "10s"}}}
+
+A field means what it means to Consul, or is refused. Names may be written as in Consul's API (`DeregisterCritical…`).
+"""
+
+from __future__ import annotations
+
+import difflib
+import shlex
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from yaml import MappingNode, Node, SequenceNode
+
+from kvstore.services.readiness.checks.probe import AND
+from kvstore.services.readiness.files.service_file import (
+    NULL,
+    InvalidServiceFile,
+    ServiceDefinition,
+    Setting,
+    line_of,
+    mapping,
+    text,
+    texts,
+)
+
+
+class Refused(NamedTuple):
+    reason: str
+    unless: str = "false"  # the value, in lower case, that changes nothing
+
+
+READ = ""  # by the code below
+NO_EFFECT = ""  # on where requests go and whether a check succeeds
+MESH = Refused("there is no service mesh here; announce the service without it")
+NAMESPACE = Refused("there are none here; put it into the service's name", unless="default")
+IN_CONTAINER = Refused(
+    "checks run on this machine; args: [docker, exec, CONTAINER, …] runs one in a container"
+)
+
+# Consul's field -> the flag that does the same, or why it is refused
+FIELDS: dict[str, dict[str, str | Refused]] = {
+    "service": {
+        **dict.fromkeys(("name", "address", "port", "tags", "weights", "locality", "check", "checks"), READ),
+        "id": NO_EFFECT,  # unique on one machine only, so that an instance is named by its address
+        **dict.fromkeys(("meta", "tagged_addresses", "token"), NO_EFFECT),
+        "enable_tag_override": Refused("tags come from this file only"),
+        **dict.fromkeys(("kind", "proxy", "connect"), MESH),
+        "socket_path": Refused("an instance is announced with a TCP port, not a socket's path"),
+        "ports": Refused("an instance has one port; write a service for each"),
+        **dict.fromkeys(("namespace", "partition"), NAMESPACE),
+    },
+    "weights": {"passing": "weight", "warning": READ, "critical": NO_EFFECT},
+    "locality": {"region": NO_EFFECT, "zone": "zone"},
+    "check": {
+        **dict.fromkeys(("http", "header", "method", "body", "tcp", "grpc", "args", "script"), READ),
+        "interval": "interval",
+        "timeout": "timeout",
+        "success_before_passing": "rise",
+        "failures_before_critical": "fall",
+        "tls_skip_verify": "check-insecure",
+        **dict.fromkeys(
+            ("id", "check_id", "name", "notes", "service_id", "token", "output_max_size"), NO_EFFECT
+        ),
+        "status": NO_EFFECT,  # the first check is made at once
+        "failures_before_warning": NO_EFFECT,  # a warning keeps the traffic
+        "deregister_critical_service_after": NO_EFFECT,  # an instance that fails is withdrawn at once
+        "disable_redirects": Refused("a redirect counts as success here; check the page that it leads to"),
+        "tls_server_name": Refused("a certificate has to be for the URL's host; put that name into the URL"),
+        "tcp_use_tls": Refused("a tcp check only connects; check https:// or leave it out"),
+        "grpc_use_tls": Refused(
+            "a grpc check is made without TLS; args: [grpc_health_probe, -tls, …] uses it"
+        ),
+        **dict.fromkeys(("h2ping", "h2ping_use_tls"), Refused("there is no such check; use tcp or grpc")),
+        "udp": Refused("there is no such check; args can run a program that asks the service"),
+        "os_service": Refused("there is no such check; args: [systemctl, is-active, NAME] does it"),
+        "ttl": Refused(
+            "there is no agent to report to; a YAML file with 'command', 'check: notify' and 'watchdog' does it"
+        ),
+        **dict.fromkeys(("docker_container_id", "shell"), IN_CONTAINER),
+        **dict.fromkeys(("alias_service", "alias_node"), Refused("a check cannot follow another service's")),
+        **dict.fromkeys(("namespace", "partition"), NAMESPACE),
+    },
+}
+# Settings of the agent itself, which lie in the same folder, or in one file with services. Each file has one of these.
+AGENT = frozenset(
+    "acl addresses advertise_addr auto_encrypt autopilot bind_addr bootstrap_expect client_addr connect data_dir "
+    "datacenter dns_config domain enable_local_script_checks enable_script_checks encrypt leave_on_terminate log_level "
+    "node_meta node_name performance ports primary_datacenter recursors retry_join server skip_leave_on_interrupt "
+    "telemetry tls ui_config verify_incoming verify_outgoing verify_server_hostname".split()
+)
+KINDS = ("http", "tcp", "grpc", "args", "script")
+FLAGS = {rule: name for name, rule in FIELDS["check"].items() if isinstance(rule, str)}
+CURL = ("curl", "--disable", "--silent", "--show-error", "--fail", "--output", "/dev/null")
+# Consul takes a script's status 1 for a warning, which keeps the traffic.
+WARNING_IS_SUCCESS = " || { status=$?; [ $status = 1 ] || exit $status; }"
+
+Fields = dict[str, tuple[int, Node]]
+_UNSET = Setting((), 0)
+
+
+def without_agent(top: Mapping[str, tuple[int, Node]]) -> dict[str, tuple[int, Node]]:
+    """What a file has besides settings of the agent. Raises InvalidServiceFile for a check beside the services."""
+    rest = {name: entry for name, entry in top.items() if name not in AGENT}
+    for name in ("check", "checks"):
+        if name in rest and not any(each.lower() == "name" for each in rest):
+            raise InvalidServiceFile(
+                rest[name][0],
+                f"{name}: write it into the service that it is for; there are no checks of a whole machine",
+            )
+    return rest
+
+
+def read_consul_service(node: Node) -> ServiceDefinition:
+    """Raises InvalidServiceFile."""
+    settings: dict[str, Setting] = {}
+    fields = _fields("service", node, settings)
+
+    def value(name: str) -> str:
+        return text(name, fields[name][1]) if name in fields else ""
+
+    if not value("name"):
+        raise InvalidServiceFile(line_of(node), "there is no 'name'")
+    if value("port") in ("", "0"):
+        raise InvalidServiceFile(
+            line_of(node),
+            "there is no 'port', and an instance is announced with one. What nobody connects to can have any in a YAML "
+            "file, with 'weight: 0'",
+        )
+    host = value("address")
+    host = f"[{host}]" if ":" in host and not host.startswith("[") else host
+    settings["address"] = Setting((f"{host}:{value('port')}",), fields["port"][0])
+    if "tags" in fields:
+        settings["tags"] = Setting(texts("tags", fields["tags"][1]), fields["tags"][0])
+    if "locality" in fields:
+        _fields("locality", fields["locality"][1], settings)
+    weights = _fields("weights", fields["weights"][1], settings) if "weights" in fields else {}
+    checks = [fields["check"][1]] if "check" in fields else []
+    if "checks" in fields:
+        listed = fields["checks"][1]
+        checks += listed.value if isinstance(listed, SequenceNode) else [listed]
+    if not checks:
+        settings["check"] = Setting(("none",), 1)  # Consul takes it for healthy
+    elif _read_checks(checks, settings) and "warning" in weights:
+        line, warning = weights["warning"]
+        if "weight" not in settings or settings["weight"].values != (text("warning", warning),):
+            raise InvalidServiceFile(
+                line, "warning: an instance whose check warns keeps its weight; write the same as for passing"
+            )
+    return ServiceDefinition(line_of(node), value("name"), settings)
+
+
+def _read_checks(nodes: Sequence[Node], settings: dict[str, Setting]) -> bool:
+    """An instance is ready if all checks succeed. They are made together, so their other settings have to be the same.
+    Returns whether one is a script."""
+    found: list[dict[str, Setting]] = [{} for _ in nodes]
+    kinds = [_read_check(node, own) for node, own in zip(nodes, found, strict=True)]
+    texts_ = [own.pop("check").values[0] for own in found]
+    for node, own in zip(nodes, found, strict=True):
+        for flag in {**found[0], **own}:
+            if own.get(flag, _UNSET).values != found[0].get(flag, _UNSET).values:
+                raise InvalidServiceFile(
+                    line_of(node), f"{FLAGS[flag]}: give all checks of the service the same"
+                )
+    commands = [each.removeprefix("cmd:") for each in texts_ if each.startswith("cmd:")]
+    commands = [f"({each})" for each in commands] if len(commands) > 1 else commands
+    others = [each for each in texts_ if not each.startswith("cmd:")]
+    together = [*others, *(["cmd:" + AND.join(commands)] if commands else [])]
+    settings |= {**found[0], "check": Setting((AND.join(together),), line_of(nodes[0]))}
+    return any(kind in ("args", "script") for kind in kinds)
+
+
+def _read_check(node: Node, settings: dict[str, Setting]) -> str:
+    """Returns the kind of check."""
+    fields = _fields("check", node, settings)
+    kinds = [kind for kind in KINDS if kind in fields]
+    if len(kinds) != 1:
+        raise InvalidServiceFile(line_of(node), f"check: it needs one of {', '.join(KINDS)}")
+    (kind,) = kinds
+    line, value = fields[kind]
+    is_script = kind in ("args", "script")
+    if kind == "args":
+        if not isinstance(value, SequenceNode):
+            raise InvalidServiceFile(line, "args: this is not a list")
+        check = f"cmd:{shlex.join(texts(kind, value))}{WARNING_IS_SUCCESS}"
+    elif kind == "script":
+        check = f"cmd:{shlex.join(('/bin/sh', '-c', text(kind, value)))}{WARNING_IS_SUCCESS}"
+    elif kind == "http":
+        check = text(kind, value)
+        if not check.lower().startswith(("http://", "https://")):
+            raise InvalidServiceFile(line, "http: this is not a URL with http:// or https://")
+        if request := _request(fields):
+            insecure = ["--insecure"] * ("check-insecure" in settings)
+            check = f"cmd:{shlex.join([*CURL, *insecure, *request, check])}"
+    else:
+        check = f"{kind}:{text(kind, value)}"
+    settings["check"] = Setting((check,), line)
+    settings.setdefault("timeout", Setting(("30s" if is_script else "10s",), line))
+    for flag in ("rise", "fall"):
+        if flag not in settings or settings[flag].values == ("0",):
+            settings[flag] = Setting(("1",), line)
+    return kind
+
+
+def _request(fields: Fields) -> list[str]:
+    """curl's options for what is not a plain GET request."""
+    options = []
+    for name, (_, values) in mapping(fields["header"][1], "header").items() if "header" in fields else ():
+        options += [f"--header={name}: {each}" for each in texts(name, values)]
+    for name, option in (("method", "request"), ("body", "data-raw")):
+        if name in fields and (given := text(name, fields[name][1])) != "GET":
+            options.append(f"--{option}={given}")
+    return options
+
+
+def _fields(block: str, node: Node, settings: dict[str, Setting]) -> Fields:
+    """The fields that are set, by Consul's names. Those that a flag stands for are added to the settings."""
+    if isinstance(node, SequenceNode) and len(node.value) == 1:
+        node = node.value[0]  # Consul takes a list of one for what is in it
+    names = {_plain(name): name for name in FIELDS[block]}
+    found: Fields = {}
+    for written, (line, value) in mapping(node, block).items():
+        name = names.get(_plain(written))
+        if name is None:
+            near = difflib.get_close_matches(written.lower(), FIELDS[block], 1)
+            hint = f"; did you mean {near[0]}?" if near else ""
+            raise InvalidServiceFile(line, f"{written}: Consul has no such field in {block!r}{hint}")
+        if name in found:
+            raise InvalidServiceFile(line, f"{name}: it is there twice")
+        rule = FIELDS[block][name]
+        is_empty = value.tag == NULL or not value.value
+        if isinstance(rule, Refused):
+            if not is_empty and str(value.value).lower() != rule.unless:
+                raise InvalidServiceFile(line, f"{name}: {rule.reason}")
+        elif not is_empty or isinstance(value, MappingNode):
+            found[name] = line, value
+            if rule:
+                settings[rule] = Setting((text(name, value),), line)
+    return found
+
+
+def _plain(name: str) -> str:
+    return name.replace("_", "").lower()

@@ -1,0 +1,53 @@
+"""Parses HCL, the language of Consul's configuration, into the syntax tree that YAML and JSON files have."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from yaml import MappingNode, Node, ScalarNode, SequenceNode
+
+from kvstore.services.readiness.files.service_file import NULL, InvalidServiceFile
+
+MISSING = "this needs python-hcl2: pip install python-hcl2; or write the file as JSON"
+
+
+class _Mark:
+    """Stands for yaml.Mark, of which only the line is used."""
+
+    def __init__(self, line: int) -> None:
+        self.line = line - 1
+
+
+def parse_hcl(text: str) -> Node:
+    """Only blocks have lines; what is in one has that of its block. Raises InvalidServiceFile."""
+    try:
+        import hcl2
+        from lark.exceptions import LarkError
+    except ImportError:
+        raise InvalidServiceFile(1, MISSING) from None
+    options = hcl2.SerializationOptions(
+        with_comments=False,
+        with_meta=True,
+        explicit_blocks=False,
+        preserve_heredocs=False,
+        strip_string_quotes=True,
+    )
+    try:
+        return _node(hcl2.loads(text, serialization_options=options), 1)
+    except LarkError as problem:
+        where = max(1, getattr(problem, "line", 1))
+        raise InvalidServiceFile(where, f"this is not HCL: {str(problem).splitlines()[0]}") from None
+
+
+def _node(value: Any, line: int) -> Node:
+    if isinstance(value, dict):
+        line = value.pop("__start_line__", line)
+        value.pop("__end_line__", None)
+        pairs = [(_node(name, line), _node(each, line)) for name, each in value.items()]
+        return MappingNode("tag:yaml.org,2002:map", pairs, _Mark(line))
+    if isinstance(value, list):
+        return SequenceNode("tag:yaml.org,2002:seq", [_node(each, line) for each in value], _Mark(line))
+    if value is None:
+        return ScalarNode(NULL, "", _Mark(line))
+    written = str(value).lower() if isinstance(value, bool) else str(value)
+    return ScalarNode("tag:yaml.org,2002:str", written, _Mark(line))

@@ -1,0 +1,168 @@
+"""Reads the files of `kvctl announce folder`: services in YAML or JSON, with the words of `kvctl announce`'s flags.
+
+    service: web                        or several:    services:
+    address: :8080                                       - service: web
+    check: /healthz                                        address: :8080
+    tags: [blue, new]                                    - ...
+    command: ./server --port 8080
+
+Values are kept as they are written, so that they are read like those of flags. Each has its line, for errors. Consul's
+service definitions are read as well (consul_file.py), also in HCL (hcl_file.py).
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import yaml
+from yaml import MappingNode, Node, ScalarNode, SequenceNode
+
+from kvstore.shared.text_files import InvalidText, decode_text
+from kvstore.shared.yaml_loader import TextLoader
+
+NULL = "tag:yaml.org,2002:null"
+
+
+class InvalidServiceFile(ValueError):
+    def __init__(self, line: int, text: str) -> None:
+        super().__init__(f"{line}: {text}")
+        self.line = line
+        self.text = text
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    values: tuple[str, ...]  # several for a list
+    line: int
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceDefinition:
+    line: int
+    service: str
+    settings: Mapping[str, Setting]  # by the flag's name without --
+    command: tuple[str, ...] = ()
+
+
+def read_services(content: bytes, *, is_json: bool = False, is_hcl: bool = False) -> list[ServiceDefinition]:
+    """Raises InvalidServiceFile."""
+    root = _parse(content, is_json=is_json, is_hcl=is_hcl)
+    if root is None:
+        raise InvalidServiceFile(1, "the file is empty")
+    top = mapping(root, "the file")
+    if top and (is_json or is_hcl):
+        from kvstore.services.readiness.files.consul_file import without_agent
+
+        top = without_agent(top)
+        if not top:
+            return []
+    if "services" in top:
+        _refuse_others(top, "services")
+        listed = top["services"][1]
+        if not isinstance(listed, SequenceNode):
+            raise InvalidServiceFile(line_of(listed), "services: this is not a list")
+        return [_definition(node, is_consul=is_json or is_hcl) for node in listed.value]
+    if "service" in top and not isinstance(top["service"][1], ScalarNode):
+        _refuse_others(top, "service")
+        listed = top["service"][1]
+        nodes = listed.value if isinstance(listed, SequenceNode) else [listed]  # a list of HCL's blocks
+        return [_definition(node, is_consul=True) for node in nodes]
+    return [_definition(root)]
+
+
+def _parse(content: bytes, *, is_json: bool, is_hcl: bool) -> Node | None:
+    """The syntax tree. JSON is read as YAML, which knows the lines, once it is known to be JSON."""
+    try:
+        text = decode_text(content)
+        if is_hcl:
+            from kvstore.services.readiness.files.hcl_file import parse_hcl
+
+            return parse_hcl(text)
+        if is_json:
+            json.loads(text)
+            text = text.replace("\t", " ")  # YAML has no tabs there, and JSON none inside of strings
+        return yaml.compose(text, TextLoader)
+    except InvalidText as problem:
+        raise InvalidServiceFile(problem.line, problem.reason) from None
+    except json.JSONDecodeError as problem:
+        raise InvalidServiceFile(problem.lineno, f"this is not JSON: {problem.msg}") from None
+    except yaml.MarkedYAMLError as problem:
+        line = problem.problem_mark.line + 1 if problem.problem_mark else 1
+        raise InvalidServiceFile(line, f"this is not YAML: {problem.problem}") from None
+    except (yaml.YAMLError, RecursionError) as problem:
+        raise InvalidServiceFile(1, f"this is not YAML: {problem}") from None
+
+
+def _refuse_others(top: Mapping[str, tuple[int, Node]], name: str) -> None:
+    for other, (line, _) in top.items():
+        if other != name:
+            raise InvalidServiceFile(line, f"{other}: nothing else can stand beside {name!r}")
+
+
+def _definition(node: Node, *, is_consul: bool = False) -> ServiceDefinition:
+    """is_consul: it is Consul's unless it has the word `service`."""
+    entries = mapping(node, "a service")
+    if "service" not in entries and (is_consul or {"name", "port"} <= {name.lower() for name in entries}):
+        from kvstore.services.readiness.files.consul_file import read_consul_service
+
+        return read_consul_service(node)
+    if "service" not in entries:
+        hint = ": write it instead of 'name'" if "name" in entries else ""
+        raise InvalidServiceFile(line_of(node), f"there is no 'service'{hint}")
+    command: tuple[str, ...] = ()
+    if "command" in entries:
+        command = _command(entries["command"][1])
+    settings = {
+        name: Setting(texts(name, value), line)
+        for name, (line, value) in entries.items()
+        if name not in ("service", "command")
+    }
+    return ServiceDefinition(line_of(node), text("service", entries["service"][1]), settings, command)
+
+
+def _command(node: Node) -> tuple[str, ...]:
+    words = texts("command", node)
+    if not isinstance(node, SequenceNode):
+        try:
+            words = tuple(shlex.split(words[0]))
+        except ValueError as problem:
+            raise InvalidServiceFile(line_of(node), f"command: {str(problem).lower()}") from None
+    if not words or not words[0]:
+        raise InvalidServiceFile(line_of(node), "command: it is empty")
+    return words
+
+
+def line_of(node: Node) -> int:
+    return int(node.start_mark.line) + 1
+
+
+def mapping(node: Node, what: str) -> dict[str, tuple[int, Node]]:
+    """The values by name, each with the line of its name."""
+    if not isinstance(node, MappingNode):
+        raise InvalidServiceFile(line_of(node), f"{what} is not a list of names with values")
+    found: dict[str, tuple[int, Node]] = {}
+    for key, value in node.value:
+        name = text("a name", key)
+        if name in found:
+            raise InvalidServiceFile(line_of(key), f"{name}: it is there twice")
+        found[name] = line_of(key), value
+    return found
+
+
+def text(name: str, node: Node) -> str:
+    if not isinstance(node, ScalarNode):
+        raise InvalidServiceFile(line_of(node), f"{name}: this is not a single value")
+    if node.tag == NULL:
+        return ""
+    # JSON writes characters above U+FFFF as two escapes.
+    return str(node.value).encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+
+
+def texts(name: str, node: Node) -> tuple[str, ...]:
+    """One value, or those of a list."""
+    if isinstance(node, SequenceNode):
+        return tuple(text(name, each) for each in node.value)
+    return (text(name, node),)

@@ -1,0 +1,129 @@
+"""Runs `kvctl announce folder`: announces what the files of a folder say, and follows them. A file with a mistake
+changes nothing: what it said before stays."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from kvstore.services.readiness.announcer import Plan
+from kvstore.services.readiness.announcer_pool import announcing_many
+from kvstore.services.readiness.files.service_file import InvalidServiceFile
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+ENDINGS = (".yaml", ".yml", ".json", ".hcl")
+SCAN_INTERVAL_S = 0.5
+
+log = logging.getLogger(__name__)
+Signature = tuple[int, ...]  # inode, size and time of the last change; () if the file cannot be looked at
+
+
+@dataclass(slots=True)
+class _File:
+    seen: Signature | None = None  # at the last scan
+    read: Signature | None = None  # when it was last read
+    plans: Sequence[Plan] = ()  # as they were last without a mistake
+    mistake: str = ""
+
+
+async def run(folder: ServiceFolder, make_client: Callable[[], Client]) -> int:
+    """Goes on until a signal means to stop. Then withdraws all instances, and stops the commands that it started."""
+    async with announcing_many(make_client) as (pool, shutdown):
+
+        def scan(*, at_once: bool = True) -> None:
+            pool.announce(folder.scan(at_once=at_once))
+
+        scan()
+        log.info("%s is followed; services in it: %d", folder.path, len(folder.scan()))
+        if not shutdown.has_terminal:  # with one, SIGHUP says that it was closed
+            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, scan)
+        while not shutdown.reason.done():
+            await asyncio.wait((shutdown.reason,), timeout=SCAN_INTERVAL_S)
+            if not shutdown.reason.done():
+                scan(at_once=False)
+    return 0
+
+
+class ServiceFolder:
+    def __init__(self, path: Path, read: Callable[[Path], Sequence[Plan]]) -> None:
+        """read: returns the services of a file; raises InvalidServiceFile and OSError."""
+        self.path = path
+        self._read = read
+        self._files: dict[str, _File] = {}
+        self._wanted: dict[bytes, Plan] = {}
+        self.problems: list[str] = []
+        """The current problems. Each is logged once."""
+
+    def scan(self, *, at_once: bool = True) -> dict[bytes, Plan]:
+        """Reads the files that have changed, and returns all services by key. at_once: also a file that has changed
+        since the last scan, and may still be being written."""
+        problems: list[str] = []
+        try:
+            names = os.listdir(self.path)
+        except OSError as problem:
+            self._report([f"{self.path}: {_reason(problem)}; nothing changes until it can be read"])
+            return self._wanted
+        names = sorted(name for name in names if name.endswith(ENDINGS) and not name.startswith("."))
+        self._files = {name: self._files.get(name) or _File() for name in names}
+        for name, file in self._files.items():
+            self._look(self.path / name, file, at_once=at_once)
+            if file.mistake:
+                problems.append(file.mistake)
+        self._wanted = self._by_key(problems)
+        self._report(problems)
+        return self._wanted
+
+    def _look(self, path: Path, file: _File, *, at_once: bool) -> None:
+        """Reads the file if it has changed."""
+        try:
+            status = os.stat(path)
+            signature: Signature = status.st_ino, status.st_size, status.st_mtime_ns
+        except OSError:
+            signature = ()
+        is_settled = at_once or signature == file.seen
+        file.seen = signature
+        if signature == file.read or not is_settled:
+            return
+        file.read, file.mistake = signature, ""
+        try:
+            file.plans = self._read(path)
+        except InvalidServiceFile as mistake:
+            file.mistake = f"{path}:{mistake.line}: {mistake.text}"
+        except OSError as problem:
+            file.mistake = f"{path}: {_reason(problem)}"
+        except Exception as problem:  # the other services go on
+            file.mistake = f"{path}: it cannot be read: {problem!r}"
+
+    def _by_key(self, problems: list[str]) -> dict[bytes, Plan]:
+        """If two files have the same service, that of the first counts."""
+        wanted: dict[bytes, Plan] = {}
+        holder: dict[bytes, str] = {}
+        for name, file in self._files.items():
+            for plan in file.plans:
+                key = plan.instance.key
+                if key not in wanted:
+                    wanted[key], holder[key] = plan, name
+                    continue
+                service = f"{plan.instance.service}/{plan.instance.id}"
+                problems.append(
+                    f"{self.path / name}: {service} is in {holder[key]} already; give this one another id"
+                )
+        return wanted
+
+    def _report(self, problems: list[str]) -> None:
+        for text in problems:
+            if text not in self.problems:
+                log.error("%s", text)
+        self.problems = problems
+
+
+def _reason(problem: OSError) -> str:
+    return (problem.strerror or str(problem)).lower()

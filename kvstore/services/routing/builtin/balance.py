@@ -1,0 +1,181 @@
+"""Load balancing: picks the instance for each request. Pure: `now` is passed in, in seconds.
+
+Algorithms:
+
+round-robin     smooth weighted round robin, as in nginx: of sum(weights) requests in a row each instance gets as many
+                as its weight, spread as evenly as possible.
+least-requests  the instance with the fewest requests in progress relative to its weight; among equals, round robin.
+
+Three filters come first. One that would leave no instance is skipped.
+
+1. Ready, with a weight above 0.
+2. Not ejected (ejection.py). If all are ejected, all get requests: ejection is a guess, and must not turn requests
+   away.
+3. In the preferred zone, if its total weight is at least ZONE_MIN_SHARE of an average zone's. Otherwise the few
+   instances left in that zone would be overloaded, so all zones are used.
+
+Standby instances, which a traffic split gives 0%, are the last resort: they are picked while all other instances refuse
+connections, and for a retry after all others have failed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Generic, TypeVar
+
+from kvstore.services.routing.builtin.ejection import EjectionPolicy, OutlierDetector
+from kvstore.shared.instance import Instance
+from kvstore.shared.shares import Standby
+
+ZONE_MIN_SHARE = 0.5
+
+
+class Algorithm(StrEnum):
+    ROUND_ROBIN = "round-robin"
+    LEAST_REQUESTS = "least-requests"
+
+
+@dataclass(slots=True, eq=False)
+class Candidate:
+    """An instance and its balancing state."""
+
+    instance: Instance
+    current_weight: float = 0.0  # of smooth weighted round robin: the highest is picked next
+    in_flight_count: int = 0  # requests in progress; maintained by the caller of pick()
+    is_refusing: bool = False  # whether its latest failure was a failure to connect
+
+
+AnyCandidate = TypeVar("AnyCandidate", bound=Candidate)
+
+
+class LoadBalancer(Generic[AnyCandidate]):
+    """An instance that stays in the set keeps its candidate, and with it its balancing state.
+
+    The filtered lists are cached until the set or an ejection changes, or _cached_until, when an ejection ends.
+    """
+
+    def __init__(
+        self,
+        make: Callable[[Instance], AnyCandidate],
+        policy: EjectionPolicy,
+        algorithm: Algorithm = Algorithm.ROUND_ROBIN,
+        zone: str = "",
+    ) -> None:
+        """make: called for each new instance."""
+        self._make = make
+        self._outliers = OutlierDetector(policy)
+        self._algorithm = algorithm
+        self._zone = zone
+        self._candidates: dict[str, AnyCandidate] = {}  # by instance id
+        self._ready: list[AnyCandidate] = []  # after filter 1
+        self._healthy: list[AnyCandidate] = []  # after filter 2
+        self._preferred: list[AnyCandidate] = []  # after filter 3
+        self._standby: list[AnyCandidate] = []
+        self._cached_until = -math.inf
+
+    def candidates(self) -> list[AnyCandidate]:
+        return list(self._candidates.values())
+
+    def set_instances(self, instances: Sequence[Instance]) -> list[AnyCandidate]:
+        """Replaces the set of instances. A new or changed instance is picked next and has no ejection. One with another
+        address gets another candidate. Returns the candidates that are no longer used."""
+        before, self._candidates = self._candidates, {}
+        highest = max((one.current_weight for one in before.values()), default=0.0)
+        for instance in instances:
+            known = before.get(instance.id)
+            one = known if known and known.instance.address == instance.address else self._make(instance)
+            if one is not known or one.instance != instance:
+                one.instance, one.current_weight = instance, highest + instance.weight if before else 0.0
+                self._outliers.reset(instance.id)
+            self._candidates[instance.id] = one
+        self._outliers.set_instances(self._candidates)
+        self._cached_until = -math.inf
+        return [one for id_, one in before.items() if self._candidates.get(id_) is not one]
+
+    def is_empty(self, now: float) -> bool:
+        """Whether there is no instance that pick() could return."""
+        if now >= self._cached_until:
+            self._filter(now)
+        return not self._preferred
+
+    def pick(self, now: float, exclude: Collection[str] = ()) -> AnyCandidate | None:
+        """The instance for the next request; None if there is none. exclude: ids of instances already tried."""
+        if now >= self._cached_until:
+            self._filter(now)
+        pool = self._preferred
+        if exclude:
+            for wider in (self._preferred, self._healthy, self._ready, self._standby):
+                pool = [one for one in wider if one.instance.id not in exclude]
+                if pool:
+                    break
+        if not pool:
+            return None
+        if self._algorithm is Algorithm.LEAST_REQUESTS:
+            pool = _least_loaded(pool)
+        return _smooth_round_robin(pool)
+
+    def record_failure(self, instance_id: str, now: float, *, is_connected: bool) -> float | None:
+        """Counts a failed request. Returns the ejection time in seconds if it ejects the instance, else None."""
+        if instance_id not in self._candidates:
+            return None
+        self._candidates[instance_id].is_refusing = not is_connected
+        seconds = self._outliers.record_failure(instance_id, now, is_connected=is_connected)
+        if seconds is not None or not is_connected:
+            self._cached_until = -math.inf
+        return seconds
+
+    def record_success(self, instance_id: str, sent_at: float, now: float) -> None:
+        if self._outliers.record_success(instance_id, sent_at, now):
+            self._cached_until = -math.inf
+
+    def ejection_left_s(self, instance_id: str, now: float) -> float:
+        """Seconds until the instance's ejection ends; 0 if it is not ejected."""
+        return max(0.0, self._outliers.ejected_until(instance_id) - now)
+
+    def _filter(self, now: float) -> None:
+        self._ready = [
+            one for one in self._candidates.values() if one.instance.weight and one.instance.is_ready
+        ]
+        ends = [self._outliers.ejected_until(one.instance.id) for one in self._ready]
+        self._standby = [one for one in self._candidates.values() if isinstance(one.instance, Standby)]
+        self._healthy = [one for one, end in zip(self._ready, ends) if end <= now]
+        if not self._healthy and all(one.is_refusing for one in self._ready):
+            self._healthy = self._standby  # trying the others first would exhaust the retry budget
+        self._healthy = self._healthy or self._ready
+        self._preferred = _in_zone(self._healthy, self._zone)
+        self._cached_until = min((end for end in ends if end > now), default=math.inf)
+
+
+def _in_zone(healthy: list[AnyCandidate], zone: str) -> list[AnyCandidate]:
+    """The candidates of the zone, or all of them if the zone has too little weight."""
+    if not zone:
+        return healthy
+    local = [one for one in healthy if one.instance.zone == zone]
+    zone_count = len({one.instance.zone for one in healthy})
+    local_weight = sum(one.instance.weight or 1 for one in local)
+    total_weight = sum(one.instance.weight or 1 for one in healthy)
+    return local if local and local_weight * zone_count >= ZONE_MIN_SHARE * total_weight else healthy
+
+
+def _least_loaded(pool: list[AnyCandidate]) -> list[AnyCandidate]:
+    loads = [one.in_flight_count / (one.instance.weight or 1) for one in pool]
+    least = min(loads)
+    return [one for one, load in zip(pool, loads) if load == least]
+
+
+def _smooth_round_robin(pool: list[AnyCandidate]) -> AnyCandidate:
+    """Raises every current_weight by the instance's weight, picks the highest and lowers it by the total. The sum stays
+    the same, and no value drifts away, because the picked one is never below the average."""
+    picked = pool[0]
+    total = 0
+    for one in pool:
+        weight = one.instance.weight or 1  # standby instances have equal weights
+        total += weight
+        one.current_weight += weight
+        if one.current_weight > picked.current_weight:
+            picked = one
+    picked.current_weight -= total
+    return picked

@@ -1,0 +1,130 @@
+"""The builtin proxy's status page, on a port of its own.
+
+GET /         JSON: each instance with its state and counts
+GET /metrics  the same in Prometheus format
+GET /ready    200 while there is an instance to route to and the proxy is not stopping, else 503
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from aiohttp import web
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
+from prometheus_client.registry import Collector, CollectorRegistry
+
+from kvstore.services.routing.builtin.proxy import BuiltinProxy
+from kvstore.shared.instance import join_address
+
+
+def describe(proxy: BuiltinProxy, now: float) -> dict[str, Any]:
+    """The content of GET /. now: of time.monotonic()."""
+    instances = []
+    for upstream in proxy.balancer.candidates():
+        one = upstream.instance
+        answers = {f"{digit}xx": count for digit, count in enumerate(upstream.answers) if count}
+        instances.append(
+            {
+                "instance": one.id,
+                "address": one.address,
+                "state": one.state.value,
+                "weight": one.weight,
+                "zone": one.zone,
+                "in_flight": upstream.in_flight_count,
+                "websockets": len(upstream.websockets),
+                "ejected_s": round(proxy.balancer.ejection_left_s(one.id, now), 3),
+                "answers": answers,
+                "faults": {fault.value: count for fault, count in upstream.faults.items() if count},
+            }
+        )
+    return {
+        "service": proxy.service,
+        "stopping": proxy.is_stopping,
+        "requests": proxy.request_count,
+        "in_flight": len(proxy.busy_connections),
+        "retries": {"made": proxy.retry_budget.retry_count, "refused": proxy.retry_budget.refused_count},
+        "instances": instances,
+    }
+
+
+class _Metrics(Collector):
+    """Makes the metrics from the proxy's state at each request for them."""
+
+    def __init__(self, proxy: BuiltinProxy) -> None:
+        self._proxy = proxy
+
+    def collect(self) -> Iterator[Metric]:
+        proxy, now = self._proxy, time.monotonic()
+
+        def family(kind: type[Metric], name: str, text: str, *labels: str) -> Any:
+            return kind(f"kvstore_route_{name}", text, labels=["service", *labels])  # type: ignore[call-arg]
+
+        counter, gauge = CounterMetricFamily, GaugeMetricFamily
+        answers = family(counter, "answers", "Answers of the instance, by status class.", "instance", "class")
+        faults = family(counter, "faults", "Requests that the instance did not answer.", "instance", "fault")
+        in_flight = family(gauge, "in_flight", "Requests in progress.", "instance")
+        websockets = family(gauge, "websockets", "Open websockets.", "instance")
+        ejected = family(gauge, "ejected", "1 while the instance is ejected.", "instance")
+        for upstream in proxy.balancer.candidates():
+            values = [proxy.service, upstream.instance.id]
+            for digit, count in enumerate(upstream.answers):
+                if count:
+                    answers.add_metric([*values, f"{digit}xx"], count)
+            for fault, count in upstream.faults.items():
+                faults.add_metric([*values, fault.value], count)
+            in_flight.add_metric(values, upstream.in_flight_count)
+            websockets.add_metric(values, len(upstream.websockets))
+            ejected.add_metric(values, proxy.balancer.ejection_left_s(upstream.instance.id, now) > 0)
+        requests = family(counter, "requests", "Requests from clients.")
+        requests.add_metric([proxy.service], proxy.request_count)
+        budget = proxy.retry_budget
+        retries = family(counter, "retries", "Requests that were sent to another instance.")
+        retries.add_metric([proxy.service], budget.retry_count)
+        refused = "Retries that were refused because the retry budget was used up."
+        retries_refused = family(counter, "retries_refused", refused)
+        retries_refused.add_metric([proxy.service], budget.refused_count)
+        yield from (answers, faults, in_flight, websockets, ejected, requests, retries, retries_refused)
+
+
+@dataclass(slots=True)
+class StatusServer:
+    """Serves the status page."""
+
+    proxy: BuiltinProxy
+    host: str
+    port: int
+    address: str = ""  # HOST:PORT, set by start()
+    _runner: web.AppRunner | None = None
+
+    async def start(self) -> None:
+        """Raises OSError if the port cannot be opened."""
+        registry = CollectorRegistry()
+        registry.register(_Metrics(self.proxy))
+
+        async def show(_: web.Request) -> web.Response:
+            return web.json_response(describe(self.proxy, time.monotonic()))
+
+        async def metrics(_: web.Request) -> web.Response:
+            return web.Response(body=generate_latest(registry), headers={"Content-Type": CONTENT_TYPE_LATEST})
+
+        async def ready(_: web.Request) -> web.Response:
+            is_ready = not self.proxy.is_stopping and not self.proxy.balancer.is_empty(time.monotonic())
+            return web.Response(
+                status=200 if is_ready else 503, text="ready\n" if is_ready else "not ready\n"
+            )
+
+        app = web.Application()
+        app.add_routes([web.get("/", show), web.get("/metrics", metrics), web.get("/ready", ready)])
+        self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
+        await self._runner.setup()
+        await web.TCPSite(self._runner, self.host, self.port).start()
+        host, port = self._runner.addresses[0][:2]
+        self.address = join_address(host, port)
+
+    async def stop(self) -> None:
+        if self._runner is not None:
+            await self._runner.cleanup()

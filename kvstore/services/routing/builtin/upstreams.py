@@ -1,0 +1,100 @@
+"""The builtin proxy's connections to instances: a keep-alive pool for each, and counts of its answers.
+
+When an instance leaves the set, its requests in progress finish, and then its pool is closed. An instance that returns
+at another address gets a new pool. Websockets to an instance that drains or has left stay open for the drain limit, and
+are then closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+import aiohttp
+
+from kvstore.services.routing.builtin.balance import Candidate
+from kvstore.services.routing.builtin.retry import Fault
+from kvstore.services.routing.builtin.tunnel import Tunnel
+from kvstore.shared.instance import Instance
+
+KEEPALIVE_S = 4.0  # common servers close idle connections after 5 s; a request must not meet that
+MAX_HEADER_BYTES = 64 * 1024  # of an answer
+
+
+@dataclass(frozen=True, slots=True)
+class Timeouts:
+    connect_s: float = 1.0
+    read_s: float = 60.0  # until an answer begins, and between two parts of a body, in either direction
+    drain_s: float = 60.0  # how long websockets stay open once their instance drains or has left
+
+
+class Upstream(Candidate):
+    """An instance with its connection pool. in_flight_count includes open websockets.
+
+    Once retired, it gets no new requests. Invariant: the session is closed exactly when the upstream is retired and
+    in_flight_count is 0.
+    """
+
+    def __init__(self, instance: Instance, timeouts: Timeouts, closing: set[asyncio.Task[None]]) -> None:
+        """closing: where the tasks that close sessions are kept until they are done."""
+        super().__init__(instance)
+        self.answers = [0] * 10  # since the pool was opened, by the first digit of the status
+        self.faults = dict.fromkeys(Fault, 0)
+        self.websockets: set[Tunnel] = set()  # add_websocket() adds to them
+        self._timeouts = timeouts
+        self._closing = closing
+        self._is_retired = False
+        self._drain_timer: asyncio.TimerHandle | None = None
+        self.session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEPALIVE_S, ttl_dns_cache=5),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(
+                total=None, sock_connect=timeouts.connect_s, sock_read=timeouts.read_s
+            ),
+            auto_decompress=False,
+            max_line_size=MAX_HEADER_BYTES,
+            max_field_size=MAX_HEADER_BYTES,
+            skip_auto_headers=("User-Agent", "Accept", "Accept-Encoding", "Content-Type"),
+        )
+
+    def end_request(self) -> None:
+        self.in_flight_count -= 1
+        if self._is_retired:
+            self._close_if_idle()
+
+    def add_websocket(self, websocket: Tunnel) -> None:
+        self.websockets.add(websocket)
+        if self._is_retired or not self.instance.is_ready:
+            self._start_drain_timer()
+
+    def updated(self) -> None:
+        """Called when there is a new set that the instance is in."""
+        if not self.instance.is_ready:
+            self._start_drain_timer()
+        elif self._drain_timer is not None:
+            self._drain_timer.cancel()
+            self._drain_timer = None
+
+    def retire(self) -> None:
+        """Called when the instance has left the set."""
+        self._is_retired = True
+        self._start_drain_timer()
+        self._close_if_idle()
+
+    def close_websockets(self) -> None:
+        self._drain_timer = None
+        for websocket in self.websockets:
+            websocket.request_close()
+
+    def _start_drain_timer(self) -> None:
+        if self._drain_timer is None and self.websockets:
+            loop = asyncio.get_running_loop()
+            self._drain_timer = loop.call_later(self._timeouts.drain_s, self.close_websockets)
+
+    def _close_if_idle(self) -> None:
+        if self.in_flight_count == 0 and not self.session.closed:
+            if self._drain_timer is not None:
+                self._drain_timer.cancel()
+            task = asyncio.ensure_future(self.session.close())
+            self._closing.add(task)
+            task.add_done_callback(self._closing.discard)

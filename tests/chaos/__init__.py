@@ -1,1 +1,0 @@
-"""Real clusters under real faults: see docs/verification.md, and `python -m tests.chaos --help`."""

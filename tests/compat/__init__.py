@@ -1,0 +1,1 @@
+"""Compatibility with etcd, with the programs that use it, and with our own releases."""

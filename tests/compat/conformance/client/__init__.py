@@ -1,0 +1,1 @@
+"""The Python client behaves the same with etcd and kvstore."""

@@ -1,0 +1,111 @@
+"""The client when servers fail: it repeats reads at another endpoint, and writes only when that is safe. A watch moves
+on, and loses and repeats nothing."""
+
+import asyncio
+import time
+
+import pytest
+
+from kvstore.client import Client, errors
+from tests.support.members import QUICK_ELECTIONS
+from tests.support.programs import free_ports
+from tests.support.waiting import until
+
+CLUSTER = {"size": 3, "flags": QUICK_ELECTIONS}
+pytestmark = pytest.mark.usefixtures("restored")
+
+LIMIT_S = 30.0
+
+
+async def test_leader_is_preferred(cluster):
+    dead = f"127.0.0.1:{free_ports(1)[0]}"
+    async with Client([dead, *cluster.endpoints], shuffle=False) as client:
+        await client.get("a")  # there is a leader
+        await client.prefer_leader(timeout_s=LIMIT_S)
+        found = await client.status()
+        assert found.leader == found.member_id
+    async with Client([dead, dead.replace("127.0.0.1", "localhost")], shuffle=False) as client:
+        await client.prefer_leader()
+        assert client.caller.choice.pinned.name == dead, "nothing was learned"
+
+
+@pytest.mark.parametrize(("fault", "timeout_s"), [("dies", 20.0), ("hangs", 2.0)])
+async def test_a_member_fails_during_calls(cluster, fault, timeout_s):
+    """The read is repeated at another one. The member has the bytes of the write: nobody can tell, so nobody repeats
+    it."""
+    async with Client(cluster.endpoints, shuffle=False, timeout_s=timeout_s) as client:
+        await client.put("a", "1")
+        for endpoint in cluster.endpoints[1:]:  # they may lag
+            async with Client(endpoint) as other:
+                version = (await other.get("a")).kvs[0].version
+        cluster.members[0].pause()
+        writing = asyncio.create_task(client.put("a", "2"))
+        reading = asyncio.create_task(client.get("a", serializable=True))
+        await asyncio.sleep(0.05)
+        if fault == "dies":
+            cluster.members[0].kill()
+        assert (await reading).kvs[0].value == b"1"
+        with pytest.raises(errors.OutcomeUnknown) as unknown:
+            await writing
+        assert not unknown.value.definite
+        await client.get("a")  # nobody is at home there, so it goes elsewhere, where there is a leader
+        await client.put("a", "3")
+        assert (await client.get("a")).kvs[0].version == version + 1
+        assert client.caller.choice.pinned.name != cluster.endpoints[0]
+
+
+async def test_without_a_majority_writes_fail_and_serializable_reads_succeed(cluster):
+    async with Client(cluster.endpoints[0], timeout_s=1) as client:
+        await client.put("a", "1")
+        for member in cluster.members[1:]:
+            member.kill()
+        assert (await client.get("a", serializable=True)).count == 1
+        with pytest.raises((errors.NoLeader, errors.OutcomeUnknown)):
+            await client.put("a", "2")
+        # By now the member knows that it has no leader, so the refusal comes before the proposal.
+        deadline = time.monotonic() + 5
+        while True:
+            with pytest.raises((errors.NoLeader, errors.OutcomeUnknown, errors.RequestTimeout)) as refused:
+                await client.put("a", "3")
+            if refused.type is errors.NoLeader or time.monotonic() > deadline:
+                break
+        assert refused.value.definite
+
+
+async def test_a_watch_leaves_a_member_without_a_leader(cluster):
+    """The member that serves the watch loses its cluster, not its connection: require_leader moves it on."""
+    async with (
+        asyncio.timeout(25),
+        Client(cluster.endpoints, shuffle=False) as client,
+        client.watch("a", progress_notify=False) as watch,
+    ):
+        await watch.created()
+        for member in cluster.members[1:]:
+            member.pause()
+        waiting = asyncio.ensure_future(anext(watch))
+        clock = asyncio.get_running_loop().time
+        await until(lambda: client.caller.choice.order(clock())[0].name != cluster.endpoints[0])
+        for member in cluster.members[1:]:
+            member.resume()
+        async with Client(cluster.endpoints[1]) as other:
+            put = await other.put("a", "1")
+        assert (await waiting).events[0].kv.mod_revision == put.revision
+
+
+async def test_a_resume_point_compacted_meanwhile_is_an_error(cluster):
+    async with Client(cluster.endpoints[0], timeout_s=20) as client, asyncio.timeout(25):
+        watch = client.watch("a", progress_notify=False)
+        await watch.created()
+        cluster.members[0].kill()
+        for member in cluster.members[1:]:
+            await asyncio.to_thread(member.wait_ready)
+        async with Client(cluster.endpoints[1:]) as other:
+            for _ in range(3):
+                last = (await other.put("a", "x")).revision
+            await other.compact(last, physical=True)
+        # Without a turn for the client, since a member that is behind still has the events.
+        cluster.members[0].serve()
+        with pytest.raises(errors.Compacted) as gone:
+            while True:
+                await anext(watch)
+        assert gone.value.compact_revision == last

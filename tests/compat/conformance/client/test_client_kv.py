@@ -1,0 +1,225 @@
+"""The client against a real server: every operation, and the errors a server answers with."""
+
+import asyncio
+
+import pytest
+
+from kvstore.client import Client, Compare, Op, PutResult, RangeResult, TxnResult, errors
+from tests.support.waiting import until
+
+
+async def test_put_get_delete(client):
+    first = await client.put("a", "1")
+    second = await client.put(b"a", b"\xff\0", prev_kv=True)
+    assert second.revision == first.revision + 1
+    assert second.prev_kv is not None and second.prev_kv.value == b"1"
+    found = await client.get("a")
+    (pair,) = found.kvs
+    assert (pair.key, pair.value, pair.version) == (b"a", b"\xff\0", 2)
+    assert (pair.create_revision, pair.mod_revision) == (first.revision, second.revision)
+    assert (await client.get("a", revision=first.revision)).kvs[0].value == b"1"
+    gone = await client.delete("a", prev_kv=True)
+    assert (gone.deleted, gone.prev_kvs) == (1, [pair])
+    assert (await client.get("a")).count == 0
+
+
+async def test_ranges(client):
+    for number, key in enumerate("abcd"):
+        await client.put("k/" + key, str(9 - number))
+
+    async def keys(key, **how):
+        return [kv.key.decode() for kv in (await client.get(key, **how)).kvs]
+
+    assert await keys("k/", prefix=True) == ["k/a", "k/b", "k/c", "k/d"]
+    assert await keys("k/b", from_key=True) == ["k/b", "k/c", "k/d"]
+    assert await keys("k/a", range_end="k/c") == ["k/a", "k/b"]
+    assert await keys("", prefix=True, sort_order="descend") == ["k/d", "k/c", "k/b", "k/a"]
+    assert await keys("k/", prefix=True, sort_order="ascend", sort_target="value", limit=2) == ["k/d", "k/c"]
+    limited = await client.get("k/", prefix=True, limit=3, keys_only=True, serializable=True)
+    assert (len(limited.kvs), limited.more, limited.count, limited.kvs[0].value) == (3, True, 4, b"")
+    counted = await client.get("k/", prefix=True, count_only=True)
+    assert (counted.kvs, counted.count) == ([], 4)
+    newest = limited.revision
+    assert await keys("k/", prefix=True, min_mod_revision=newest) == ["k/d"]
+
+
+async def test_transactions(client):
+    create = [Op.put("lock", "me"), Op.get("lock")]
+    done = await client.txn([Compare.version("lock") == 0], create, [Op.get("lock")])
+    assert done.succeeded
+    put, read = done.responses
+    assert isinstance(put, PutResult) and isinstance(read, RangeResult)
+    assert read.kvs[0].value == b"me"
+    again = await client.txn([Compare.version("lock") == 0], create, [Op.get("lock")])
+    assert not again.succeeded and again.revision == done.revision
+    nested = await client.txn(success=[Op.txn([Compare.value("lock") == "me"], [Op.delete("lock")])])
+    (inner,) = nested.responses
+    assert isinstance(inner, TxnResult) and inner.succeeded
+    assert (await client.get("lock")).count == 0
+
+
+@pytest.mark.parametrize("holds", [True, False])
+async def test_every_comparison(client, holds):
+    put = await client.put("k", "m")
+    revision, offset = put.revision, 0 if holds else 5
+    conditions = [
+        Compare.version("k") == 1 + offset,
+        Compare.create_revision("k") == revision + offset,
+        Compare.mod_revision("k") < revision + (1 if holds else 0),
+        Compare.value("k") > ("a" if holds else "z"),
+        Compare.value("k") != ("x" if holds else "m"),
+        Compare.lease("k") == 0 + offset,
+        Compare.version("", prefix=True) == 1 + offset,
+        Compare.version("k", range_end="l") > 0 + offset,
+    ]
+    for condition in conditions:
+        assert (await client.txn([condition])).succeeded is holds, condition
+
+
+async def test_errors_of_the_request(client):
+    with pytest.raises(errors.EmptyKey):
+        await client.put("", "1")
+    with pytest.raises(errors.KeyNotFound):
+        await client.put("nobody", ignore_value=True)
+    with pytest.raises(errors.LeaseNotFound) as lost:
+        await client.put("a", "1", lease=12345)
+    assert lost.value.definite and lost.value.message == "etcdserver: requested lease not found"
+    with pytest.raises(errors.DuplicateKey):
+        await client.txn(success=[Op.put("a", "1"), Op.put("a", "2")])
+    with pytest.raises(errors.TooManyOperations):
+        await client.txn(success=[Op.put(f"k{i}", "") for i in range(200)])
+    with pytest.raises(errors.RequestTooLarge):
+        await client.put("a", b"x" * 1_800_000)
+    with pytest.raises(errors.RequestTooLarge):
+        await client.put("a", b"x" * 3_000_000)
+    with pytest.raises(errors.FutureRevision):
+        await client.get("a", revision=10**9)
+
+
+async def test_a_reply_above_the_limit_is_an_error(cluster):
+    async with Client(cluster.endpoints, max_message_bytes=100_000) as small:
+        async with Client(cluster.endpoints) as client:
+            await client.put("big", b"x" * 200_000)
+            assert len((await client.get("big")).kvs[0].value) == 200_000
+            with pytest.raises(errors.ClientError, match="larger than max"):
+                await small.get("big")
+            with pytest.raises(errors.OutcomeUnknown):  # it was deleted, but the answer did not fit
+                await small.delete("big", prev_kv=True)
+            assert (await client.get("big")).count == 0
+        with pytest.raises(errors.RequestTooLarge):
+            await small.put("big", b"x" * 200_000)
+
+
+async def test_leases(client):
+    lease = await client.lease_grant(60)
+    assert lease.ttl_s == 60
+    await client.put("a", "1", lease=lease.id)
+    status = await client.lease_time_to_live(lease.id, keys=True)
+    assert (status.granted_ttl_s, status.keys) == (60, [b"a"]) and 55 < status.ttl_s <= 60
+    assert lease.id in await client.leases()
+    assert await client.lease_keep_alive_once(lease.id) == lease
+    with pytest.raises(errors.LeaseExists):
+        await client.lease_grant(60, lease.id)
+    await client.lease_revoke(lease.id)
+    assert (await client.get("a")).count == 0
+    assert (await client.lease_time_to_live(lease.id)).ttl_s == -1
+    with pytest.raises(errors.LeaseNotFound):
+        await client.lease_revoke(lease.id)
+    with pytest.raises(errors.LeaseNotFound):
+        await client.lease_keep_alive_once(lease.id)
+
+
+async def test_a_lease_session_lives_as_long_as_its_block(client):
+    async with client.lease(2) as lease:
+        await client.put("a", "1", lease=lease.id)
+        # Longer than the TTL and etcd's half second of grace: only renewals can have kept the key.
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(lease.lost.wait(), 3)
+        assert (await client.get("a")).count == 1
+    assert (await client.get("a")).count == 0
+
+
+async def test_members_and_status(client, cluster):
+    async def published():
+        return [member for member in await client.members() if member.client_urls]
+
+    (member,) = await until(published, "its address is published")
+    status = await client.status()
+    assert status.member_id == member.id == status.leader
+    assert member.client_urls == [f"http://{cluster.endpoints[0]}"]
+    assert (await client.status(f"http://{cluster.endpoints[0]}")).member_id == member.id
+
+
+# Values without the protocol around them
+
+
+async def test_one_value_or_a_default(client):
+    assert await client.value("color") is None
+    assert await client.value("color", b"grey") == b"grey"
+    assert await client.swap("color", "red") is None
+    assert await client.swap("color", "blue") == b"red"
+    assert await client.value("color") == b"blue"
+    assert await client.pop("color") == b"blue"
+    assert await client.pop("color", b"none") == b"none"
+
+
+async def test_a_prefix_as_a_dict_with_keys_that_are_no_text(client):
+    await client.put(b"d/\xff", "1")
+    await client.put("d/ä", "2")
+    found = await client.values("d/")
+    assert list(found.values()) == [b"2", b"1"]
+    for key, value in found.items():
+        assert await client.value(key) == value
+
+
+async def test_json(client):
+    settings = {"name": "Zoë", "limits": [1, 2.5, None]}
+    await client.put_json("settings", settings)
+    assert await client.get_json("settings") == settings
+    assert await client.get_json("missing", {}) == {}
+    with pytest.raises(TypeError):
+        await client.put_json("settings", {1, 2})
+
+
+async def test_a_scan_shows_one_revision_however_long_it_takes(client):
+    for number in range(25):
+        await client.put(f"s/{number:02}", str(number))
+    seen = []
+    async for kv in client.scan("s/", page_size=10):
+        if not seen:
+            await client.put("s/20", "changed")
+            await client.delete("s/21")
+        seen.append((kv.key, kv.value))
+    assert seen == [(f"s/{number:02}", str(number).encode()) for number in range(25)]
+
+
+async def test_compare_and_swap(client):
+    assert await client.create("c", "1")
+    assert not await client.create("c", "2")
+    assert not await client.compare_and_swap("c", "2", "3")
+    assert await client.compare_and_swap("c", "1", "3")
+    assert await client.compare_and_swap("c", "3", None)
+    assert not await client.compare_and_swap("c", "3", "4")
+    assert await client.value("c") is None
+
+
+async def test_an_update_loses_no_other(client):
+    raced = []
+
+    def change(old):
+        raced.append(old)
+        return (old or b"").decode() + "x"
+
+    await asyncio.gather(*(client.update("u", change) for _ in range(8)))
+    assert await client.value("u") == b"x" * 8
+    assert len(raced) > 8, "they were in one another's way"
+    assert await client.update("u", lambda old: None) is None
+    assert await client.value("u") is None
+
+
+async def test_looking_after_a_member(client, tmp_path):
+    await client.put("a", bytes(1000))
+    assert await client.alarms() == []
+    await client.defragment()
+    size = await client.save_snapshot(tmp_path / "backup.db")
+    assert [(path.name, path.stat().st_size) for path in tmp_path.iterdir()] == [("backup.db", size)]

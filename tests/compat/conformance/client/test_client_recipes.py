@@ -1,0 +1,234 @@
+"""Locks, elections, queues and views, on kvstore and on etcd. What they promise while leaders change, and so at any
+time, is in test_client_recipes_failover.py."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from kvstore.client import Op
+from kvstore.client.errors import ClientError, LeaseLost, OutcomeUnknown
+from kvstore.client.rpc.methods import PUT, TXN
+from tests.support.recipes import waiting
+from tests.support.waiting import until
+
+
+async def test_a_lock_is_held_by_one_in_the_order_of_asking(client):
+    order, holders = [], 0
+
+    async def work(number):
+        nonlocal holders
+        async with client.lock("job") as lock:
+            holders += 1
+            assert holders == 1
+            order.append((lock.token, number))
+            await asyncio.sleep(0)
+            holders -= 1
+
+    async with client.lock("job") as lock:
+        tasks = []
+        for number in range(4):
+            tasks.append(asyncio.create_task(work(number)))
+            await waiting(client, "job/", number + 2)
+        assert (await client.txn([lock.held], [Op.get("any")])).succeeded
+    await asyncio.gather(*tasks)
+    assert not (await client.txn([lock.held], [Op.get("any")])).succeeded, "held after its end"
+    assert [number for _, number in order] == [0, 1, 2, 3]
+    assert order == sorted(order), "fencing tokens grow"
+    assert await client.values("job/") == {}
+
+
+async def test_a_lost_lease_is_told_and_fenced(client):
+    with pytest.raises(LeaseLost):
+        async with client.lock("job", ttl_s=1) as lock:
+            assert (await client.txn([lock.held], [Op.put("state", "mine")])).succeeded
+            for lease in await client.leases():
+                await client.lease_revoke(lease)
+            await lock.wait_lost()
+            assert lock.is_lost
+            assert not (await client.txn([lock.held], [Op.put("state", "stale")])).succeeded
+    assert await client.value("state") == b"mine"
+
+
+async def test_a_lease_that_ends_in_the_queue_gets_no_lock(client):
+    async with client.lock("job"):
+        waiter = asyncio.create_task(client.lock("job", ttl_s=60).acquire())
+        await waiting(client, "job/", 2)
+        *_, last = (await client.get("job/", prefix=True, sort_target="create", sort_order="ascend")).kvs
+        await client.lease_revoke(last.lease)
+    with pytest.raises(LeaseLost):
+        await waiter
+
+
+async def test_readers_share_and_a_writer_does_not(client):
+    async with client.read_lock("rw"), client.read_lock("rw", timeout_s=0):
+        with pytest.raises(TimeoutError):
+            await client.write_lock("rw").acquire(0)
+        writer = asyncio.create_task(client.write_lock("rw").acquire())
+        await waiting(client, "rw/write/", 1)
+        with pytest.raises(TimeoutError):  # a reader that asks after a writer waits for it
+            await client.read_lock("rw").acquire(0)
+    await writer
+
+
+async def test_an_election(client):
+    seen = asyncio.Queue()
+
+    async def follow():
+        async for leader in client.observe_leader("boss"):
+            await seen.put(leader.value)
+
+    follower = asyncio.create_task(follow())
+    assert await client.leader("boss") is None
+    async with client.leadership("boss", "a") as leadership:
+        assert await seen.get() == b"a"
+        await leadership.proclaim("b")
+        assert await seen.get() == b"b"
+        leader = await client.leader("boss")
+        assert leader is not None and (leader.value, leader.token) == (b"b", leadership.token)
+        successor = asyncio.create_task(client.leadership("boss", "c").acquire())
+        await waiting(client, "boss/", 2)
+    assert await successor > leader.token
+    assert await seen.get() == b"c"
+    follower.cancel()
+
+
+async def test_what_is_urgent_comes_first(client):
+    urgent = client.priority_queue("tasks")
+    for priority, value in ((7, "late"), (1, "first"), (1, "second")):
+        await urgent.put(value, priority)
+    assert [await urgent.get() for _ in range(3)] == [b"first", b"second", b"late"]
+
+
+async def test_changes_of_a_view_begin_where_its_block_was_entered(client):
+    for key in "abc":
+        await client.put(f"config/{key}", "1")
+    async with client.view("config/") as view:
+        await client.put("config/a", "2")
+        deleted = await client.delete("config/b")
+        await until(lambda: view.revision >= deleted.revision)
+        for _ in range(2):  # for each that follows
+            changes = view.changes()
+            assert {(each.key, each.value) for each in await anext(changes)} == {
+                ("config/a", b"2"),
+                ("config/b", None),
+            }
+        await client.put("config/c", "3")
+        assert [each.key for each in await anext(changes)] == ["config/c"]
+    assert [len(each) async for each in view.changes()] == [3], "it has ended"
+
+
+async def test_a_group_shows_who_is_there(client):
+    group = client.group("workers")
+    async with group.join("w1", "idle"):
+        async with group.join("w2"):
+            assert await group.members() == {"w1": b"idle", "w2": b""}
+        assert await group.members() == {"w1": b"idle"}
+        for lease in await client.leases():
+            await client.lease_revoke(lease)
+        await waiting(client, "workers/", 1)  # it comes back by itself
+    assert await group.members() == {}
+
+
+SOMEBODY_ELSES = ("x/last", "x/5", "x/read/page", "x/write/1", "x/waiters/1", "x/00001/last")
+
+
+@pytest.fixture
+async def others(client):
+    """Keys of others below the prefix that the recipes use. One has a lease, as a lock's key has."""
+    async with client.lease(60) as lease:
+        for key in SOMEBODY_ELSES:
+            await client.put(key, "kept")
+        await client.put("x/y/beef", "kept", lease=lease.id)
+        yield
+        assert (await client.values("x/")) == dict.fromkeys((*SOMEBODY_ELSES, "x/y/beef"), b"kept")
+
+
+@pytest.mark.parametrize("kind", ["lock", "read_lock", "write_lock", "leadership"])
+async def test_keys_of_others_hold_no_lock(client, others, kind):
+    assert await client.leader("x") is None
+    acquire = getattr(client, kind)
+    async with acquire("x", timeout_s=0):
+        with pytest.raises(TimeoutError):
+            await (client.write_lock if kind == "read_lock" else acquire)("x").acquire(0.05)
+        assert (await client.leader("x") is None) == (kind in ("read_lock", "write_lock"))
+
+
+async def test_keys_of_others_take_no_place_of_a_semaphore(client, others):
+    async with client.semaphore("x", 2, timeout_s=0), client.semaphore("x", 2, timeout_s=0):
+        with pytest.raises(TimeoutError):
+            await client.semaphore("x", 2).acquire(0)
+
+
+@pytest.mark.parametrize("kind", ["queue", "priority_queue"])
+async def test_keys_of_others_are_no_jobs(client, others, kind):
+    queue = getattr(client, kind)("x")
+    with pytest.raises(TimeoutError):
+        await queue.get(0)
+    await queue.put("1")
+    assert await queue.size() == 1
+    assert await queue.get() == b"1"
+    assert await queue.size() == 0
+
+
+async def test_keys_of_others_are_no_members_and_come_to_no_barrier(client, others):
+    async with client.double_barrier("x", 1):
+        pass
+    with pytest.raises(ClientError, match="is no member"):
+        async with client.group("x").join("last", "mine"):
+            pass
+    async with client.group("z").view() as view:
+        await client.put("z/setting", "1")
+        async with client.group("z").join("w"):
+            assert await client.group("z").members() == {"w": b""}
+            await until(lambda: view)
+            assert dict(view) == {"z/w": b""}
+
+
+class LateWrite:
+    """The write number `lost` of this client gets no answer, and takes effect when the test says so."""
+
+    def __init__(self, client, lost=1):
+        caller = client.caller
+        self._write, self._lost, self._kept = caller.write, lost, ()
+        caller.write = self._recorded
+
+    async def _recorded(self, method, request, **settings):
+        if method in (PUT, TXN):
+            self._lost -= 1
+            if not self._lost:
+                self._kept = method, request
+                raise OutcomeUnknown("no answer")
+        return await self._write(method, request, **settings)
+
+    async def arrive(self):
+        with contextlib.suppress(ClientError):
+            await self._write(*self._kept)
+
+
+async def test_a_proclamation_that_comes_late_does_not_replace_a_newer_one(client):
+    async with client.leadership("chief", "1") as leadership:
+        late = LateWrite(client)
+        await leadership.proclaim("2")
+        await leadership.proclaim("3")
+        await late.arrive()
+        assert (await client.leader("chief")).value == b"3"
+
+
+@pytest.mark.parametrize("what", ["join", "show"])
+async def test_what_a_member_shows_late_does_not_replace_something_newer(client, what):
+    group = client.group("workers")
+    late = LateWrite(client, 1 if what == "join" else 2)
+    async with group.join("w", "1") as member:
+        await member.show("2")
+        await member.show("3")
+        await late.arrive()
+        assert await group.members() == {"w": b"3"}
+
+
+async def test_a_double_barrier_that_opened_late_is_closed_for_the_next(client):
+    late = LateWrite(client, 2)
+    async with client.double_barrier("both", 1):
+        pass
+    await late.arrive()
+    assert await client.values("both/") == {}

@@ -1,0 +1,246 @@
+"""Every recipe while leaders are killed: no update is lost or made twice, and no two hold at once what one may hold.
+
+TEST_SERVERS=/path/to/etcd runs it against another server.
+"""
+
+import asyncio
+import contextlib
+from itertools import combinations, count
+
+from kvstore.client import Client, ClientError, Op, OutcomeUnknown
+from kvstore.client.rpc.repeat import until_known
+
+CLUSTER = {"size": 3}
+
+KILLS = 2
+PAUSE_S = 0.02  # between calls: the leader's death is what is tested, not how much it takes
+
+
+async def test_recipes_survive_leader_changes(cluster):
+    recipes = (locks, read_write_locks, semaphores, elections, barriers, queues, counters, groups, views)
+    clients = [Client(cluster.endpoints, timeout_s=20) for _ in recipes]
+    done = asyncio.Event()
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(kill_leaders(cluster, done))
+        for recipe, client in zip(recipes, clients, strict=True):
+            tasks.create_task(recipe(client, done), name=recipe.__name__)
+    for client in clients:
+        await client.close()
+
+
+async def kill_leaders(cluster, done):
+    """One after the other, each back before the next."""
+    async with Client(cluster.endpoints, timeout_s=20) as client:
+        for _ in range(KILLS):
+            await client.get("alive")  # there is a leader
+            statuses = [await client.status(endpoint) for endpoint in cluster.endpoints]
+            leading = next(n for n, status in enumerate(statuses) if status.leader == status.member_id)
+            victim = cluster.members[leading]
+            await asyncio.to_thread(victim.kill)
+            await client.get("alive")
+            await asyncio.to_thread(victim.restore)
+            await asyncio.to_thread(victim.wait_ready)
+    done.set()
+
+
+async def repeated(step, is_over):
+    """Errors of calls are expected: what they were to do may be done, or not."""
+    while not is_over():
+        with contextlib.suppress(ClientError):
+            await step()
+        await asyncio.sleep(PAUSE_S)
+
+
+class Holders:
+    """The clients between acquire() and release(). A transaction that compares their fencing tokens shows which of them
+    really hold the lock."""
+
+    def __init__(self, client, limit):
+        self.client = client
+        self.limit = limit
+        self.inside = []
+        self.tokens = []
+
+    async def hold(self, one, *writes):
+        """Acquires the lock once, and writes."""
+        async with one:
+            self.inside.append(one)
+            try:
+                await self.check()
+                if (await self.client.txn([one.held], writes)).succeeded:
+                    self.tokens.append(one.token)
+            finally:
+                self.inside.remove(one)
+
+    async def check(self):
+        for some in combinations(self.inside, self.limit + 1):
+            valid = await self.client.txn([one.held for one in some], [Op.get("any")])
+            assert not valid.succeeded, f"{len(some)} hold it at once"
+
+
+async def locks(client, done):
+    """Each holder increments a counter, and records that in a separate key."""
+    numbers, tokens, written = count(), [], set()
+
+    async def add():
+        entry = f"entries/{next(numbers)}"
+        async with client.lock("sum", ttl_s=5) as lock:
+            before = int(await client.value("count", b"0") or 0)
+            put = [Op.put("count", str(before + 1)), Op.put(entry)]
+            if (await client.txn([lock.held], put)).succeeded:
+                written.add(entry)
+                tokens.append(lock.token)
+
+    await asyncio.gather(*(repeated(add, done.is_set) for _ in range(3)))
+    entries = await client.values("entries/")
+    assert written <= entries.keys(), "an acknowledged write is lost"
+    assert int(await client.value("count") or 0) == len(entries), "two held the lock at once"
+    assert tokens == sorted(tokens), "a later holder has a greater token"
+
+
+async def read_write_locks(client, done):
+    """A reader that holds the lock reads the same value twice."""
+    numbers, writers = count(), Holders(client, 1)
+
+    async def write():
+        await writers.hold(client.write_lock("pages", ttl_s=5), Op.put("page", str(next(numbers))))
+
+    async def read():
+        async with client.read_lock("pages", ttl_s=5) as lock:
+            first = await client.value("page")
+            await asyncio.sleep(0)
+            second = await client.txn([lock.held], [Op.get("page")])
+            if second.succeeded:
+                found = second.responses[0].kvs
+                assert first == (found[0].value if found else None), "written while it was read"
+
+    await asyncio.gather(*(repeated(step, done.is_set) for step in (write, write, read, read)))
+
+
+async def semaphores(client, done):
+    holders = Holders(client, 2)
+
+    async def sit():
+        await holders.hold(client.semaphore("seats", 2, ttl_s=5), Op.put("seated"))
+
+    await asyncio.gather(*(repeated(sit, lambda: done.is_set() and holders.tokens) for _ in range(4)))
+
+
+async def elections(client, done):
+    """Whoever observes sees terms in their order."""
+    leaders, seen = Holders(client, 1), []
+
+    async def lead():
+        await leaders.hold(client.leadership("boss", "a", ttl_s=5), Op.put("order"))
+
+    async def observe():
+        async for leader in client.observe_leader("boss"):
+            seen.append(leader.token)
+
+    observer = asyncio.create_task(observe())
+    await asyncio.gather(*(repeated(lead, lambda: done.is_set() and seen) for _ in range(2)))
+    assert not observer.done(), "observing never ends"
+    observer.cancel()
+    assert seen == sorted(seen), "terms were seen in another order"
+
+
+async def barriers(client, done):
+    """Two processes go from round to round together."""
+    rounds = {"a": 0, "b": 0}
+
+    async def go(name):
+        for _ in range(1 << 20):
+            async with client.double_barrier("rounds", 2, ttl_s=20):
+                rounds[name] += 1
+                is_last = done.is_set()
+                await until_known(lambda last=is_last: client.put(f"last/{name}", "yes" if last else "no"))
+            assert len(set(rounds.values())) == 1, "one began without the other"
+            async with client.double_barrier("agreed", 2, ttl_s=20):
+                if b"yes" in (await client.values("last/")).values():
+                    return
+
+    gate = client.barrier("gate")
+    await until_known(gate.close)
+    waiting = asyncio.create_task(gate.wait())
+    await asyncio.gather(go("a"), go("b"))
+    assert not waiting.done(), "a closed barrier let somebody through"
+    await until_known(gate.open)
+    await waiting
+
+
+async def queues(client, done):
+    taken, put, unknown = [], 0, 0
+
+    async def read():
+        nonlocal unknown
+        while True:
+            try:
+                taken.append(await client.queue("jobs").get())
+            except OutcomeUnknown:
+                unknown += 1
+
+    readers = [asyncio.create_task(read()) for _ in range(2)]
+    while not done.is_set():
+        try:
+            await client.queue("jobs").put(str(put))
+        except OutcomeUnknown:
+            unknown += 1
+        put += 1
+        await asyncio.sleep(PAUSE_S)
+    while await client.queue("jobs").size():  # noqa: ASYNC110 (readers are about to take them)
+        await asyncio.sleep(PAUSE_S)
+    for reader in readers:
+        reader.cancel()
+    await asyncio.wait(readers)
+    assert len(taken) == len(set(taken)), "a value was given twice"
+    assert put - unknown <= len(taken) <= put, "a value is lost"
+
+
+async def counters(client, done):
+    sure, unknown = 0, 0
+
+    async def add():
+        nonlocal sure, unknown
+        try:
+            await client.counter("hits").add()
+            sure += 1
+        except OutcomeUnknown:
+            unknown += 1
+
+    await asyncio.gather(repeated(add, done.is_set), repeated(add, done.is_set))
+    assert sure <= await client.counter("hits").value() <= sure + unknown
+
+
+async def groups(client, done):
+    group = client.group("workers")
+    async with group.join("one", "1", ttl_s=20), group.join("two", "2", ttl_s=20):
+        while not done.is_set():
+            assert await group.members() == {"one": b"1", "two": b"2"}
+            await asyncio.sleep(PAUSE_S)
+
+
+async def views(client, done):
+    """Two keys that change together are never seen apart, and nothing that was written is missing at the end."""
+    await until_known(lambda: client.txn(success=[Op.put("pair/a", "0"), Op.put("pair/b", "0")]))
+    async with client.view("pair/") as view:
+
+        async def follow():
+            revision = 0
+            async for _ in view.changes():
+                assert view["pair/a"] == view["pair/b"], "half a transaction"
+                assert view.revision >= revision, "it went back"
+                revision = view.revision
+
+        following = asyncio.create_task(follow())
+        numbers = map(str, count())
+
+        async def write():
+            number = next(numbers)
+            await client.txn(success=[Op.put("pair/a", number), Op.put("pair/b", number)])
+
+        await repeated(write, done.is_set)
+        stored = await client.get("pair/", prefix=True)
+        while view.revision < max(kv.mod_revision for kv in stored.kvs):  # noqa: ASYNC110
+            await asyncio.sleep(PAUSE_S)
+        assert dict(view) == {kv.key.decode(): kv.value for kv in stored.kvs}
+    await following

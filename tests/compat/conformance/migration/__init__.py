@@ -1,0 +1,1 @@
+"""Migrations from etcd to kvstore, and back."""

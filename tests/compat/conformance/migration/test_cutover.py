@@ -1,0 +1,216 @@
+"""`kvctl migrate --cutover` from kvstore to etcd: the successor is verified, and every state can be left safely."""
+
+import contextlib
+import signal
+import subprocess
+import sys
+
+import grpc
+import pytest
+from google.protobuf.wrappers_pb2 import BytesValue
+
+from kvstore.backup import live_successor
+from kvstore.backup.live_successor import verify_successor
+from kvstore.backup.migration_stores import MigrationFailed, MigrationStore
+from kvstore.client import Client, Tls
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.calls import Calls
+from tests.support.certificates import Authority
+from tests.support.etcd.migration import LIMIT_S, assert_same_revisions, restored
+from tests.support.members import QUICK_ELECTIONS, running_cluster
+from tests.support.programs import clean_environment, free_ports, run_kvctl
+
+STOPPED_KVCTL = """
+import asyncio, os, pkgutil, sys
+from kvstore.cli.main import main
+
+number, place, when = int(sys.argv.pop(1)), sys.argv.pop(1), sys.argv.pop(1)
+owner, _, name = place.rpartition(".")
+owner = pkgutil.resolve_name(f"kvstore.backup.{owner}")
+original = getattr(owner, name)
+
+async def stopping(*arguments):
+    setattr(owner, name, original)
+    if when == "after":
+        await original(*arguments)
+    os.kill(os.getpid(), number)
+    await asyncio.Event().wait()
+
+setattr(owner, name, stopping)
+sys.exit(main())
+"""
+"""Runs kvctl, and sends it a signal before or after the first call of a method."""
+STORE = "migration_stores:MigrationStore"
+STATES = {
+    # State: where kvctl stops, and what the source does after SIGINT and after SIGKILL.
+    "copying": (f"{STORE}.write_revision", "after", "writable", "writable"),
+    "verifying": ("live_successor:_Check.run", "after", "writable", "writable"),
+    "catching up": (f"{STORE}.set_read_only", "before", "writable", "writable"),
+    "read-only": (f"{STORE}.set_read_only", "after", "writable", "read-only"),
+    "switching": (f"{STORE}.forward_clients", "before", "read-only", "read-only"),
+    "forwarding": (f"{STORE}.forward_clients", "after", "forwarding", "forwarding"),
+}
+
+
+def transitions():
+    for state, (_, _, *outcomes) in STATES.items():
+        for number, outcome in zip((signal.SIGINT, signal.SIGKILL), outcomes):
+            for disarm in (False, True) if outcome == "read-only" else (False,):
+                is_default = (state, number, disarm) == ("read-only", signal.SIGKILL, False)
+                marks = () if is_default else pytest.mark.deep
+                name = f"{state}-{number.name}{'-disarm' * disarm}"
+                yield pytest.param(state, number, outcome, disarm, marks=marks, id=name)
+
+
+def behavior(pair, key):
+    """Writes the key through the source, and returns what became of the write. The connection is new, because a member
+    closes the existing ones when it starts to forward."""
+    with contextlib.closing(Calls(pair.members[0].endpoint, ("grpc.use_local_subchannel_pool", 1))) as calls:
+        try:
+            calls.put(key)
+        except grpc.RpcError as refusal:
+            return "read-only" if "read-only" in refusal.details() else refusal.details()
+    return "forwarding" if pair.target.range(key).kvs else "writable"
+
+
+@pytest.mark.parametrize(("state", "number", "outcome", "disarm"), list(transitions()))
+def test_abort_and_retry(tmp_path, state, number, outcome, disarm):
+    with restored("kvstore", "etcd", tmp_path, brief_s=500) as pair:
+        ours, etcd = pair.members
+        (ours.data_dir / "successor").write_text(etcd.endpoint)
+        words = [f"--from=http://{ours.endpoint}", f"--endpoints={etcd.endpoint}", f"--state={pair.state}"]
+        stopped = subprocess.run(
+            [
+                sys.executable,
+                "-c",
+                STOPPED_KVCTL,
+                str(int(number)),
+                *STATES[state][:2],
+                "migrate",
+                "--cutover",
+                *words,
+            ],
+            capture_output=True,
+            env=clean_environment(),
+            timeout=LIMIT_S,
+        )
+        assert stopped.returncode == (130 if number == signal.SIGINT else -number), stopped.stderr
+        assert behavior(pair, b"after the abort") == outcome
+        if disarm:
+            assert run_kvctl([f"--endpoints={ours.endpoint}", "alarm", "disarm"])[0] == 0
+            assert behavior(pair, b"after the rollback") == "writable"
+        before = pair.source.everything()
+        status, out, errors = pair.run("--cutover")
+        if outcome == "forwarding":
+            assert status and "the cutover is complete" in errors
+        else:
+            assert (status, errors) == (0, ""), out
+            assert "now forwards all clients" in out
+            assert "no password" not in out, "the snapshot had all users"
+        after = pair.target.everything()
+        assert (after.header.revision, after.kvs) == (before.header.revision, before.kvs)
+        assert behavior(pair, b"after the retry") == "forwarding"
+        assert_same_revisions(pair)
+
+
+def test_etcd_rejects_an_old_token_without_waiting(tmp_path):
+    """The token ends with an index that etcd's new log has not reached."""
+    with restored("kvstore", "etcd", tmp_path, brief_s=500) as pair:
+        ours, etcd = pair.members
+        for calls in (pair.source, pair.target):
+            calls("Auth/AuthEnable", pb.AuthEnableRequest())
+        login = pb.AuthenticateRequest(name="root", password="of root")
+        token = pair.source("Auth/Authenticate", login).token
+        (ours.data_dir / "successor").write_text(ours.endpoint)
+        flags = ["--cutover", "--from-user=root:of root", "--user=root:of root"]
+        status, _, errors = pair.run(*flags)
+        assert status and "does not respond like the target" in errors
+        (ours.data_dir / "successor").write_text(etcd.endpoint)
+        status, out, errors = pair.run(*flags)
+        assert (status, errors) == (0, ""), out
+        with pytest.raises(grpc.RpcError, match="invalid auth token"):
+            far_ahead = f"{token.rpartition('.')[0]}.1000000"
+            pair.target("KV/Put", pb.PutRequest(key=b"k"), metadata=[("token", far_ahead)])
+
+
+@pytest.fixture(scope="module")
+def clusters():
+    """A source of three members, and a target."""
+    with running_cluster(size=3, flags=QUICK_ELECTIONS) as source, running_cluster("etcd") as target:
+        yield source, target
+
+
+async def verified(source, target, addresses, **settings):
+    """Writes one address or None for each member of the source, and verifies them through its first member."""
+    for member, address in zip(source.members, addresses, strict=True):
+        (member.data_dir / "successor").unlink(missing_ok=True)
+        if address is not None:
+            (member.data_dir / "successor").write_text(address)
+    async with Client(source.endpoints[0]) as old, Client(target, **settings) as new:
+        return await verify_successor(MigrationStore(old), MigrationStore(new))
+
+
+async def test_every_address_of_every_member_must_lead_to_the_target(clusters, monkeypatch, caplog):
+    monkeypatch.setattr(live_successor, "WAIT_S", 0.0)
+    source, target = clusters
+    good, closed = target.endpoints[0], f"127.0.0.1:{free_ports(1)[0]}"
+    assert not await verified(source, good, [None] * 3)
+    assert await verified(source, good, [good, f"http://{good}\n", f"{closed},{good}"])
+    assert f"m3, {closed}, does not accept connections" in caplog.text
+    for address, reason in (
+        (source.endpoints[2], "m3, .* is not the target cluster"),
+        (f"{good},{source.endpoints[0]}", "m3, .* is not the target cluster"),
+        (f"{good},{source.members[0].peer_url}", "m3: .* does not respond"),
+        (closed, "m3, .* does not accept connections"),
+        (None, "m3: .*successor does not exist"),
+        ("", "m3: .*no endpoint"),
+        ("unix:///run/etcd", "m3: .*Unix socket"),
+    ):
+        with pytest.raises(MigrationFailed, match=reason):
+            await verified(source, good, [good, good, address])
+    assert not target.members[0].calls("Lease/LeaseLeases", pb.LeaseLeasesRequest()).leases
+
+
+def test_a_member_relays_only_to_its_successor(clusters):
+    source, target = clusters
+    member = source.members[0]
+    (member.data_dir / "successor").write_text(target.endpoints[0])
+    relay = member.calls.method("stream_stream", "/kvstore.Cluster/Successor", BytesValue)
+    with pytest.raises(grpc.RpcError, match="is not listed"):
+        list(relay(iter([BytesValue(value=source.endpoints[1].encode())]), timeout=LIMIT_S))
+
+
+def test_only_a_cutover_raises_its_alarm(clusters):
+    source, target = clusters
+    member = source.members[0]
+    (member.data_dir / "successor").write_text(target.endpoints[0])
+    request = pb.AlarmRequest(action="ACTIVATE", alarm="CUTOVER", memberID=member.status().header.member_id)
+    with pytest.raises(grpc.RpcError, match="only `kvctl migrate --cutover` raises it"):
+        member.calls("Maintenance/Alarm", request)
+    with pytest.raises(grpc.RpcError, match="READONLY is not raised"):
+        member.calls("/kvstore.Cluster/Cutover", request, pb.AlarmResponse)
+    assert not member.calls("Maintenance/Alarm", pb.AlarmRequest()).alarms
+
+
+async def test_a_member_that_is_down_is_reported(clusters, caplog):
+    source, target = clusters
+    source.members[2].kill()
+    try:
+        source.wait_ready()
+        assert await verified(source, target.endpoints[0], target.endpoints * 3)
+        assert "member m3 does not respond" in caplog.text
+    finally:
+        source.restore()
+
+
+async def test_a_successor_with_tls_is_verified_with_the_certificate_of_kvctl(clusters, tmp_path):
+    source, _ = clusters
+    authority = Authority(tmp_path)
+    own = authority.issue("kvctl", cn="root")
+    tls = Tls(str(authority.cert), str(own.cert), str(own.key))
+    flags = [*authority.issue("etcd").flags(), f"--trusted-ca-file={authority.cert}", "--client-cert-auth"]
+    with running_cluster("etcd", flags=flags, prepare=lambda member: member.add_tls_port()) as target:
+        address = f"127.0.0.1:{target.members[0].tls_port}"
+        assert await verified(source, f"https://{address}", [address, *[f"https://{address}"] * 2], tls=tls)
+        with pytest.raises(MigrationFailed, match="does it speak TLS"):
+            await verified(source, f"https://{address}", [f"https://{source.endpoints[0]}"] * 3, tls=tls)

@@ -1,0 +1,71 @@
+"""After taking over an etcd cluster with a generated past, kvstore has exactly its keys, members, leases and users.
+
+HISTORIES is the number of histories, SEED the first seed, and TEST_SERVERS may be the path of another etcd.
+"""
+
+import os
+
+import grpc
+import pytest
+
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.etcd.histories import PASSWORDS, TRANSIENT, USERS, History, retried
+from tests.support.etcd.snapshots import contents
+from tests.support.members import SERVERS, Cluster
+from tests.support.waiting import wait_for
+
+ETCD = next((server for server in SERVERS if server.endswith("etcd")), "etcd")
+FIRST_SEED = int(os.environ.get("SEED") or 1)
+SEEDS = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("HISTORIES") or 3))
+
+
+def accepts(calls, user, password):
+    try:
+        calls("Auth/Authenticate", pb.AuthenticateRequest(name=user, password=password))
+    except grpc.RpcError as refusal:
+        if refusal.code() in TRANSIENT:
+            raise
+        return False
+    return True
+
+
+def observe(calls, compacted):
+    """Returns everything that a client can find out about the cluster."""
+    data = contents(calls, compacted)
+    listed = calls("Cluster/MemberList", pb.MemberListRequest(linearizable=True))
+    auth = calls("Auth/AuthStatus", pb.AuthStatusRequest())
+    return {
+        **vars(data),
+        "cluster": listed.header.cluster_id,
+        "members": {
+            m.ID: (m.name, list(m.peerURLs), list(m.clientURLs), m.isLearner) for m in listed.members
+        },
+        "auth": (auth.enabled, auth.authRevision),
+        "logins": [(user, word) for user in USERS for word in PASSWORDS if accepts(calls, user, word)],
+    }
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_kvstore_ends_up_with_what_etcd_had(seed, tmp_path):
+    history = History(seed, tmp_path, ETCD)
+    try:
+        history.begin()
+        history.run(history.random.randint(3, 7))
+        for _ in range(seed % 3):  # 0: etcd is stopped before kvstore starts; 2: aborted attempts are retried
+            history.follow()
+            history.run(history.random.randint(1, 3))
+        expected = retried(history.voters[0], lambda calls: observe(calls, history.compacted))
+        members = history.take_over()
+        for member in members[: len(history.voters)]:
+            assert retried(member, lambda calls: observe(calls, history.compacted)) == expected
+        written = retried(members[0], lambda calls: calls.put(b"new", b"in kvstore")).header.revision
+        assert written > expected["revision"]
+        history.request("Auth/AuthDisable", pb.AuthDisableRequest(), member=members[0])
+        for member in members:
+            wait_for(member.status, member.log_tail)
+        assert len(Cluster(members).hashes()) == 1
+    except BaseException as problem:
+        problem.add_note(f"{' '.join(history.flags)}: {', '.join(history.steps)}")
+        raise
+    finally:
+        history.end()

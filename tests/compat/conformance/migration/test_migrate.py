@@ -1,0 +1,215 @@
+"""kvctl migrate from a running etcd into a running cluster of ours, while the source goes on changing."""
+
+import json
+import random
+import signal
+
+import grpc
+import pytest
+
+from kvstore.backup.migration_stores import Change, MigrationStore
+from kvstore.client import Client
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.etcd.migration import LIMIT_S, Pair, assert_same_revisions, restored
+from tests.support.etcd.snapshots import contents, done, populate
+from tests.support.members import running_cluster
+from tests.support.programs import program_path, run_kvctl
+from tests.support.waiting import wait_for
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory):
+    with running_cluster("etcd") as old, running_cluster("kvstore") as new:
+        populate(old.members[0].calls)
+        yield Pair(old.members[0], new.members[0], tmp_path_factory.mktemp("migrate"))
+
+
+def test_migration_copies_and_follows_until_stopped(pair):
+    """Puts, deletes, transactions, leases granted, revoked and expired at the source all the while."""
+    random_ = random.Random(5)
+    process = pair.start("--follow")
+    assert process.stdout.readline().startswith("Migrating from ")
+    short = pb.LeaseGrantRequest(ID=77, TTL=2)
+    pair.source("Lease/LeaseGrant", short)
+    pair.source.put(b"short", b"lived", 77)
+    for number in range(300):
+        key = b"w%d" % random_.randrange(50)
+        if number % 5:
+            pair.source.put(key, b"%d" % number, random_.choice([0, 7, 0x1234ABCD]))
+        else:
+            pair.source.delete(key)
+        if number == 150:
+            pair.source("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=78, TTL=500))
+            pair.source.put(b"late", b"lease", 78)
+    pair.source("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=78))
+    puts = [pb.RequestOp(request_put=pb.PutRequest(key=b"many%d" % i)) for i in range(128)]
+    pair.source("KV/Txn", pb.TxnRequest(success=puts))
+    wait_for(lambda: b"short" not in [kv.key for kv in pair.source.everything().kvs], "etcd ends the lease")
+    wait_for(lambda: json.loads(pair.state.read_text())["copied"], "what was there is copied")
+    process.send_signal(signal.SIGTERM)
+    out, errors = process.communicate(timeout=LIMIT_S)
+    assert (process.returncode, errors) == (0, ""), out
+    assert out.endswith("Equal: keys, values and leases.\n")
+    assert "2 roles, 2 users: reader, root" in out
+    users = [
+        contents(calls, calls.everything().header.revision).users for calls in (pair.source, pair.target)
+    ]
+    assert users[0] == users[1]
+    assert not pair.state.exists()
+    pair.assert_equal()
+
+
+def test_migration_to_a_non_empty_target_needs_force(pair):
+    """Forced, it is made equal: what was changed, what is missing, and what the source never had."""
+    pair.source.put(b"k0", b"of the source", 7)
+    pair.target.put(b"k0", b"of the target")
+    pair.target.put(b"foreign", b"goes")
+    status, _, errors = pair.run()
+    assert status == 1
+    assert "--force" in errors
+    assert (b"foreign", b"goes", 0) in pair.pairs(pair.target)
+    pair.target.delete(b"k1", b"k3")
+    status, out, errors = pair.run("--force")
+    assert (status, errors) == (0, ""), out
+    pair.assert_equal()
+
+
+@pytest.mark.parametrize(
+    ("sources", "targets", "reason"),
+    [
+        ("s", "s", "are the same cluster"),
+        ("s", "st", "are of 2 clusters"),
+        ("s", "ts", "are of 2 clusters"),
+        ("st", "t", "are of 2 clusters"),
+        ("ts", "t", "are of 2 clusters"),
+    ],
+)
+def test_source_and_target_are_one_cluster_each(pair, sources, targets, reason):
+    """Whichever endpoint comes first, and is asked."""
+    endpoints = {"s": pair.members[0].endpoint, "t": pair.members[1].endpoint}
+    source, target = (",".join(endpoints[one] for one in side) for side in (sources, targets))
+    for command in (
+        ["migrate", "--force", f"--from=http://{source}", f"--endpoints={target}"],
+        ["make-mirror", target, f"--endpoints={source}"],
+    ):
+        status, _, errors = run_kvctl(command)
+        assert (status, reason in errors.decode()) == (1, True), errors
+
+
+def test_migration_resumes_or_restarts_after_a_compaction(pair):
+    """A state file says what was done; one of other clusters is refused."""
+    pair.run("--force")
+    ids = [f"{calls.everything().header.cluster_id:x}" for calls in (pair.source, pair.target)]
+    revision = pair.source.everything().header.revision
+    entry = {"source": ids[0], "target": ids[1], "revision": revision, "next_key": "", "copied": True}
+    pair.state.write_text(json.dumps(entry))
+    pair.source.put(b"since", b"then")
+    status, out, errors = pair.run()
+    assert (status, errors) == (0, ""), out
+    assert "Copied 0 keys, followed 1 revisions" in out
+    pair.state.write_text(json.dumps(entry))
+    pair.source.put(b"since", b"that")
+    pair.source.delete(b"k1")
+    pair.source.compact(pair.source.everything().header.revision)
+    status, out, errors = pair.run()
+    assert (status, errors) == (0, ""), out
+    pair.assert_equal()
+    pair.state.write_text(json.dumps({**entry, "target": "abc"}))
+    status, _, errors = pair.run()
+    assert status == 1
+    assert "is of a migration from cluster" in errors
+    pair.state.unlink()
+
+
+async def test_a_revision_is_written_once_and_in_its_place(tmp_path):
+    """Whatever order its requests arrive in, and however often."""
+    with running_cluster("etcd") as cluster:
+        async with Client(cluster.endpoints) as client:
+            store, one, two = MigrationStore(client), Change(b"a", b"1"), Change(b"b", b"2")
+            gone = Change(b"a", None)
+            assert await store.write_revision(3, [two], b"a") == 0
+            for _ in range(2):
+                assert await store.write_revision(2, [one]) == 2
+                assert await store.write_revision(3, [two], b"a") == 3
+            for _ in range(2):
+                assert await store.write_revision(4, [gone]) == 4
+            assert await store.write_revision(5, [one]) == 5
+            for _ in range(2):
+                assert await store.write_revision(6, [gone, two]) == 6
+                assert await store.write_revision(4, [gone]) == 4
+            assert await store.write_revision(7, [one]) == 7
+            assert await store.write_revision(4, [gone]) == 4
+            assert (await client.get("a")).kvs[0].mod_revision == 7
+            assert await store.write_revision(7, [Change(b"b", None)]) == 8, "somebody else has written"
+
+
+@pytest.mark.parametrize(("old", "new"), [("kvstore", "etcd"), ("etcd", "kvstore")])
+def test_revisions_go_on_in_a_target_restored_from_a_snapshot(old, new, tmp_path):
+    """The way back to etcd, with everything that was written since: watches and versions stay valid."""
+    with restored(old, new, tmp_path) as pair:  # whose lease ends meanwhile
+        process = pair.start("--follow")
+        wait_for(lambda: "revisions go on" in process.stdout.readline(), "the target is recognised")
+        pair.source("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=78, TTL=500))
+        for number in range(5):
+            pair.source.put(b"late%d" % number, b"lease", 78)
+        pair.source("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=78))  # five deletions of one revision
+        wait_for(lambda: not pair.source.range(b"brief").kvs, "a lease ends")
+        pair.source.put(b"last")
+        wait_for(lambda: pair.target.range(b"last").kvs, "what came last")
+        process.send_signal(signal.SIGTERM)
+        out, errors = process.communicate(timeout=LIMIT_S)
+        assert (process.returncode, errors) == (0, ""), out
+        assert_same_revisions(pair)
+        pair.target.put(b"foreign")
+        pair.source.put(b"w1")
+        status, _, errors = pair.run("--follow")
+        assert status and "--force" in errors
+
+
+def test_a_cutover_has_every_write_that_the_source_took(tmp_path):
+    """Programs go on writing until the source refuses them."""
+    with restored("kvstore", "etcd", tmp_path, brief_s=500) as pair:
+        process, taken = pair.start("--cutover"), 0
+        with pytest.raises(grpc.RpcError, match="read-only"):
+            while True:
+                pair.source.put(b"counter", b"%d" % (taken + 1))
+                taken += 1
+        out, errors = process.communicate(timeout=LIMIT_S)
+        assert (process.returncode, errors) == (0, ""), out
+        assert pair.target.range(b"counter").kvs[0].value == b"%d" % taken
+        assert_same_revisions(pair)
+        done((program_path("etcdctl"),), f"--endpoints={pair.members[0].endpoint}", "alarm", "disarm")
+        pair.source.put(b"counter", b"again")
+        # With a successor, its members lead their clients there, also after a restart.
+        ours, etcd = pair.members
+        successor = ours.data_dir / "successor"
+        successor.write_text(ours.endpoint)
+        status, _, errors = pair.run("--cutover")
+        assert status and "is not the target cluster" in errors
+        pair.source.put(b"counter", b"served here")
+        successor.write_text(f"http://{etcd.endpoint}\n")
+        status, out, errors = pair.run("--cutover")
+        assert (status, errors) == (0, ""), out
+        pair.source.put(b"counter", b"served there")
+        ours.kill()
+        ours.serve()
+        assert pair.source.range(b"counter") == pair.target.range(b"counter")
+        assert pair.target.range(b"counter").kvs[0].value == b"served there"
+
+
+def test_an_etcd_is_not_cut_over(pair):
+    status, _, errors = pair.run("--cutover")
+    assert status and "start kvstore in its data directory" in errors
+
+
+def test_a_key_that_is_too_large_is_named_and_can_be_deleted(pair, tmp_path):
+    with running_cluster(flags=["--max-request-bytes=1000000"]) as small:
+        to_small = Pair(pair.members[0], small.members[0], tmp_path)
+        pair.source.put(b"dashboards/main", b"x" * 1_400_000)
+        status, _, errors = to_small.run()
+        assert status and "'dashboards/main' with a value of 1,400,000 bytes" in errors
+        assert "--max-request-bytes=14" in errors
+        pair.source.delete(b"dashboards/main")
+        status, out, errors = to_small.run()
+        assert (status, errors) == (0, ""), out
+        to_small.assert_equal()

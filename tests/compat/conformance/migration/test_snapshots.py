@@ -1,0 +1,143 @@
+"""Snapshots carried over both ways: what one side saves, the other checks, restores and serves."""
+
+import hashlib
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+import grpc
+import pytest
+
+from kvstore.cli.main import main as kvctl
+from kvstore.etcd_db.reader import Bucket, Database
+from kvstore.etcd_db.status import hash_of
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.etcd.snapshots import Contents, assert_passwords, contents, done, populate, restore
+from tests.support.members import new_member, running_cluster
+from tests.support.programs import KVCTL, program_path
+from tests.support.waiting import wait_for
+
+CHUNK_BYTES = 32 << 10
+
+
+@dataclass(frozen=True)
+class Saved:
+    """A populated store, what it held, and its snapshot by its own side's program."""
+
+    server: str
+    contents: Contents
+    compact_revision: int
+    hash: int  # the server's own, Maintenance.Hash
+    path: Path
+
+
+def hash_by(calls):
+    return calls("Maintenance/Hash", pb.HashRequest()).hash
+
+
+@pytest.fixture(scope="module", params=["etcd", "kvstore"])
+def saved(request, tmp_path_factory):
+    path = tmp_path_factory.mktemp("saved") / "snapshot.db"
+    with running_cluster(request.param) as cluster:
+        endpoint, calls = cluster.endpoints[0], cluster.members[0].calls
+        populate(calls)
+        if request.param == "kvstore":  # which is a bucket that etcd passes over
+            done(KVCTL, f"--endpoints={endpoint}", "quota", "set", "k", "--keys", "1000")
+        compacted = 44
+        before = contents(calls, compacted)
+        hash_ = hash_by(calls)
+        chunks = list(calls.method("unary_stream", "Maintenance/Snapshot")(pb.SnapshotRequest(), timeout=30))
+        # Each side's program saves the other's server too.
+        program = KVCTL if request.param == "etcd" else (program_path("etcdctl"),)
+        shown = done(program, f"--endpoints={endpoint}", "snapshot", "save", str(path))
+        assert shown == f"Snapshot saved at {path}\n"
+    data = b"".join(chunk.blob for chunk in chunks[:-1])
+    assert chunks[-1].blob == hashlib.sha256(data).digest()
+    assert [chunk.remaining_bytes for chunk in chunks[:-1]] == [
+        *range(len(data) - CHUNK_BYTES, 0, -CHUNK_BYTES),
+        0,
+    ]
+    assert not chunks[0].HasField("header")
+    yield Saved(request.param, before, compacted, hash_, path)
+
+
+@pytest.mark.parametrize("form", ["simple", "json", "fields", "table"])
+def test_snapshot_status_equals_etcdutls(saved, form, capfdbinary):
+    """etcdutl runs bbolt's own check of every page before it prints anything."""
+    words = ["snapshot", "status", str(saved.path), "-w", form]
+    theirs = done((program_path("etcdutl"),), *words)
+    assert kvctl(words) == 0
+    assert capfdbinary.readouterr().out.decode() == theirs
+    if form == "json":
+        assert json.loads(theirs)["revision"] == saved.contents.revision
+
+
+def test_hash_equals_that_of_the_snapshot(saved):
+    """Maintenance.Hash, of both servers, from the file alone."""
+    with Database(str(saved.path)) as database:
+        buckets = [
+            (name, [(key, value) for key, value in content if isinstance(value, bytes)])
+            for name, content in database.root
+            if isinstance(content, Bucket)
+        ]
+    assert hash_of(buckets) == saved.hash
+
+
+@pytest.mark.parametrize(
+    ("saved", "server"),
+    [("kvstore", "etcd"), ("kvstore", "kvstore"), ("etcd", "kvstore")],  # the fourth is etcd's own affair
+    indirect=["saved"],
+)
+def test_restored_snapshot_serves_the_same_data(saved, server, tmp_path):
+    """Keys, values, revisions, versions, leases, and all of history that is not compacted."""
+    program = (program_path("etcdutl"),) if server == "etcd" else KVCTL
+    more = [] if server == "etcd" else ["--bump-revision=0", f"--wal-dir={tmp_path}/log"]
+    with running_cluster(
+        server,
+        prepare=lambda member: restore(program, saved.path, member, *more),
+    ) as cluster:
+        calls = cluster.members[0].calls
+        assert contents(calls, saved.compact_revision) == saved.contents
+        calls.put(b"after", b"it")
+        assert calls.everything().header.revision == saved.contents.revision + 1
+        assert_passwords(calls)
+
+
+# Its origin makes no difference to what is looked at.
+@pytest.mark.parametrize("saved", ["etcd"], indirect=True)
+def test_restored_cluster_accepts_a_new_member(saved, tmp_path):
+    """With the default options, a watch from an old revision gets an error, and a fourth member can join, although no
+    log contains the restored state."""
+    with running_cluster("kvstore", size=3, prepare=lambda each: restore(KVCTL, saved.path, each)) as cluster:
+        fourth = new_member("m4", tmp_path)
+
+        def add():
+            """None while the cluster does not take it yet: its members have hardly met."""
+            try:
+                request = pb.MemberAddRequest(peerURLs=[fourth.peer_url], isLearner=True)
+                return cluster.members[0].calls("Cluster/MemberAdd", request).header
+            except grpc.RpcError as problem:
+                assert "unhealthy" in str(problem) or "not enough started" in str(problem), problem
+                return None
+
+        joined = wait_for(add, "a member is added")
+        fourth.join(f"{cluster.members[0].flag('initial-cluster')},m4={fourth.peer_url}")
+        cluster.members.append(fourth)
+        fourth.serve()
+        members = [member.calls for member in cluster.members]
+        revision = saved.contents.revision + 1_000_000_000
+        expected = [kv[:2] for kv in saved.contents.newest]
+        for calls in members:
+            found = calls.everything()
+            assert [(kv.key, kv.value) for kv in found.kvs] == expected
+            assert (found.header.revision, found.header.cluster_id) == (revision, joined.cluster_id)
+        # It covers who the members are: once all have heard that the fourth is there, they agree.
+        wait_for(lambda: len({hash_by(calls) for calls in members}) == 1, "equal members hash equally")
+        with pytest.raises(grpc.RpcError, match="compacted"):
+            members[1].everything(saved.contents.revision)
+        create = pb.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=saved.contents.revision)
+        watch = members[2].stream("Watch/Watch", pb.WatchRequest(create_request=create))
+        assert next(watch.replies).created
+        ended = next(watch.replies)
+        assert (ended.canceled, ended.compact_revision) == (True, revision)
+        watch.end()

@@ -1,0 +1,175 @@
+"""The commands of docs/from-etcd.md for three machines with TLS and users, pasted as they stand there, while a
+program writes."""
+
+import contextlib
+import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import Tls
+from tests.support.certificates import Authority
+from tests.support.etcd.cutover import Load
+from tests.support.machines import Host, address, can_isolate, isolate, make_bridge
+from tests.support.pages import ROOT, blocks
+from tests.support.programs import Process, program_path
+from tests.support.waiting import wait_for
+
+HEADING = "## The same with three machines and TLS"
+PASTED = "=== pasted ==="
+READY = "ready to serve client requests"
+SYSTEMCTL = """\
+#!/bin/sh
+# Knows one unit and one command.
+case "$*" in "kill -s KILL etcd") kill -KILL "$(cat ~/pid)" ;; esac
+"""
+USERS = """\
+etcdctl user add root:secret && etcdctl user grant-role root root &&
+etcdctl role add counting && etcdctl role grant-permission counting readwrite counter &&
+etcdctl user add program:word && etcdctl user grant-role program counting && etcdctl auth enable
+"""
+NAMES = ("m1", "m2", "m3")
+
+
+class Machine:
+    """One with an etcd that has run since it was booted, and an open shell."""
+
+    def __init__(self, number, folder, authority, stack):
+        self.name, self.home = NAMES[number], folder / NAMES[number]
+        self.url = f"https://{address(number + 2)}:2379"
+        self._host = Host(self.name, address(number + 2))
+        (self.home / "default").mkdir(parents=True)
+        settings = self._settings(authority.issue(self.name, hosts=(address(number + 2),)), authority.cert)
+        (self.home / "default" / "etcd").write_text(
+            "".join(f"{name}={value}\n" for name, value in settings.items())
+        )
+        words = [f"{name}={value}" for name, value in settings.items()]
+        command = [*self._host.enter, "env", *words, program_path("etcd")]
+        self.etcd = Process("etcd", self.url, command, self.home / "etcd.log")
+        self.etcd.start()
+        stack.callback(self.etcd.end)
+        mount = f"mount --bind {self.home}/default /etc/default && exec bash"
+        (self.home / "pid").write_text(str(self.etcd.process.pid))
+        (self.home / "systemctl").write_text(SYSTEMCTL)
+        (self.home / "systemctl").chmod(0o755)
+        programs = f"{self.home}:{Path(program_path('etcd')).parent}:{Path(sys.executable).parent}"
+        self._log = (self.home / "shell.log").open("w")
+        self._shell = subprocess.Popen(
+            [*self._host.enter, "unshare", "--mount", "sh", "-ec", mount],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=self._log,
+            text=True,
+            env={"HOME": str(self.home), "PATH": f"{programs}:/usr/sbin:/usr/bin:/sbin:/bin"},
+        )
+
+    def _settings(self, pair, authority):
+        peers = [f"{name}=https://{address(number)}:2380" for number, name in enumerate(NAMES, 2)]
+        peer_url = self.url.replace("2379", "2380")
+        settings = {
+            "NAME": self.name,
+            "DATA_DIR": self.home / "data",
+            "LISTEN_CLIENT_URLS": self.url,
+            "ADVERTISE_CLIENT_URLS": self.url,
+            "LISTEN_PEER_URLS": peer_url,
+            "INITIAL_ADVERTISE_PEER_URLS": peer_url,
+            "INITIAL_CLUSTER": ",".join(peers),
+        }
+        for side in ("", "PEER_"):
+            settings |= {f"{side}CERT_FILE": pair.cert, f"{side}KEY_FILE": pair.key}
+            settings |= {f"{side}TRUSTED_CA_FILE": authority, f"{side}CLIENT_CERT_AUTH": "true"}
+        return {f"ETCD_{name}": value for name, value in settings.items()}
+
+    def paste(self, block):
+        """Returns what it printed."""
+        self._shell.stdin.write(f"{block.text}\necho {PASTED} $?\n")
+        self._shell.stdin.flush()
+        printed = []
+        for line in self._shell.stdout:
+            if line.startswith(PASTED):
+                assert line == f"{PASTED} 0\n", f"{self.name}: {block.text}{printed}{self.said()[-3000:]}"
+                return "".join(printed)
+            printed.append(line)
+        raise AssertionError(f"{self.name}: the shell has ended: {self.said()}")
+
+    def said(self):
+        return (self.home / "shell.log").read_text()
+
+    def wait_said(self, text, times=1):
+        wait_for(
+            lambda: self.said().count(text) >= times,
+            lambda: f"{self.name}: {text}: {self.said()[-3000:]}",
+            60,
+        )
+
+
+def change(folder):
+    """To kvstore and back."""
+    text = (ROOT / "docs" / "from-etcd.md").read_text().partition(HEADING)[2]
+    settings, follow, status, end, save, restore, cut_over, settle = blocks(text)
+    authority = Authority(folder / "ca")
+    client = authority.issue("client")
+    make_bridge()
+    with contextlib.ExitStack() as stack:
+        machines = [Machine(number, folder, authority, stack) for number in range(3)]
+        tls = Tls(str(authority.cert), str(client.cert), str(client.key))
+        for machine in machines:
+            machine.paste(settings)
+        machines[0].paste(replace(settings, text=USERS))
+        for machine in machines:  # while nobody writes: this etcd may save a snapshot that lacks a write
+            machine.paste(replace(settings, text="export ETCDCTL_USER=root:secret"))
+            machine.paste(follow)
+        for machine in machines:
+            machine.wait_said("level with etcd")
+        load = Load([machine.url for machine in machines], stack, tls=tls, user="program", password="word")
+        first = next(machine for machine in machines if machine.paste(status).split(", ")[4] == "false")
+        load.goes_on()
+        load.take_pause()
+        first.paste(end)
+        load.goes_on()
+        at_once([lambda one=machine: one.paste(end) for machine in machines if machine is not first])
+        load.goes_on()
+        print("to kvstore:", load.take_pause(), "s")
+        machines[0].paste(save)
+        for machine in machines[1:]:
+            shutil.copy(machines[0].home / "back.db", machine.home)
+        load.take_pause()
+        (told, *_) = at_once(
+            [lambda: machines[0].paste(restore) + machines[0].paste(cut_over)]
+            + [lambda one=machine: one.paste(restore) for machine in machines[1:]]
+        )
+        assert "Equal" in told
+        load.goes_on()
+        print("to etcd:", load.take_pause(), "s")
+        for machine in machines:
+            machine.paste(settle)
+            machine.wait_said(READY, 3)
+            load.goes_on()
+        print("etcd at the usual addresses:", load.take_pause(), "s")
+        load.check()
+
+
+def at_once(steps):
+    """Returns what each returns."""
+    with ThreadPoolExecutor(len(steps)) as pool:
+        return list(pool.map(lambda step: step(), steps))
+
+
+@pytest.mark.deep
+@pytest.mark.timeout(600)
+def test_commands_for_three_machines(tmp_path):
+    if not can_isolate():
+        pytest.skip("needs root, for network namespaces")
+    command = [sys.executable, "-m", "tests.compat.conformance.migration.test_three_machines", str(tmp_path)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    print(done.stdout)
+
+
+if __name__ == "__main__":
+    isolate("tests.compat.conformance.migration.test_three_machines")
+    change(Path(sys.argv[1]))

@@ -1,0 +1,69 @@
+"""The flags that etcd and etcdctl list, against those of kvstore and kvctl."""
+
+import re
+import subprocess
+
+import click
+import pytest
+
+from kvstore.cli.main import root
+from tests.compat.differential.command_lines import flags
+from tests.support.fixtures.etcd_flags import etcd_flags
+from tests.support.programs import program_path
+
+LATER = {
+    "": "auth-jwt-token max-recv-bytes max-request-bytes",
+    "completion": "no-descriptions",
+    "del": "range",
+    "downgrade cancel": "",
+    "downgrade enable": "",
+    "downgrade validate": "",
+    "endpoint": "cluster",
+    "get": "max-create-rev max-mod-rev min-create-rev min-mod-rev stream",
+    "make-mirror": "max-txn-ops rev",
+    "member list": "consistency",
+    "migrate": "data-dir no-ttl transformer wal-dir",
+    "options": "",
+    "snapshot restore": "bump-revision initial-memory-map-size mark-compacted",
+}
+"""What other releases of etcdctl, 3.4 to 3.7, have besides."""
+
+
+def help_of(program):
+    return subprocess.run(
+        [program_path(program), "--help"], capture_output=True, text=True, timeout=20
+    ).stdout
+
+
+def options_of(path):
+    """Each spelling of a flag of kvctl, and whether the flag takes no value."""
+    command = root
+    for word in path.split():
+        command = command.get_command(click.Context(command), word)
+        assert command is not None, f"kvctl {path} is missing"
+    return {
+        name: one.is_flag for one in command.params if one.param_type_name == "option" for name in one.opts
+    }
+
+
+def test_kvctl_has_every_command_and_flag_of_etcdctl():
+    commands = re.findall(r"^\t(\w[\w-]*(?: [\w-]+)?)\t", help_of("etcdctl"), re.MULTILINE)
+    assert len(commands) > 40
+    for path in commands:
+        wanted = {f"--{name}": is_switch for each in flags(path) for name, is_switch in each.items()}
+        assert wanted.items() <= options_of(path).items(), path
+
+
+@pytest.mark.parametrize("path", LATER)
+def test_kvctl_has_the_flags_of_other_releases(path):
+    assert {f"--{name}" for name in LATER[path].split()} <= options_of(path).keys()
+
+
+def test_every_flag_and_default_of_etcd_is_known():
+    found = re.findall(r"^\s+--([a-z0-9-]+)(?: '(.*?)'| (\S+))?$", help_of("etcd"), re.MULTILINE)
+    listed = {name: quoted or plain for name, quoted, plain in found if name not in ("version", "help")}
+    known = {
+        each.name: each.default for each in etcd_flags() if each.releases[:3] <= "3.5" <= each.releases[-3:]
+    }
+    assert len(listed) > 80
+    assert listed.items() <= known.items()

@@ -1,0 +1,324 @@
+"""kvctl lock, elect, make-mirror, watch -i, check, defrag and downgrade, against both servers: they take turns
+with etcdctl's, print what it prints, and do what they say."""
+
+import base64
+import os
+import signal
+import subprocess
+
+import pytest
+
+from kvstore.cli.commands import mirror
+from kvstore.cli.commands.check import command as check
+from kvstore.cli.commands.check.load import Load
+from tests.compat.differential.programs import Side, run_etcdctl, run_ours
+from tests.support.programs import KVCTL, clean_environment, program_path, run_kvctl
+from tests.support.waiting import wait_for
+
+
+@pytest.fixture
+def start(endpoint):
+    """Starts programs with the endpoint; they are gone afterwards."""
+    running = []
+
+    def run(program, *words, stdin=subprocess.DEVNULL):
+        program = KVCTL if program == "kvctl" else [program_path("etcdctl")]
+        command, pipe = [*program, "--endpoints", endpoint, *words], subprocess.PIPE
+        process = subprocess.Popen(
+            command, stdin=stdin, stdout=pipe, stderr=pipe, text=True, env=clean_environment()
+        )
+        running.append(process)
+        return process
+
+    yield run
+    for process in running:
+        process.kill()
+        process.communicate()
+
+
+def kvctl(endpoint, *words):
+    """Runs kvctl in this process. Returns its output; fails if the exit status is not 0."""
+    status, out, error = run_kvctl(["--endpoints", endpoint, *words])
+    assert status == 0, error
+    return out.decode()
+
+
+def wait_for_keys(endpoint, prefix, count):
+    """Waits until there are so many keys with the prefix; returns them, oldest first."""
+
+    def found():
+        keys = kvctl(endpoint, "get", prefix, "--prefix", "--keys-only", "--sort-by=create").split()
+        return (keys,) if len(keys) == count else None
+
+    return wait_for(found, f"{count} keys under {prefix}")[0]
+
+
+@pytest.mark.parametrize(("first", "second"), [("etcdctl", "kvctl"), ("kvctl", "etcdctl")])
+def test_locks_exclude_each_other(endpoint, start, first, second):
+    """The second waits for the first, and gets its turn when the first is stopped."""
+    name = f"lock-{first}"
+    holder = start(first, "lock", name)
+    (key,) = wait_for_keys(endpoint, f"{name}/", 1)
+    assert holder.stdout.readline() == f"{key}\n"
+    waiter = start(second, "lock", name, "--", "sh", "-c", "echo $ETCD_LOCK_KEY; exit 7")
+    _, behind = wait_for_keys(endpoint, f"{name}/", 2)
+    assert waiter.poll() is None
+    holder.send_signal(signal.SIGINT)
+    out, _ = waiter.communicate(timeout=20)
+    assert out == f"{behind}\n"
+    assert waiter.returncode == 7
+    assert holder.wait(20) == 0
+    wait_for_keys(endpoint, f"{name}/", 0)
+
+
+def test_a_waiting_lock_that_is_stopped_leaves_the_queue(endpoint, start):
+    start("etcdctl", "lock", "busy")
+    wait_for_keys(endpoint, "busy/", 1)
+    waiter = start("kvctl", "lock", "busy")
+    _, behind = wait_for_keys(endpoint, "busy/", 2)
+    waiter.send_signal(signal.SIGTERM)
+    _, error = waiter.communicate(timeout=20)
+    assert (waiter.returncode, error) == (1, "Error: stopped while waiting\n")
+    wait_for_keys(endpoint, "busy/", 1)
+    assert "already expired" in kvctl(endpoint, "lease", "timetolive", behind.removeprefix("busy/"))
+
+
+def test_a_lock_whose_lease_ends_is_lost(endpoint, start):
+    holder = start("kvctl", "lock", "lost", "--ttl=2")
+    runner = start(
+        *("kvctl", "lock", "lost-too", "--ttl=2", "--", "sh", "-c", "echo on; read go; exit 3"),
+        stdin=subprocess.PIPE,
+    )
+    for prefix, owner in (("lost/", holder), ("lost-too/", runner)):
+        assert owner.stdout.readline()  # it has the lock
+        (key,) = wait_for_keys(endpoint, prefix, 1)
+        kvctl(endpoint, "lease", "revoke", key.removeprefix(prefix))
+    _, error = holder.communicate(timeout=20)
+    assert (holder.returncode, error) == (1, "Error: session expired\n")
+    assert runner.stderr.readline() == "the lock is lost: its session expired; the command still runs\n"
+    _, error = runner.communicate("go\n", timeout=20)
+    assert (runner.returncode, error) == (3, "Error: exit status 3\n")
+
+
+def test_sigterm_is_passed_on_to_the_command(endpoint, start):
+    script = "trap 'exit 9' TERM; echo on; read go"
+    runner = start("kvctl", "lock", "brief", "--", "sh", "-c", script, stdin=subprocess.PIPE)
+    assert runner.stdout.readline() == "on\n"
+    runner.send_signal(signal.SIGTERM)
+    assert runner.wait(20) == 9
+    wait_for_keys(endpoint, "brief/", 0)
+
+
+def test_elect_listen_prints_the_same_as_etcdctl(endpoint, start):
+    """One leader after another, the second by kvctl; both observers tell the same."""
+    observers = [start(program, "elect", "-l", "boss") for program in ("etcdctl", "kvctl")]
+    shown = []
+    for program in ("etcdctl", "kvctl"):
+        leader = start(program, "elect", "boss", f"by-{program}")
+        (key,) = wait_for_keys(endpoint, "boss/", 1)
+        expected = [f"{key}\n", f"by-{program}\n"]
+        assert [leader.stdout.readline(), leader.stdout.readline()] == expected
+        for observer in observers:
+            shown.append([observer.stdout.readline(), observer.stdout.readline()])
+        assert shown[-2:] == [expected, expected]
+        leader.send_signal(signal.SIGINT)
+        assert leader.wait(20) == 0
+        wait_for_keys(endpoint, "boss/", 0)
+    observers[1].send_signal(signal.SIGINT)
+    assert observers[1].wait(20) == 0
+
+
+def test_interactive_watches_print_the_same_as_etcdctl(endpoint, start):
+    key = "interactive"
+    begin = int(kvctl(endpoint, "put", key, "0", "-w", "fields").split('"Revision" : ')[1].split()[0])
+    lines = (
+        f"watch {key} --prev-kv --rev={begin}\n\nnonsense\nwatch\nwatch a b --prefix\n"
+        f"watch {key} --rev={begin} -- echo ran\n"
+    )
+    said = []
+    for program in ("etcdctl", "kvctl"):
+        process = start(program, "watch", "-i", stdin=subprocess.PIPE)
+        process.stdin.write(lines)
+        process.stdin.flush()
+        read = [process.stdout.readline() for _ in range(7)]  # both watches have told of the past
+        process.stdin.close()
+        process.stdin = None
+        out, error = process.communicate(timeout=20)
+        said.append((process.returncode, sorted(read), out, error))
+    assert said[1] == said[0]
+    assert said[1][0] == 3
+    assert said[1][1].count("ran\n") == 1
+
+
+FORMATS = ("simple", "json", "fields", "protobuf")
+
+
+def test_watches_print_the_same_as_etcdctl_in_every_format(endpoint, start):
+    """All programs see the same past, and then one event more, at which the comparison ends."""
+    # Of other tests: one that ends is an event.
+    for lease in kvctl(endpoint, "lease", "list").splitlines()[1:]:
+        kvctl(endpoint, "lease", "revoke", lease)
+    begin = int(kvctl(endpoint, "put", "wf/1", "0", "-w", "fields").split('"Revision" : ')[1].split()[0])
+    for words in (["put", "wf/1", "1"], ["put", "wf/2", "t\tab"], ["del", "wf/1"], ["put", "wf/3", "PAST"]):
+        kvctl(endpoint, *words)
+    flags = ("watch", "wf/", "--prefix", "--prev-kv", f"--rev={begin}", "-w")
+    running = {(program, f): start(program, *flags, f) for f in FORMATS for program in ("etcdctl", "kvctl")}
+    seen = {which: until_said(process, "PAST") for which, process in running.items()}
+    kvctl(endpoint, "put", "wf/4", "LIVE")
+    for which, process in running.items():
+        seen[which] = cut(seen[which] + until_said(process, "LIVE"), "LIVE")
+    for f in FORMATS:
+        assert seen["kvctl", f] == seen["etcdctl", f]
+
+
+def until_said(process, word):
+    """Reads the output until it contains the word, plain or in base64. Returns everything that was read."""
+    said = b""
+    while len(cut(said, word)) == len(said):
+        more = os.read(process.stdout.fileno(), 65536)
+        assert more, f"ended without {word}: {said!r}"
+        said += more
+    return said
+
+
+def cut(said, word):
+    return said.partition(word.encode())[0].partition(base64.b64encode(word.encode()))[0]
+
+
+def test_mirror_copies_follows_and_resumes(endpoint, start):
+    """The destination is another prefix of the same server, so etcdctl's mirror of the same source beside it
+    must come to the same keys."""
+    for number in range(5):
+        kvctl(endpoint, "put", f"src/{number}", f"v{number}")
+    mirrors = {
+        program: start(program, "make-mirror", endpoint, "--prefix=src/", f"--dest-prefix={program}/")
+        for program in ("etcdctl", "kvctl")
+    }
+    for program in mirrors:
+        wait_for_keys(endpoint, f"{program}/", 5)
+    kvctl(endpoint, "del", "src/1", "src/4")
+    for program, process in mirrors.items():
+        assert [key.rpartition("/")[2] for key in wait_for_keys(endpoint, f"{program}/", 2)] == ["0", "4"]
+        process.send_signal(signal.SIGINT)
+    _, told = mirrors["kvctl"].communicate(timeout=20)
+    assert mirrors["kvctl"].returncode == 0
+    kvctl(endpoint, "put", "src/5", "later")
+    revision = told.rpartition("--rev ")[2].strip()
+    process = start(
+        "kvctl", "make-mirror", endpoint, "--prefix=src/", "--dest-prefix=kvctl/", f"--rev={revision}"
+    )
+    assert wait_for_keys(endpoint, "kvctl/", 3) == ["kvctl/0", "kvctl/4", "kvctl/5"]
+    process.send_signal(signal.SIGINT)
+    _, told = process.communicate(timeout=20)
+    assert told.startswith("1 keys; go on with --rev ")
+
+
+def test_copies_under_a_lease_end_with_the_mirror_or_live_on_with_the_next(endpoint, start):
+    words = ("make-mirror", endpoint, "--prefix=from/", "--dest-prefix=to/", "--ttl=3s")
+    for key in ("from/a", "from/b"):
+        kvctl(endpoint, "put", key, "v")
+    mirror = start("kvctl", *words)
+    wait_for_keys(endpoint, "to/", 2)
+    mirror.kill()
+    kvctl(endpoint, "del", "from/a")
+    start("kvctl", *words)
+    assert wait_for_keys(endpoint, "to/", 1) == ["to/b"]  # nobody has deleted to/a
+    assert kvctl(endpoint, "get", "from/", "--prefix", "--keys-only").split() == ["from/b"]
+
+
+def test_a_mirror_of_a_wrong_destination_fails_at_once(endpoint):
+    shown = run_ours(Side(endpoint, (), b"\0none"), ["make-mirror", "127.0.0.1:1"])
+    assert shown.status == 1
+    assert shown.stderr.startswith(b"Error: cannot reach 127.0.0.1:1")
+
+
+@pytest.fixture
+def brief(monkeypatch):
+    """Loads of a moment, as the verbs' own take a minute."""
+    monkeypatch.setitem(check.PERF, "s", Load(clients=4, puts_per_second=40, duration_s=0.4))
+    monkeypatch.setitem(check.DATASCALE, "s", Load(clients=4, puts=50, key_bytes=512, value=bytes(512)))
+
+
+@pytest.mark.parametrize("check", ["perf", "datascale", "guarantees"])
+def test_no_check_deletes_all_keys(endpoint, check):
+    status, _, errors = run_kvctl(["--endpoints", endpoint, "check", check, "--prefix", ""])
+    assert status and b"--prefix is empty" in errors
+
+
+def test_check_perf(endpoint, brief, monkeypatch):
+    """Large loads are written by several processes, here by two."""
+    monkeypatch.setattr(check, "PUTS_PER_PROCESS", 20)
+    monkeypatch.setattr(os, "cpu_count", lambda: 3)
+    side = Side(endpoint, (), b"\0none")
+    shown = run_ours(side, ["check", "perf", "--auto-compact", "--auto-defrag"])
+    lines = shown.stdout.decode().splitlines()
+    assert [line.partition(" ")[0] for line in lines[:4]] == [
+        "Compacting",
+        "Compacted",
+        "Defragmenting",
+        "Defragmented",
+    ]
+    verdicts = [line for line in lines[4:] if line.startswith(("PASS", "FAIL", "Slow", "Stddev"))]
+    for word in ("writes/s", "request", "tddev"):
+        # What it says of this machine is not the test's matter.
+        assert any(word in line for line in verdicts), shown
+    assert verdicts[-1] in ("PASS", "FAIL"), shown
+    assert kvctl(endpoint, "get", "/etcdctl-check-perf/", "--prefix", "--keys-only") == ""
+
+
+def test_checks_refuse_what_etcdctl_refuses(endpoint, brief):
+    kvctl(endpoint, "put", "taken/1", "x")
+    for words in (["--prefix=taken/"], ["--load=nonsense"]):
+        for verb in ("perf", "datascale"):
+            given = ["check", verb, *words]
+            etcdctl, ours = (run(Side(endpoint, (), b"\0none"), given) for run in (run_etcdctl, run_ours))
+            assert (ours.status, ours.stdout) == (etcdctl.status, etcdctl.stdout)
+            # etcdctl quotes the command it advises in one of the two.
+            assert ours.stderr.replace(b"kvctl", b"etcdctl").replace(b"'", b"") == etcdctl.stderr.replace(
+                b"'", b""
+            )
+    kvctl(endpoint, "del", "taken/1")
+
+
+def test_check_datascale_needs_the_servers_metrics(endpoint, brief):
+    shown = run_ours(Side(endpoint, (), b"\0none"), ["check", "datascale"])
+    if shown.status == 0:
+        assert shown.stdout.startswith(
+            b"Start data scale check for work load [50 key-value pairs, 1024 bytes"
+        )
+        assert b"PASS: Approximate system memory used : " in shown.stdout
+    else:
+        assert shown.stdout == (
+            b"FAIL: Could not read process_resident_memory_bytes before the put operations.\n"
+        )
+    assert kvctl(endpoint, "get", "/etcdctl-check-datascale/", "--prefix", "--keys-only") == ""
+
+
+def test_defrag(endpoint):
+    side = Side(endpoint, (), b"\0none")
+    for words in (["defrag"], ["defrag", "--cluster"], ["defrag", "-w", "json"]):
+        assert run_ours(side, words) == run_etcdctl(side, words)
+    some = Side(f"{endpoint},127.0.0.1:1", (), b"\0none")
+    shown = run_ours(some, ["defrag", "--command-timeout=1s"])
+    assert shown.stdout == f"Finished defragmenting etcd member[{endpoint}]\n".encode()
+    assert shown.stderr.startswith(b"Failed to defragment etcd member[127.0.0.1:1] (")
+    assert shown.status == 1
+    assert run_ours(side, ["defrag", "--data-dir=x"]).status == 128
+
+
+def test_mirrored_transactions_reach_the_count(endpoint, monkeypatch):
+    """The line of progress is the number of keys copied; --max-txn-ops cuts transactions, not their number."""
+    monkeypatch.setattr(mirror, "COUNT_INTERVAL_S", 0.05)
+    for number in range(7):
+        kvctl(endpoint, "put", f"many/{number}", "x")
+    printed = []
+
+    def echo(message, err=False):
+        printed.append(str(message))
+        if message == 7:
+            os.kill(os.getpid(), signal.SIGINT)
+
+    monkeypatch.setattr("kvstore.cli.commands.mirror.click.echo", echo)
+    kvctl(endpoint, "make-mirror", endpoint, "--prefix=many/", "--dest-prefix=copy/", "--max-txn-ops=2")
+    assert printed[-2] == "7"
+    assert len(wait_for_keys(endpoint, "copy/", 7)) == 7

@@ -1,0 +1,251 @@
+"""The Grafana dashboard and the alerts in deploy/, with a Prometheus that scrapes running members."""
+
+import contextlib
+import json
+import math
+import re
+import subprocess
+import threading
+import time
+import urllib.parse
+from pathlib import Path
+
+import grpc
+import pytest
+import yaml
+
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.overview_pb2 import RoutedInstance, RoutedRequest
+from kvstore.pb.quota_pb2 import QuotaSetRequest
+from kvstore.shared.instance import Instance, encode
+from tests.support.http import ask
+from tests.support.members import QUICK_ELECTIONS, running_cluster
+from tests.support.metrics import scrape
+from tests.support.programs import free_ports, need
+from tests.support.waiting import wait_for
+
+DEPLOY = Path(__file__).parents[3] / "deploy"
+ALERTS = DEPLOY / "prometheus/alerts.yml"
+DASHBOARD = json.loads((DEPLOY / "grafana/kvstore.json").read_text())
+WINDOW = "8s"  # of rates, with a scrape every second
+
+
+class Prometheus:
+    def __init__(self, port):
+        self._url = f"http://127.0.0.1:{port}/api/v1/"
+
+    def ask(self, path, **query):
+        """Raises AssertionError with Prometheus's own words if it refuses the query."""
+        status, text = ask(f"{self._url}{path}?{urllib.parse.urlencode(query)}")
+        assert status == 200, f"{query}: {text}"
+        return json.loads(text)["data"]
+
+    def has_data(self, expression):
+        """Whether there is a sample now that is a number."""
+        found = self.ask("query", query=expression)["result"]
+        return any(not math.isnan(float(each["value"][1])) for each in found)
+
+    def firing(self):
+        return {
+            each["labels"]["alertname"] for each in self.ask("alerts")["alerts"] if each["state"] == "firing"
+        }
+
+
+@contextlib.contextmanager
+def prometheus(folder, endpoints, rules=""):
+    (port,) = free_ports(1)
+    folder.mkdir()
+    (folder / "rules.yml").write_text(rules or "groups: []")
+    config = {
+        "global": {"scrape_interval": "1s", "scrape_timeout": "1s", "evaluation_interval": "1s"},
+        "rule_files": ["rules.yml"],
+        "scrape_configs": [{"job_name": "kvstore", "static_configs": [{"targets": list(endpoints)}]}],
+    }
+    (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
+    command = [
+        *(need("prometheus"), f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/data"),
+        *(f"--web.listen-address=127.0.0.1:{port}", "--log.level=warn"),
+    ]
+    with (folder / "log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
+        try:
+            server = Prometheus(port)
+            wait_for(lambda: answers(server), lambda: (folder / "log").read_text())
+            yield server
+        finally:
+            process.terminate()
+
+
+def answers(server):
+    try:
+        return bool(server.ask("query", query="up == 1")["result"])
+    except AssertionError:  # it starts
+        return False
+
+
+@contextlib.contextmanager
+def repeated(action, pause_s):
+    """Runs an action again and again in a thread. Errors of calls are expected."""
+    stop = threading.Event()
+
+    def work():
+        while not stop.wait(pause_s):
+            with contextlib.suppress(grpc.RpcError):
+                action()
+
+    thread = threading.Thread(target=work)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+@contextlib.contextmanager
+def traffic(cluster):
+    """Requests of each kind, and a service with an instance that is ready."""
+    calls = cluster.members[0].calls
+    web = Instance("web", "w1", "10.0.0.1:80")
+    calls.put(web.key, encode(web))
+
+    def work():
+        calls.put(b"key")
+        calls.range(b"key")
+        routed = RoutedInstance(key=web.key, after_ms=2)
+        calls("/kvstore.v1.Overview/Routed", RoutedRequest(instances=[routed]))
+
+    with repeated(work, 0.01):
+        yield
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with running_cluster("kvstore", size=3, flags=QUICK_ELECTIONS) as cluster:
+        yield cluster
+
+
+def dashboard_expressions():
+    """{title of the panel: expression}, with values for the variables that users select in Grafana."""
+    found = {
+        f"{panel['title']} {target['refId']}": target["expr"]
+        for panel in DASHBOARD["panels"]
+        for target in panel.get("targets", ())
+    }
+    return {title: fill_in(expression) for title, expression in found.items()}
+
+
+def fill_in(expression):
+    return expression.replace("$job", "kvstore").replace("$__rate_interval", WINDOW)
+
+
+def test_every_panel_of_the_dashboard_shows_data(cluster, tmp_path):
+    expressions = dashboard_expressions()
+    assert len(expressions) > 30
+    with traffic(cluster), prometheus(tmp_path / "prometheus", cluster.endpoints) as server:
+        served = {name for endpoint in cluster.endpoints for name in scrape(endpoint).labels}
+        asked = set(re.findall(r"(\w+){", " ".join(expressions.values()))) - {"up"}
+        assert asked - served == set()
+        for annotation in DASHBOARD["annotations"]["list"]:
+            server.ask("query", query=fill_in(annotation["expr"]))
+        empty = dict(expressions)
+
+        def all_shown():
+            for title in [title for title, expression in empty.items() if server.has_data(expression)]:
+                del empty[title]
+            return not empty
+
+        wait_for(all_shown, lambda: empty)
+
+
+def test_panels_do_not_overlap():
+    taken = set()
+    for panel in DASHBOARD["panels"]:
+        at = panel["gridPos"]
+        cells = {(at["x"] + x, at["y"] + y) for x in range(at["w"]) for y in range(at["h"])}
+        assert not cells & taken, panel["title"]
+        assert at["x"] + at["w"] <= 24
+        taken |= cells
+
+
+def test_each_alert_fires_only_for_its_cause():
+    """promtool has the causes in alerts_test.yml; none of the alerts may be missing there."""
+    folder = ALERTS.parent
+    done = subprocess.run(
+        [need("promtool"), "test", "rules", "alerts_test.yml"], cwd=folder, capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    rules = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
+    tests = yaml.safe_load((folder / "alerts_test.yml").read_text())["tests"]
+    fire = {each["alertname"] for test in tests for each in test["alert_rule_test"] if each.get("exp_alerts")}
+    assert fire == {rule["alert"] for rule in rules}
+
+
+def hasty(rules):
+    """The alerts as they are, with seconds in place of minutes and hours."""
+    rules = re.sub(r"for: \d+m", "for: 1s", rules)
+    return re.sub(r"\[(\d+[mh])\]", lambda span: f"[{WINDOW if span[1] == '5m' else '1m'}]", rules)
+
+
+@contextlib.contextmanager
+def slow_disk(member):
+    """Each write to the member's log takes 30 ms longer."""
+    late = [f"--inject={call}:delay_exit=30000" for call in ("pwritev2", "fdatasync")]
+    command = [need("strace"), "-f", "-qq", "-o", "/dev/null", "--trace=pwritev2,fdatasync", *late]
+    with subprocess.Popen([*command, "-p", str(member.process.pid)]) as tracer:
+        try:
+            yield
+        finally:
+            tracer.terminate()
+
+
+@pytest.mark.deep
+@pytest.mark.timeout(300)
+def test_alerts_fire_for_real_faults(tmp_path):
+    flags = [*QUICK_ELECTIONS, "--quota-backend-bytes", str(16 << 20)]
+    with (
+        running_cluster("kvstore", size=3, flags=flags) as cluster,
+        prometheus(tmp_path / "prometheus", cluster.endpoints, hasty(ALERTS.read_text())) as server,
+    ):
+        calls, (first, second, third) = cluster.members[0].calls, cluster.members
+
+        def wait_for_alerts(*names):
+            wait_for(lambda: set(names) <= server.firing(), lambda: (names, server.ask("alerts")))
+
+        def move_leader():
+            leader = cluster.leader()
+            target = next(member for member in cluster.members if member is not leader).status()
+            leader.calls("Maintenance/MoveLeader", pb.MoveLeaderRequest(targetID=target.header.member_id))
+
+        def stall():
+            second.pause()
+            time.sleep(0.1)
+            second.resume()
+
+        with traffic(cluster), slow_disk(first):
+            wait_for_alerts("KvstoreSlowDisk")
+        assert server.firing() <= {"KvstoreSlowDisk", "KvstoreSlowNetwork"}, "the rest is well"
+        calls.delete(Instance("web", "w1", "10.0.0.1:80").key)
+        wait_for_alerts("KvstoreServiceDown")
+        with repeated(move_leader, 1.5):
+            wait_for_alerts("KvstoreManyElections")
+        with repeated(stall, 0.1):
+            wait_for_alerts("KvstoreSlowNetwork")
+        calls("/kvstore.v1.Quota/Set", QuotaSetRequest(prefix=b"team/", keys_max=10))
+        for number in range(10):
+            calls.put(b"team/%d" % number)
+        wait_for_alerts("KvstoreQuotaNearlyUsed")
+
+        second.kill()
+        wait_for_alerts("KvstoreMemberDown")
+        third.kill()
+        with contextlib.ExitStack() as writers:
+            for _ in range(4):
+                writers.enter_context(repeated(lambda: calls.put(b"lost"), 0.1))
+            wait_for_alerts("KvstoreNoLeader", "KvstoreWritesFail")
+        cluster.restore()
+        wait_for(lambda: not server.firing() & {"KvstoreMemberDown", "KvstoreNoLeader"}, server.firing)
+
+        with pytest.raises(grpc.RpcError, match="database space exceeded"):
+            for number in range(40):
+                calls.put(b"large/%d" % number, bytes(1 << 20))
+        wait_for_alerts("KvstoreNearlyFull", "KvstoreAlarm")

@@ -1,0 +1,138 @@
+"""README.md and the pages under docs/: their commands are run as they stand. Those that need a proxy are in
+tests/integration/routing/test_pages.py."""
+
+import contextlib
+import re
+
+import pytest
+
+from kvstore import client
+from kvstore.client import sync
+from kvstore.testing import running_member
+from tests.support import python_examples
+from tests.support.certificates import Authority
+from tests.support.members import running_cluster
+from tests.support.pages import ROOT, blocks, run, run_readme, starts_kvstore
+from tests.support.programs import program_path, run_kvctl
+
+PAGES_WITH_PROXIES = (
+    "deploy",
+    "route-builtin",
+    "route-caddy",
+    "route-dns",
+    "route-envoy",
+    "route-grpc",
+    "route-haproxy",
+)
+PAGES_WITH_PROXIES += ("route-nginx", "route-traefik")
+ELSEWHERE = {
+    "from-etcd": "needs etcd's programs: test_moving_from_etcd_and_back",
+    "python": "test_every_python_example_runs",
+    "python-reference": "test_every_python_example_runs",
+    "containers": "needs a Docker engine: tests/system/containers/test_containers_docs.py",
+    "disaster-recovery": "needs an S3 server: tests/integration/backup/test_disaster_recovery.py",
+    "kvctl": "examples with made-up names: tests/unit/cli/test_options.py reads them as kvctl does",
+}
+PAGES = [
+    path.stem
+    for path in sorted((ROOT / "docs").glob("*.md"))
+    if path.stem not in (*PAGES_WITH_PROXIES, *ELSEWHERE)
+    if any(each.is_run for each in blocks(path.read_text()))
+]
+REPLACED = {"backup": {"/var/lib/kvstore": "restored", "etcd-snapshot.db": "backup.db"}}
+VARYING = (
+    r'"(?:cluster_id|member_id|raft_term)":"[\d*]+"',
+    r'"(?:since|host|answer)": "[^"]*"',
+    r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}(?:Z|[+-]\d\d:\d\d)",
+    r"(?<=TIME) +",  # the width of this column depends on the time zone
+    r"[\d,]+ operations, \d+ elections",
+    r"\| +[0-9a-f]+ \| +\d+ \| +\d+ \| +\d+ kB \|",
+    r"(?<=\+)-+(?=\+)|(?<=\|) +| +(?=\|)",  # as wide as what is in the table
+)
+
+
+def test_readme(tmp_path):
+    """All but the installation, which is this environment's."""
+    run_readme(tmp_path)
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_commands_print_what_the_page_shows(page, tmp_path):
+    """A page that starts no member is read by somebody who has a cluster, and KVCTL_ENDPOINTS as in docs/cluster.md."""
+    path = f"docs/{page}.md"
+    with contextlib.ExitStack() as stack:
+        endpoints = () if starts_kvstore(path) else stack.enter_context(running_cluster(size=3)).endpoints
+        run(path, tmp_path, varying=VARYING, replaced=REPLACED.get(page), endpoints=endpoints)
+
+
+@pytest.mark.parametrize("page", ["backup", pytest.param("recovery", marks=pytest.mark.deep)])
+def test_commands_work_with_tls_and_users(page, tmp_path):
+    """Their settings are in the environment, as docs/tls.md and auth.md have them."""
+    authority = Authority(tmp_path / "ca")
+    flags = [*authority.issue("member").flags(), "--bcrypt-cost=4"]
+    with running_cluster(size=3, flags=flags, prepare=lambda member: member.add_tls_port()) as cluster:
+        for words in ("user add root:secret", "user grant-role root root", "auth enable"):
+            assert run_kvctl(["--endpoints", cluster.endpoints[0], *words.split()])[0] == 0
+        run(
+            f"docs/{page}.md",
+            tmp_path,
+            varying=VARYING,
+            replaced=REPLACED.get(page),
+            endpoints=[f"https://127.0.0.1:{member.tls_port}" for member in cluster.members],
+            variables={"KVCTL_CACERT": str(authority.cert), "KVCTL_USER": "root:secret"},
+        )
+
+
+ETCDCTL = """\
+#!/bin/sh
+# At the port of this run, where none is named.
+case "$*" in *--endpoints*) exec {program} "$@" ;; *) exec {program} --endpoints "$KVCTL_ENDPOINTS" "$@" ;; esac
+"""
+
+
+ETCD = """\
+#!/bin/sh
+# It refuses a flag beside the variable for it.
+case "$*" in *--listen*) exec env -i {program} "$@" ;; *) exec {program} "$@" ;; esac
+"""
+
+
+def test_moving_from_etcd_and_back(tmp_path):
+    (tmp_path / "etcdutl").symlink_to(program_path("etcdutl"))
+    for name, script in (("etcdctl", ETCDCTL), ("etcd", ETCD)):
+        (tmp_path / name).write_text(script.format(program=program_path(name)))
+        (tmp_path / name).chmod(0o755)
+    *_, back = run("docs/from-etcd.md", tmp_path)
+    assert back.endswith("greeting\nhello\n")
+
+
+def test_every_command_on_a_page_is_in_a_block_that_is_run():
+    for path in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]:
+        hidden = re.findall(
+            r"\n\n    (?:\$|make|docker|curl|etcdctl|openssl|dig|python|pip|apt-get) .*", path.read_text()
+        )
+        assert not hidden or path.stem in ("README", *ELSEWHERE), f"{path}: put {hidden} in a ```sh block"
+
+
+@pytest.mark.parametrize("page", ["python.md", "python-reference.md"])
+def test_every_python_example_runs(page):
+    with running_member() as member:
+        assert python_examples.run(ROOT / "docs" / page, member) > 10
+
+
+def test_replacements_for_other_clients_calls_exist():
+    """The names in the last column of docs/python-migration.md."""
+    known = {
+        name
+        for kind in (sync.Client, sync.Leased, sync.Watch, sync.Group, sync.Barrier, sync.Counter, sync.View)
+        for name in dir(kind)
+    }
+    known |= {*dir(client), *dir(client.Compare), "Client"}
+    rows = re.findall(
+        r"^\| .* \| (.*) \|$", (ROOT / "docs" / "python-migration.md").read_text(), re.MULTILINE
+    )
+    used = {
+        name for row in rows for name in re.findall(r"\b([a-z_]+)\(", " ".join(re.findall(r"`([^`]+)`", row)))
+    }
+    assert len(used) > 30
+    assert used - known == set()

@@ -1,0 +1,53 @@
+"""A member that runs out of space, as a process: the alarm, what goes on under it, and the way back."""
+
+import grpc
+import pytest
+
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.calls import Calls
+from tests.support.http import ask
+from tests.support.members import QUICK_ELECTIONS, running_cluster
+from tests.support.waiting import wait_for
+
+QUOTA = 4 << 20
+NO_SPACE = "etcdserver: mvcc: database space exceeded"
+
+
+def refused(call):
+    with pytest.raises(grpc.RpcError) as problem:
+        call()
+    assert problem.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+    return str(problem.value.details())
+
+
+def test_space_alarm_is_raised_and_disarmed():
+    flags = ["--quota-backend-bytes", str(QUOTA), *QUICK_ELECTIONS]
+    with running_cluster("kvstore", flags=flags) as cluster:
+        endpoint = cluster.endpoints[0]
+        calls = Calls(endpoint)
+        granted = calls("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=60))
+        with pytest.raises(grpc.RpcError) as problem:
+            for number in range(200):
+                calls.put(b"fill/%d" % number, bytes(100_000))
+        assert problem.value.details() == NO_SPACE
+
+        def alarms():
+            return list(calls("Maintenance/Alarm", pb.AlarmRequest()).alarms)
+
+        wait_for(lambda: [each.alarm for each in alarms()] == [pb.AlarmType.NOSPACE])
+        assert refused(lambda: calls.put(b"small", b"x")) == NO_SPACE
+        lease = pb.LeaseGrantRequest(TTL=60)
+        assert refused(lambda: calls("Lease/LeaseGrant", lease)) == NO_SPACE
+        assert ask(f"http://{endpoint}/health")[0] == 503
+        assert calls.range(b"fill/0").count == 1
+        calls("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=granted.ID))
+        calls("Maintenance/Defragment", pb.DefragmentRequest())
+        deleted = calls.delete(b"fill/", b"fill0")
+        assert deleted.deleted > 10
+        calls.compact(deleted.header.revision)
+        wait_for(lambda: not alarms(), "disarmed by itself")
+        calls.put(b"small", b"x")
+        status = calls("Maintenance/Status", pb.StatusRequest())
+        assert status.dbSizeInUse < QUOTA // 2 < status.dbSize
+        assert (status.dbSizeQuota, list(status.errors)) == (QUOTA, [])
+        calls.close()

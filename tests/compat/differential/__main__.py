@@ -1,0 +1,54 @@
+"""Makes generated calls to etcd 3.5.1 and to kvstore, and compares the responses. Then runs generated command lines
+with etcdctl and kvctl, and compares output and exit status.
+
+  python -m tests.compat.differential --calls 200000 --commands 10000
+
+At the first difference it prints the shortest sequence of calls that shows it, or the command, and ends with exit
+status 1.
+"""
+
+import argparse
+import sys
+
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+
+from tests.compat.differential.compare import find_difference, running_servers
+from tests.compat.differential.programs import Programs
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.compat.differential",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--calls", type=int, default=200_000)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--commands", type=int, default=10_000)
+    options = parser.parse_args()
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    with (
+        running_servers() as pair,
+        Progress(*columns, console=Console(stderr=True)) as progress,
+    ):
+        programs = Programs(pair)
+        parts = [
+            ("calls", options.calls, pair.calls, lambda seed: find_difference(pair, seed)),
+            ("commands", options.commands, programs.ran, programs.find_difference),
+        ]
+        for name, wanted, made, find in parts:
+            seed, bar = options.seed, progress.add_task(name, total=wanted)
+            while made.total() < wanted:
+                if found := find(seed):
+                    print(found)
+                    return 1
+                progress.update(bar, completed=min(made.total(), wanted))
+                seed += 1
+            for each, count in made.most_common():
+                print(f"{count:9,}  {each}")
+            print(f"{made.total():,} {name}, seeds {options.seed} to {seed - 1}, no difference")
+    return 0
+
+
+sys.exit(main())

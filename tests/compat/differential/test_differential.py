@@ -1,0 +1,119 @@
+"""Generated calls are answered by kvstore as by etcd. For more of them: python -m tests.compat.differential."""
+
+import pytest
+
+from kvstore.member.api.access import REQUESTS
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.authpb_pb2 import Permission, UserAddOptions
+from tests.compat.differential.compare import find_difference, running_servers
+from tests.compat.differential.programs import Programs
+from tests.compat.differential.strategies import SETUP, Call
+from tests.support.depth import scaled
+
+CALLS, COMMANDS = scaled(1_000), scaled(100)
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with running_servers() as made:
+        yield made
+
+
+@pytest.fixture
+def pair(servers):
+    """Generated calls leave an alarm, or authentication on."""
+    servers.clear()
+    return servers
+
+
+def test_generated_calls_are_answered_as_etcd_answers_them(pair):
+    seed = 1
+    while pair.calls.total() < CALLS:
+        assert find_difference(pair, seed) == ""
+        seed += 1
+    assert len(pair.calls) > 20 and len(pair.codes) >= 8, (pair.calls, pair.codes)
+
+
+def test_generated_commands_print_the_same_with_kvctl_as_with_etcdctl(pair):
+    programs, seed = Programs(pair), 1
+    while programs.ran.total() < COMMANDS:
+        assert programs.find_difference(seed) == ""
+        seed += 1
+
+
+def create(**fields):
+    return pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k", **fields))
+
+
+def cancel(watch_id):
+    return pb.WatchRequest(cancel_request=pb.WatchCancelRequest(watch_id=watch_id))
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [
+        [create(watch_id=5), create(watch_id=5)],
+        [create(), cancel(9), cancel(0)],  # there is no watch 9, and nothing is said about it
+    ],
+)
+def test_several_requests_on_a_stream_of_watches(pair, requests):
+    told = []
+    for server in pair.servers:
+        stream = server.calls.stream("Watch/Watch", *requests)
+        replies = [next(stream.replies) for _ in range(2)]
+        told.append([(each.watch_id, each.created, each.canceled, each.cancel_reason) for each in replies])
+        stream.end()
+    assert told[0] == told[1]
+
+
+@pytest.mark.parametrize("ttl", [-3, 0, 1])
+def test_shortest_leases(pair, ttl):
+    ours, theirs = (
+        server.calls("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=ttl)).TTL for server in pair.servers
+    )
+    assert ours == theirs
+
+
+def by(user, path, **fields):
+    return Call(path, REQUESTS[f"/etcdserverpb.{path}"](**fields), user=user)
+
+
+DIFFERENT = [
+    (
+        by("u", "KV/Txn", success=[pb.RequestOp(request_put=pb.PutRequest(key=b"c", lease=7))]),
+        ("PERMISSION_DENIED", "etcdserver: permission denied"),  # to write another key of the lease
+    ),
+    (
+        by("", "Auth/Authenticate", name="certified", password="given"),
+        ("INVALID_ARGUMENT", "etcdserver: authentication failed, invalid user ID or password"),
+    ),
+    (
+        by("root", "Auth/RoleGrantPermission", name="r", perm=Permission(key=b"z", range_end=b"y")),
+        ("INVALID_ARGUMENT", "etcdserver: invalid auth management"),
+    ),
+    (
+        by("root", "Maintenance/Downgrade", version="3.4"),
+        ("INVALID_ARGUMENT", "etcdserver: invalid downgrade target version"),  # there is none
+    ),
+]
+"""Calls that etcd 3.5.1 wrongly permits or answers oddly, with kvstore's answer. tests/unit/api/test_access.py has the
+methods that it lets everybody call (CVE-2026-33413, CVE-2026-33343, CVE-2023-32082)."""
+
+
+def test_calls_that_are_answered_differently(pair):
+    certified = {"name": "certified", "password": "given", "options": UserAddOptions(no_password=True)}
+    permitted = Permission(permType=Permission.READWRITE, key=b"c", range_end=b"e")
+    pair.run(
+        [
+            by("", "Lease/LeaseGrant", ID=7, TTL=5000),
+            by("", "KV/Put", key=b"z", lease=7),
+            *SETUP,
+            by("root", "Auth/RoleGrantPermission", name="r", perm=permitted),
+            by("root", "Auth/UserAdd", **certified),
+        ]
+    )
+    ours, theirs = pair.servers
+    for call, expected in DIFFERENT:
+        assert ours.ask(call) == expected, call
+    call, expected = DIFFERENT[0]
+    assert theirs.ask(call) != expected, "the reference is not the release the list was made for"

@@ -1,0 +1,279 @@
+"""python -m tests.compat.programs.patroni [--server kvstore|etcd|succession]
+
+PostgreSQL under Patroni, two nodes, with three members of the store to agree in. Tells how long each takes: both
+nodes streaming; the other node writable after a SIGKILL of the primary; the same with the store's leader killed in
+the same moment; a switchover. No row that was committed and replicated may be lost. With succession the store is etcd,
+and in the end kvstore takes its place, and etcd again, of which PostgreSQL notices nothing.
+
+Needs PostgreSQL (Debian: postgresql) and a Python that its user may enter: /usr/bin/python3, of which an environment
+with Patroni is made once under the directory for temporary files. PostgreSQL refuses to run as root, so its user
+runs both.
+"""
+
+import contextlib
+import json
+import os
+import pwd
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.compat.programs import environment, told, wait_until
+from tests.support.etcd.cutover import cutover, restored
+from tests.support.http import ask
+from tests.support.members import running_cluster
+from tests.support.programs import Process, command_line, free_ports, need
+from tests.support.successors import end_etcd, following
+
+PYTHON = "/usr/bin/python3"
+REQUIREMENTS = ("patroni[etcd3,psycopg3]==4.1.5", "psycopg[binary]>=3.1")
+USER = "postgres"
+SCOPE = "shop"
+TTL_S, LOOP_S, RETRY_S = 20, 5, 5
+
+
+@dataclass
+class Node:
+    """One Patroni and the PostgreSQL it runs."""
+
+    name: str
+    folder: Path
+    rest_port: int
+    sql_port: int
+    hosts: str
+    programs: Path
+    process: Process | None = None
+
+    @property
+    def data(self):
+        return self.folder / self.name
+
+    def configure(self):
+        rest, sql = (f"127.0.0.1:{port}" for port in (self.rest_port, self.sql_port))
+        settings = {
+            "scope": SCOPE,
+            "name": self.name,
+            "restapi": {"listen": rest, "connect_address": rest},
+            "etcd3": {"hosts": self.hosts, "protocol": "http"},
+            "bootstrap": {
+                "dcs": {
+                    "ttl": TTL_S,
+                    "loop_wait": LOOP_S,
+                    "retry_timeout": RETRY_S,
+                    "maximum_lag_on_failover": 1 << 20,
+                    "synchronous_mode": True,
+                    "postgresql": {"use_pg_rewind": True, "parameters": {"wal_log_hints": "on"}},
+                },
+                "initdb": ["data-checksums", {"encoding": "UTF8"}],
+                "pg_hba": [f"{who} 127.0.0.1/32 trust" for who in ("host all all", "host replication all")],
+            },
+            "postgresql": {
+                "listen": sql,
+                "connect_address": sql,
+                "data_dir": str(self.data),
+                "bin_dir": str(self.programs),
+                "authentication": {
+                    "replication": {"username": "replicator"},
+                    "superuser": {"username": USER},
+                    "rewind": {"username": "rewind_user"},
+                },
+                "parameters": {"unix_socket_directories": str(self.folder), "shared_buffers": "16MB"},
+            },
+            "watchdog": {"mode": "off"},
+        }
+        (self.folder / f"{self.name}.yml").write_text(json.dumps(settings))  # YAML holds all of JSON
+
+    def start(self, programs):
+        account = pwd.getpwnam(USER)
+        options = {
+            "cwd": self.folder,
+            "user": account.pw_uid,
+            "group": account.pw_gid,
+            "extra_groups": [],
+            "env": {"PATH": os.environ["PATH"], "HOME": str(self.folder), "LC_ALL": "C.UTF-8"},
+        }
+        command = [str(programs / "patroni"), str(self.folder / f"{self.name}.yml")]
+        self.process = Process(self.name, "", command, self.folder / f"{self.name}.log", options=options)
+        self.process.start()
+
+    def kill(self):
+        """SIGKILL to Patroni and to the PostgreSQL it runs."""
+        self.process.end()
+        pid = self.postmaster()
+        if pid is not None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+            wait_until(lambda: not Path(f"/proc/{pid}").exists(), f"{self.name}'s PostgreSQL is gone")
+
+    def postmaster(self):
+        """The process id of PostgreSQL, or None. The pid file may be left over, so the process is checked as well."""
+        with contextlib.suppress(OSError, ValueError, IndexError):
+            lines = (self.data / "postmaster.pid").read_text().splitlines()
+            if lines[1] == str(self.data) and Path(f"/proc/{lines[0]}/cwd").resolve() == self.data.resolve():
+                return int(lines[0])
+        return None
+
+    def answers(self, path):
+        """Whether Patroni says yes to a question such as primary or replica."""
+        return ask(f"http://127.0.0.1:{self.rest_port}/{path}", timeout_s=2)[0] == 200
+
+    def state(self):
+        status, text = ask(f"http://127.0.0.1:{self.rest_port}/patroni", timeout_s=2)
+        return json.loads(text) if status == 200 else {}
+
+    def sql(self, text):
+        """Runs a statement. Returns the output of psql. Raises CalledProcessError."""
+        command = [str(self.programs / "psql"), "-X", "-At", "-h", "127.0.0.1", "-p", str(self.sql_port)]
+        done = subprocess.run(
+            [*command, "-U", USER, "-d", "postgres", "-c", text],
+            capture_output=True,
+            text=True,
+            timeout=15,
+            check=True,
+        )
+        return done.stdout.strip()
+
+    def writes(self, row):
+        try:
+            self.sql(f"INSERT INTO orders VALUES ({row})")
+        except (subprocess.CalledProcessError, subprocess.TimeoutExpired):
+            return False
+        return True
+
+
+class Story:
+    """The steps, and how long each took."""
+
+    def __init__(self, cluster, nodes, programs, *, succession):
+        self.succession = succession
+        self.cluster = cluster
+        self.nodes = nodes
+        self.programs = programs
+        self.rows = 0
+
+    def run(self):
+        for node in self.nodes:
+            node.start(self.programs)
+        told("both nodes, one streaming from the other", wait_until(self.is_whole, "both nodes stream"))
+        primary = self.primary()
+        primary.sql("CREATE TABLE orders (n int PRIMARY KEY)")
+        self.order(primary)
+        self.fail_over("primary killed → the other one writes", store_too=False)
+        self.fail_over("primary and the store's leader killed → the other one writes", store_too=True)
+        self.switch_over()
+        if self.succession:
+            self.replace_store()
+        count = int(self.primary().sql("SELECT count(*) FROM orders"))
+        assert count == self.rows, f"{self.rows} orders were taken, and {count} are there"
+        print(f"{'rows written and there at the end':<90}{count:>6}")
+
+    def primary_and_replica(self):
+        """When the replica has all that was committed."""
+        old = self.primary()
+        other = next(node for node in self.nodes if node is not old)
+        wait_until(lambda: other.answers("sync"), f"{other.name} is the synchronous replica")
+        return old, other
+
+    def fail_over(self, what, *, store_too):
+        old, other = self.primary_and_replica()
+        self.order(old)
+        member = self.cluster.leader() if store_too else None
+        old.kill()
+        if member is not None:
+            member.kill()
+        self.rows += 1
+        seconds = wait_until(lambda: other.writes(self.rows), f"{other.name} takes orders")
+        told(what, seconds)
+        if member is not None:
+            member.start()
+        old.start(self.programs)
+        told("  and the old one streams again", wait_until(self.is_whole, f"{old.name} is back"))
+
+    def switch_over(self):
+        old, other = self.primary_and_replica()
+        command = [str(self.programs / "patronictl"), "-c", str(old.folder / f"{old.name}.yml")]
+        started = time.monotonic()
+        subprocess.run(
+            [*command, "switchover", "--force", SCOPE], check=True, capture_output=True, timeout=60
+        )
+        self.rows += 1
+        wait_until(lambda: other.writes(self.rows), f"{other.name} takes orders")
+        told("switchover asked for → the other one writes", time.monotonic() - started)
+
+    def replace_store(self):
+        """By kvstore, and by etcd again. The primary goes on, and takes orders all the time."""
+        primary, timeline = self.primary(), self.primary().state()["timeline"]
+
+        def goes_on():
+            # By then a primary that has lost its key would have stepped down.
+            until = time.monotonic() + 2 * TTL_S
+            wait_until(lambda: self.order(primary) or time.monotonic() > until, "the lease's end")
+            assert self.primary().state()["timeline"] == timeline
+
+        with following(self.cluster) as successors, contextlib.ExitStack() as stack:
+            end_etcd(self.cluster, lambda: self.order(primary))
+            successors.wait_ready()
+            goes_on()
+            folder = primary.folder / "etcd"
+            subprocess.run(cutover(successors, restored(successors, folder, stack), folder), check=True)
+            goes_on()
+            self.switch_over()
+
+    def is_whole(self):
+        roles = sorted(str(node.state().get("role", "")) for node in self.nodes)
+        streaming = any(node.state().get("replication_state") == "streaming" for node in self.nodes)
+        return roles in (["primary", "replica"], ["primary", "sync_standby"]) and streaming
+
+    def primary(self):
+        primaries = [node for node in self.nodes if node.answers("primary")]
+        assert len(primaries) == 1, f"{[node.name for node in primaries]} say they are primary"
+        return primaries[0]
+
+    def order(self, node):
+        self.rows += 1
+        assert node.writes(self.rows), f"{node.name} does not take order {self.rows}"
+
+
+def main():
+    parser = command_line(__doc__)
+    parser.add_argument("--server", choices=("kvstore", "etcd", "succession"), default="kvstore")
+    server = parser.parse_args().server
+    # The newest release that is installed from Debian's packages.
+    found = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"), key=lambda path: int(path.parts[-3]))
+    postgres = Path(need(str(found[-1]) if found else "PostgreSQL")).parent
+    # PostgreSQL's user can enter it there.
+    place = Path(tempfile.gettempdir()) / f"kvstore-patroni-{REQUIREMENTS[0].rpartition('=')[2]}"
+    programs = environment(place, REQUIREMENTS, PYTHON)
+    with tempfile.TemporaryDirectory(prefix="kv-patroni-", ignore_cleanup_errors=True) as made:
+        folder = Path(made)
+        account = pwd.getpwnam(USER)
+        os.chown(folder, account.pw_uid, account.pw_gid)
+        with running_cluster("etcd" if server == "succession" else server, size=3) as cluster:
+            ports = free_ports(4)
+            hosts = ",".join(cluster.endpoints)
+            nodes = [
+                Node("pg1", folder, ports[0], ports[1], hosts, postgres),
+                Node("pg2", folder, ports[2], ports[3], hosts, postgres),
+            ]
+            for node in nodes:
+                node.configure()
+            try:
+                Story(cluster, nodes, programs, succession=server == "succession").run()
+            except BaseException:
+                for node in nodes:
+                    text = node.process.log_tail() if node.process else "never started"
+                    print(f"== the end of {node.name}'s log\n{text}", file=sys.stderr)
+                raise
+            finally:
+                for node in nodes:
+                    if node.process is not None:
+                        node.kill()
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

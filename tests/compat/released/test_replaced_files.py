@@ -1,0 +1,70 @@
+"""A running member of an earlier release keeps working when an upgrade replaces its files."""
+
+import shutil
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from kvstore.client.sync import Client
+from tests.support.programs import KVCTL, free_ports
+from tests.support.waiting import wait_for
+
+ROOT = Path(__file__).parents[3]
+RELEASE = "86b229e5"
+PACKAGES = ("kvstore", "raft")
+
+
+@pytest.mark.parametrize(
+    "module",
+    [
+        "state.storage_process",
+        "state.check_process",
+        "server.weekly_check",
+        "snapshot.export_process",
+        "archive.process",
+    ],
+)
+def test_the_entry_points_of_child_processes_remain(module):
+    subprocess.run([sys.executable, "-c", f"from kvstore.member.{module} import main"], check=True)
+
+
+@pytest.mark.deep  # needs the git history
+def test_what_a_member_loads_late_works_with_the_new_files(tmp_path):
+    tree, (port, peer_port) = tmp_path / "installed", free_ports(2)
+    tree.mkdir()
+    released = subprocess.run(
+        ["git", "archive", RELEASE, *PACKAGES], cwd=ROOT, check=True, capture_output=True
+    )
+    subprocess.run(["tar", "-x"], cwd=tree, input=released.stdout, check=True)
+    url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{peer_port}"
+    command = [sys.executable, "-m", "kvstore", f"--data-dir={tmp_path}/data", f"--listen-client-urls={url}"]
+    command += [f"--advertise-client-urls={url}", f"--listen-peer-urls={peer_url}"]
+    command += [f"--initial-advertise-peer-urls={peer_url}", f"--initial-cluster=default={peer_url}"]
+
+    def kvctl(*words):
+        return subprocess.run([*KVCTL, f"--endpoints={url}", *words], capture_output=True).returncode == 0
+
+    def fetch(path, body=None):
+        with urllib.request.urlopen(url + path, body, timeout=20) as response:
+            return response.read()
+
+    with subprocess.Popen(command, cwd=tree) as member:
+        try:
+            wait_for(lambda: kvctl("put", "k", "v" * 20_000), "the released member")
+            for package in PACKAGES:
+                shutil.rmtree(tree / package)
+                shutil.copytree(ROOT / package, tree / package)
+            assert b"etcd_mvcc_db_total_size_in_bytes" in fetch("/metrics")
+            assert len(fetch("/v3/kv/range", b'{"key": "aw=="}')) > 20_000
+            assert b"/v3/kv/put" in fetch("/openapi.json")
+            assert kvctl("snapshot", "save", str(tmp_path / "snapshot.db"))
+            database = str(tmp_path / "data/member/db/state.mdb")
+            check = "from kvstore.member.server.weekly_check import main; main()"
+            subprocess.run([sys.executable, "-c", check, database], cwd=tree, check=True)
+            with Client(url) as client:
+                assert len(client.get("k").kvs[0].value) == 20_000
+        finally:
+            member.terminate()

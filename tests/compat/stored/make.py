@@ -1,0 +1,122 @@
+"""Makes a folder of files as one version stores them, by running that version:
+
+    git clone . /tmp/version && git -C /tmp/version checkout 7951e67
+    python -m tests.compat.stored.make /tmp/version tests/compat/stored/format-1
+
+stopped.tar.xz    a data directory, the member ended by SIGTERM
+killed.tar.xz     the same store and some writes more, the member killed: the last are in its log alone
+snapshot.db.xz    a snapshot of the same store, by that version's kvctl
+held.json         what the member served then, and who it was, for each of the three
+
+The ports are fixed, as the data directory tells them.
+"""
+
+import json
+import lzma
+import re
+import signal
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from dataclasses import asdict
+from pathlib import Path
+
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.etcd.process import Member, clean_environment
+from tests.support.etcd.snapshots import Calls, contents, populate
+
+CLIENT, PEER = "http://127.0.0.1:23790", "http://127.0.0.1:23800"
+FLAGS = (
+    *("--name", "stored", "--listen-client-urls", CLIENT, "--advertise-client-urls", CLIENT),
+    *(
+        "--listen-peer-urls",
+        PEER,
+        "--initial-advertise-peer-urls",
+        PEER,
+        "--initial-cluster",
+        f"stored={PEER}",
+    ),
+)
+ENDPOINT = CLIENT.removeprefix("http://")
+COMPACTED = 44  # by populate()
+INSTANCE = b"/kvstore/services/web/127.0.0.1:9000"
+
+
+def served(calls):
+    """Everything, as JSON has it."""
+    members = calls("Cluster/MemberList", pb.MemberListRequest(), pb.MemberListResponse)
+    found = {
+        "cluster": f"{members.header.cluster_id:x}",
+        "members": [f"{member.ID:x} {member.name} {list(member.peerURLs)}" for member in members.members],
+        **{name: _short(value) for name, value in asdict(contents(calls, COMPACTED)).items()},
+    }
+    return json.loads(json.dumps(found))
+
+
+def _short(value):
+    """Each item on a line of its own, and a character that is repeated for long told as such."""
+    if isinstance(value, list):
+        return [_short(each) for each in value]
+    if isinstance(value, dict):
+        return [_short(each) for each in sorted(value.items())]
+    return re.sub(r"(.)\1{99,}", lambda run: f"({run[1]} * {len(run[0])})", repr(value))
+
+
+def main(source, target):
+    made = Path(target)
+    made.mkdir(parents=True)
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        command = [sys.executable, "-m", "kvstore", "--data-dir", str(folder / "data"), *FLAGS]
+        member = Member("stored", ENDPOINT, command, folder / "log")
+        kvctl = [sys.executable, "-m", "kvstore.cli.main", f"--endpoints={ENDPOINT}"]
+
+        def start():
+            with member.log_path.open("ab") as log:
+                member.process = subprocess.Popen(
+                    member.command, cwd=source, stdout=log, stderr=log, env=clean_environment()
+                )
+            member.wait_ready()
+
+        start()
+        calls = Calls(ENDPOINT)
+        populate(calls)
+        subprocess.run([*kvctl, "quota", "set", "k", "--keys", "1000"], cwd=source, check=True)
+        announce = [*kvctl, "announce", "web", "--address=127.0.0.1:9000", "--check=none"]
+        announcer = subprocess.Popen([*announce, "--ttl=24h", "--grace=24h"], cwd=source)
+        while not any(kv.key == INSTANCE for kv in calls.everything().kvs):
+            time.sleep(0.1)
+        held = {"stopped": served(calls)}
+        subprocess.run([*kvctl, "snapshot", "save", str(folder / "snapshot.db")], cwd=source, check=True)
+        announcer.kill()  # it would withdraw what it announced
+        announcer.wait()
+        member.signal(signal.SIGTERM)
+        member.process.wait()
+        pack(folder / "data", made / "stopped.tar.xz")
+        start()
+        for number in range(20):
+            calls.put(b"late%d" % (number % 7), b"%d" % number, 7)
+        calls.delete(b"late3")
+        held["killed"] = served(calls)
+        member.kill()
+        calls.close()
+        pack(folder / "data", made / "killed.tar.xz")
+        (made / "snapshot.db.xz").write_bytes(lzma.compress((folder / "snapshot.db").read_bytes(), preset=9))
+    (made / "held.json").write_text(json.dumps(held, indent=1) + "\n")
+
+
+def pack(folder, path):
+    with tarfile.open(path, "w:xz", preset=9) as packed:
+        packed.add(folder, "data", filter=_of_nobody)
+
+
+def _of_nobody(entry):
+    entry.uid = entry.gid = 0
+    entry.uname = entry.gname = ""
+    return entry
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

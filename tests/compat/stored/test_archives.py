@@ -1,0 +1,118 @@
+"""Archives written by earlier versions restore the states that their members served (see make_archive.py)."""
+
+import json
+import tarfile
+import urllib.request
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.compat.stored.make_archive import KINDS, RELATIVE_URL, key_flags, member_of, state
+from tests.support.etcd.snapshots import KVCTL, assert_passwords, done, run
+from tests.support.programs import program_path
+from tests.support.waiting import wait_for
+
+FORMATS = sorted(path.name for path in Path(__file__).parent.glob("archive-*"))
+
+
+@dataclass
+class Stored:
+    """An unpacked fixture, with its checkpoints by name."""
+
+    directory: Path
+    checkpoints: dict
+
+    @classmethod
+    def unpack(cls, name, kind, directory):
+        fixture = Path(__file__).with_name(name)
+        with tarfile.open(fixture / f"{kind}.tar.xz") as packed:
+            packed.extractall(directory)
+        expected = json.loads((fixture / "expected.json").read_text())[kind]
+        return cls(directory, {each["name"]: each for each in expected})
+
+    @property
+    def url(self):
+        return f"file://{self.directory}/archive"
+
+    def restored(self, name, *target):
+        """Restores into a new data directory, and returns the state that a member serves from it."""
+        data_dir = self.directory / name
+        flags = (f"--data-dir={data_dir}", "--name=stored", "--initial-cluster=stored=http://localhost:2380")
+        source = (f"--archive={self.url}", *key_flags(self.directory), *target)
+        done(KVCTL, "snapshot", "restore", *source, *flags, "--bump-revision=0")
+        member = member_of([program_path("kvstore")], data_dir)
+        try:
+            member.serve()
+            found = state(member.calls)
+            assert_passwords(member.calls)
+            return found
+        finally:
+            member.end()
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_the_newest_state_is_restored(name, tmp_path):
+    stored = Stored.unpack(name, "encrypted", tmp_path)
+    assert stored.restored("newest") == stored.checkpoints["newest"]["state"]
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("name", FORMATS)
+def test_every_checkpoint_is_restored_by_revision_and_by_time(name, kind, tmp_path):
+    stored = Stored.unpack(name, kind, tmp_path)
+    for label, checkpoint in stored.checkpoints.items():
+        expected = checkpoint["state"]
+        assert stored.restored(f"{label}-revision", f"--revision={expected['revision']}") == expected
+        # Format 1 ends at the last write, which is before the time of the last checkpoint.
+        target = [] if (name, label) == ("archive-1", "newest") else [f"--at={checkpoint['time']}"]
+        assert stored.restored(f"{label}-time", *target) == expected
+
+
+@pytest.mark.parametrize("kind", ["plaintext", pytest.param("encrypted", marks=pytest.mark.deep)])
+@pytest.mark.parametrize("name", FORMATS)
+def test_list_and_verify_accept_the_archive_and_detect_corruption(name, kind, tmp_path):
+    stored = Stored.unpack(name, kind, tmp_path)
+    [history] = (tmp_path / "archive").glob("*/")
+    listed = done(KVCTL, "archive", "list", stored.url)
+    assert history.name in listed
+    assert f"1-{stored.checkpoints['newest']['state']['revision']}," in listed
+    verify = ("archive", "verify", stored.url, *key_flags(tmp_path))
+    done(KVCTL, *verify)
+
+    segment = max(history.glob("*.log"), key=lambda path: path.stat().st_size)
+    content = bytearray(segment.read_bytes())
+    content[len(content) // 2] ^= 1
+    segment.write_bytes(content)
+    failed = run(KVCTL, *verify)
+    assert failed.returncode == 1 and segment.name in failed.stderr
+
+
+@pytest.mark.parametrize("kind", ["encrypted", pytest.param("plaintext", marks=pytest.mark.deep)])
+@pytest.mark.parametrize("name", FORMATS)
+def test_an_upgraded_member_continues_its_archive(name, kind, tmp_path):
+    """No restore needs --history, because there has only ever been one cluster."""
+    stored = Stored.unpack(name, kind, tmp_path)
+    # The fixture is older than the default retention period.
+    flags = (f"--archive-url={RELATIVE_URL}", "--archive-retention=0", *key_flags(tmp_path))
+    member = member_of([program_path("kvstore")], tmp_path / "data", *flags)
+    member.options = {"cwd": tmp_path}
+
+    def is_archived():
+        with urllib.request.urlopen(f"http://{member.endpoint}/metrics", timeout=10) as response:
+            return b"\nkvstore_archive_behind_seconds 0.0\n" in response.read()
+
+    try:
+        member.serve()
+        assert state(member.calls) == stored.checkpoints["newest"]["state"]
+        member.calls.put(b"upgraded", b"yes")
+        newest = state(member.calls)
+        wait_for(is_archived, lambda: f"the write is archived:\n{member.log_tail()}")
+    finally:
+        member.end()
+
+    assert stored.restored("newest") == newest
+    earlier = stored.checkpoints["merged"]
+    assert stored.restored("earlier", f"--at={earlier['time']}") == earlier["state"]
+    done(KVCTL, "archive", "verify", stored.url, *key_flags(tmp_path))

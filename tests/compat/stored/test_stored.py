@@ -1,0 +1,59 @@
+"""This version opens what earlier ones stored, and serves all of it."""
+
+import json
+import lzma
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.compat.stored.make import PEER, served
+from tests.support.etcd.process import Member, program_path
+from tests.support.etcd.snapshots import KVCTL, Calls, assert_passwords, done
+from tests.support.programs import free_ports
+
+FORMATS = sorted(Path(__file__).parent.glob("format-*"))
+
+
+@pytest.mark.parametrize("stored", FORMATS, ids=lambda path: path.name)
+def test_stored_data_is_read_completely(stored, tmp_path):
+    held = json.loads((stored / "held.json").read_text())
+    for kind in ("stopped", "killed"):
+        with tarfile.open(stored / f"{kind}.tar.xz") as packed:
+            packed.extractall(tmp_path / kind)
+        assert opened(tmp_path / kind / "data") == held[kind]
+    snapshot = tmp_path / "snapshot.db"
+    snapshot.write_bytes(lzma.decompress((stored / "snapshot.db.xz").read_bytes()))
+    into = f"--data-dir={tmp_path}/restored"
+    flags = ("--name=stored", f"--initial-cluster=stored={PEER}", f"--initial-advertise-peer-urls={PEER}")
+    done(
+        KVCTL,
+        "snapshot",
+        "restore",
+        str(snapshot),
+        into,
+        *flags,
+        "--bump-revision=0",
+        "--new-cluster-id=false",
+    )
+    assert opened(tmp_path / "restored") == held["stopped"]
+
+
+def opened(data_dir):
+    """Starts a member on a stored data directory, with new addresses. Returns everything that it serves."""
+    client, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
+    command = [program_path("kvstore"), "--data-dir", str(data_dir), "--name=stored"]
+    command += [f"--listen-client-urls=http://{client}", f"--advertise-client-urls=http://{client}"]
+    command += [f"--listen-peer-urls=http://{peer}"]
+    member = Member("stored", client, command, data_dir.with_name(f"{data_dir.name}.log"))
+    calls = Calls(client)
+    member.start()
+    try:
+        member.wait_ready()
+        found = served(calls)
+        assert "k, bytes" in done(KVCTL, f"--endpoints={client}", "quota", "get", "k")
+        assert_passwords(calls)
+        return found
+    finally:
+        member.stop()
+        calls.close()

@@ -1,0 +1,1 @@
+"""Tests that start real members and other programs on loopback."""

@@ -1,0 +1,1 @@
+"""Archives, repair and disaster recovery of real members."""

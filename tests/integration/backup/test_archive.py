@@ -1,0 +1,270 @@
+"""All members are killed at a random moment under load, and the cluster is restored from its archive alone."""
+
+import asyncio
+import contextlib
+import os
+import random
+import signal
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from kvstore.backup.archive import Archive, NotArchived
+from kvstore.backup.archive_verify import verify
+from kvstore.backup.point_in_time import Moment
+from kvstore.backup.restore import configuration, restore
+from kvstore.client import Client, ClientError
+from kvstore.member.replication.proposals import TIME_STEP_S
+from kvstore.pb.etcdserverpb_pb2 import RangeRequest, RangeResponse
+from tests.integration.cluster.short_log import shorten_log
+from tests.support.buckets import running_bucket_server
+from tests.support.depth import scaled
+from tests.support.http import ask
+from tests.support.members import QUICK_ELECTIONS, running_cluster
+from tests.support.waiting import until, wait_for
+from tests.unit.backup.round_trip import UNCHANGED
+from tests.unit.state.harness import open_machine
+
+WRITERS = 4
+BEHIND_S = 1.0
+TICK_S = 0.1
+
+
+@dataclass
+class Written:
+    """What clients know. Times are Unix times."""
+
+    acknowledged: dict[bytes, float] = field(default_factory=dict)
+    """When each key was, all different."""
+    sent: dict[bytes, float] = field(default_factory=dict)
+    states: dict[int, dict[bytes, bytes]] = field(default_factory=dict)
+    """All keys and their values, at some revisions."""
+
+
+async def write(endpoints, name, written):
+    """New keys, which are never deleted, and others that come and go."""
+    number = 0
+    async with Client(endpoints, timeout_s=5) as client:
+        while True:
+            key, number = b"w/%s/%d" % (name, number), number + 1
+            written.sent[key] = time.time()
+            try:
+                await client.put(key, b"%d" % number)
+                written.acknowledged[key] = time.time()
+                if number % 5 == 0:
+                    await client.put(b"x/%s" % name, b"%d" % number)
+                if number % 15 == 0:
+                    await client.delete(b"x/", prefix=True)
+            except ClientError:
+                await asyncio.sleep(0.02)
+
+
+async def read(endpoints, written):
+    async with Client(endpoints) as client:
+        while True:
+            with contextlib.suppress(ClientError):
+                found = await client.get("", prefix=True)
+                written.states[found.revision] = {kv.key: kv.value for kv in found.kvs}
+            await asyncio.sleep(0.05)
+
+
+def kill_all(members):
+    """And the processes that they have started, as when their machines lose power."""
+    doomed = []
+    for member in members:
+        doomed += [member.process.pid, *children(member)]
+    for pid in doomed:
+        os.kill(pid, signal.SIGKILL)
+    for member in members:
+        member.wait_exit()
+
+
+def contents(folder, archive, **moment):
+    """(revision, the keys and values) of a restored moment."""
+    config = configuration(
+        name="default", data_dir=str(folder), initial_cluster="", token="", peer_urls="http://127.0.0.1:1"
+    )
+    made = restore(Moment(archive, **moment), config, UNCHANGED)
+    machine = open_machine(str(folder / "member" / "db"))
+    try:
+        reply = RangeResponse.FromString(machine.range(RangeRequest(key=b"\0", range_end=b"\0"))[1])
+        return made.revision, {kv.key: kv.value for kv in reply.kvs}
+    finally:
+        machine.abandon()
+
+
+async def load(cluster, written, seconds, *, changes_leader):
+    """Ends when the cluster has been killed. Returns when that was."""
+    tasks = [asyncio.create_task(read(cluster.endpoints, written))]
+    for number in range(WRITERS):
+        tasks.append(asyncio.create_task(write(cluster.endpoints, b"%d" % number, written)))
+    try:
+        end = asyncio.get_running_loop().time() + seconds
+        if changes_leader:
+            await asyncio.sleep(seconds / 3)
+            leader = await asyncio.to_thread(cluster.leader)
+            leader.kill()
+            await asyncio.sleep(0.1)
+            leader.start()
+            await asyncio.to_thread(cluster.wait_ready)
+        count = len(written.acknowledged)
+        await until(lambda: len(written.acknowledged) > count + 50, "writes go on")
+        await asyncio.sleep(end - asyncio.get_running_loop().time())
+        killed = time.time()
+        kill_all(cluster.members)
+        return killed
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def has_base(archive):
+    try:
+        return archive.open()
+    except NotArchived:
+        return None
+
+
+def run(folder, seed, moments):
+    """Returns how many seconds before the end the first write was acknowledged that is missing."""
+    rng, written = random.Random(seed), Written()
+    archive = Archive(f"file://{folder}/archive")
+    flags = [*QUICK_ELECTIONS, "--archive-url", archive.url]
+    with running_cluster(size=3, flags=flags, directory=folder) as cluster:
+        wait_for(lambda: has_base(archive), "a first base snapshot")
+        killed = asyncio.run(load(cluster, written, rng.uniform(1.5, 5), changes_leader=bool(seed % 2)))
+    found, problems = verify(archive, lambda done, whole: None)
+    assert problems == []
+    (span,) = found[-1].history.spans()
+    revision, newest = contents(folder / "newest", archive)
+    missing = [at for key, at in written.acknowledged.items() if key not in newest]
+    behind_s = killed - min(missing, default=killed)
+    first = span.base.revision
+    for wanted in rng.sample([each for each in written.states if first <= each <= revision], moments):
+        got = contents(folder / f"revision-{wanted}", archive, revision=wanted)
+        assert got == (wanted, written.states[wanted]), f"revision {wanted}"
+    for number in range(moments):
+        at = rng.randint(span.base.time_ms, span.end.time_ms) / 1000
+        state = contents(folder / f"time-{number}", archive, at_ms=round(at * 1000))[1]
+        early = [key for key in state if written.sent.get(key, 0) > at + TICK_S + TIME_STEP_S + 0.001]
+        assert not early, f"written after {at}: {early[:3]}"
+        late = [key for key, acked in written.acknowledged.items() if acked < at and key not in state]
+        assert not late, f"written before {at}: {late[:3]}"
+    print(
+        f"seed {seed}: {len(written.acknowledged)} acknowledged, {len(missing)} of the last {behind_s:.2f} s missing, "
+        f"{2 * moments} moments compared"
+    )
+    return behind_s
+
+
+def test_an_archive_in_a_bucket(tmp_path):
+    with running_bucket_server(tmp_path / "buckets") as url_of:
+        archive = Archive(url_of("backup/kv"))
+        with running_cluster(flags=["--archive-url", archive.url], directory=tmp_path) as cluster:
+            (member,) = cluster.members
+            member.calls.put(b"a", b"before")
+            wait_for(lambda: is_archived(member))
+            member.calls.put(b"a", os.urandom(1 << 20))
+            member.calls.put(b"a", b"after")
+            member.stop()
+            assert member.has_logged("closed kvstore member")
+        assert verify(archive, lambda done, whole: None)[1] == []
+        assert contents(tmp_path / "newest", archive) == (4, {b"a": b"after"})
+        assert contents(tmp_path / "before", archive, revision=2) == (2, {b"a": b"before"})
+
+
+def test_an_outage_is_logged_once_and_caught_up_by_the_next_leader(tmp_path):
+    """The log is kept meanwhile, by all members and for longer than for a follower that is away."""
+    archive, folder = Archive(f"file://{tmp_path}/archive"), tmp_path / "archive"
+    flags = [*QUICK_ELECTIONS, "--snapshot-count=50", "--archive-url", archive.url]
+    with running_cluster(size=3, flags=flags, directory=tmp_path, prepare=shorten_log) as cluster:
+        leader = cluster.leader()
+        leader.calls.put(b"a", b"before")
+        wait_for(lambda: is_archived(leader))
+        folder.rename(tmp_path / "away")
+        folder.write_text("in the way")
+        for _ in range(20):  # more than the first file of the log holds
+            leader.calls.put(b"large", bytes(1 << 20))
+        leader.calls.put_all((b"k%d" % (number % 9), b"") for number in range(8_000))
+        leader = cluster.leader()  # on a busy machine another one may lead by now
+        wait_for(lambda: problems(leader), "the reason is logged")
+        leader.calls.put(b"a", b"meanwhile")
+        leader.kill()
+        (problem,) = problems(leader)
+        assert problem["error"].startswith(str(folder))
+        folder.unlink()
+        (tmp_path / "away").rename(folder)
+        following = cluster.leader()
+        following.calls.put(b"a", b"after")
+        wait_for(lambda: is_archived(following))
+    (only,) = archive.open()[1].values()
+    assert len(only.history.spans()) == 1, "nothing is missing"
+    assert contents(tmp_path / "newest", archive)[1][b"a"] == b"after"
+    assert contents(tmp_path / "meanwhile", archive, revision=4_000)[1][b"a"] == b"before"
+
+
+def is_archived(member):
+    return "\nkvstore_archive_behind_seconds 0.0\n" in ask(f"http://{member.endpoint}/metrics")[1]
+
+
+def test_an_archiving_process_that_was_killed_is_started_again(tmp_path):
+    archive = Archive(f"file://{tmp_path}/archive")
+    with running_cluster(flags=["--archive-url", archive.url], directory=tmp_path) as cluster:
+        (member,) = cluster.members
+        member.calls.put(b"a", b"before")
+        wait_for(lambda: is_archived(member))
+        (pid,) = [
+            pid for pid in children(member) if b"archive.process" in Path(f"/proc/{pid}/cmdline").read_bytes()
+        ]
+        os.kill(pid, signal.SIGKILL)
+        member.calls.put(b"a", b"meanwhile")
+        wait_for(lambda: problems(member))
+        wait_for(lambda: is_archived(member))
+        member.kill()
+    assert contents(tmp_path / "newest", archive) == (3, {b"a": b"meanwhile"})
+    assert len(archive.open()[1]) == 1
+
+
+def test_every_member_knows_whether_the_present_can_be_restored(tmp_path):
+    flags = [*QUICK_ELECTIONS, "--archive-url", f"file://{tmp_path}/archive"]
+    with running_cluster(size=3, flags=flags, directory=tmp_path) as cluster:
+        leader = cluster.leader()
+        leader.calls.put(b"a", b"1")
+        wait_for(lambda: all(map(is_archived, cluster.members)))
+        (tmp_path / "archive").rename(tmp_path / "away")
+        leader.calls.put(b"a", b"2")
+        wait_for(lambda: problems(cluster.leader()))
+        assert not any(map(is_archived, cluster.members))
+        (tmp_path / "away").rename(tmp_path / "archive")
+        for base in (tmp_path / "archive").glob("*/*.base"):
+            base.unlink()
+        wait_for(lambda: [*(tmp_path / "archive").glob("*/*.base")], "a new base snapshot")
+        wait_for(lambda: all(map(is_archived, cluster.members)))
+    assert contents(tmp_path / "newest", Archive(f"file://{tmp_path}/archive"))[1] == {b"a": b"2"}
+
+
+def children(member):
+    pid = member.process.pid
+    return map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
+
+
+def problems(member):
+    return [line for line in member.log_lines() if line["level"] == "warn" and "archive" in line["msg"]]
+
+
+def test_a_killed_cluster_comes_back_from_its_archive(tmp_path):
+    """How far the archive may be behind on a busy machine is not judged here."""
+    assert run(tmp_path, 1, moments=3) < 10
+
+
+@pytest.mark.deep
+@pytest.mark.timeout(3600)
+def test_nothing_is_missing_that_was_acknowledged_a_second_earlier(tmp_path):
+    behind_s = []
+    for seed in range(scaled(17)):
+        (tmp_path / str(seed)).mkdir()
+        behind_s.append(run(tmp_path / str(seed), seed, moments=2))
+    assert max(behind_s) <= BEHIND_S, sorted(behind_s)

@@ -1,0 +1,298 @@
+"""Members whose databases are damaged: each finds out before it serves anything, and mends itself. Where a database is
+whole, but not what the others have, the others find out."""
+
+import contextlib
+import os
+import re
+import sys
+
+import grpc
+import pytest
+
+from kvstore.member.replication.repair import DIFFERENT, mark
+from kvstore.member.state.encoding.checksums import CHECK_SIZE, load_sums, store_sums, sum_of, with_check
+from kvstore.member.state.encoding.records import HISTORY, KEYS, KV_AT, MEMBERS
+from kvstore.member.state.storage.process import open_environment, open_tables, store_latest
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.internal_pb2 import MemberRecord
+from tests.integration.cluster.short_log import shorten_log
+from tests.support.http import ask
+from tests.support.members import running_cluster
+from tests.support.waiting import wait_for
+
+COPIED = "replaced the damaged database by a copy from another member"
+REBUILT = "the state is rebuilt from the log"
+
+
+def database_of(member):
+    (database,) = member.data_dir.rglob("state.mdb")
+    return database
+
+
+@contextlib.contextmanager
+def opened(member):
+    """(transaction, tables) in the database of a member that is down."""
+    env = open_environment(str(database_of(member)), map_bytes=1 << 30, sync=True)
+    tables = open_tables(env, create=True)
+    with env.begin(write=True) as txn:
+        yield txn, tables
+    env.close()
+
+
+def damage(member, before, after):
+    """Changes every copy of some bytes in the database, where they are: the member may run."""
+    database = database_of(member)
+    copies = [found.start() for found in re.finditer(before, database.read_bytes())]
+    assert copies and len(before) == len(after)
+    with database.open("r+b") as file:
+        for at in copies:
+            file.seek(at)
+            file.write(after)
+
+
+def alter(member, key, before, after):
+    """Changes the value of a key in the database of a member that is down, as if the member had always held that."""
+    with opened(member) as (txn, tables):
+        record = txn.get(key, db=tables[KEYS])[:-CHECK_SIZE]
+        sums = load_sums(txn, tables)
+        changed = {key: with_check(record.replace(before, after))}
+        sums[KEYS] += store_latest(txn, tables[KEYS], changed, {})
+        store_sums(txn, tables, sums)
+
+
+def read_here(member, key):
+    """What this member itself holds."""
+    return member.calls.range(key, serializable=True).kvs[0].value
+
+
+def test_damaged_databases_are_rebuilt_from_the_logs():
+    """Even if all are damaged."""
+    with running_cluster(size=3) as cluster:
+        cluster.leader().calls.put(b"k", b"good value")
+        cluster.wait_equal()
+        for member in cluster.members:
+            member.stop()
+            damage(member, b"good value", b"evil value")
+        for member in cluster.members:
+            member.start()
+        cluster.wait_ready()
+        cluster.wait_equal()
+        assert [read_here(member, b"k") for member in cluster.members] == [b"good value"] * 3
+        assert all(member.has_logged(REBUILT) for member in cluster.members)
+
+
+def test_damaged_database_is_replaced_by_a_copy_from_another_member():
+    """The log does not reach back to the beginning."""
+    with running_cluster(size=3, flags=["--snapshot-count=50"], prepare=shorten_log) as cluster:
+        leader = cluster.leader()
+        leader.calls.put(b"k", b"good value")
+        for _ in range(5):
+            leader.calls.put_all((b"k%d" % (number % 9), b"") for number in range(2_000))
+        victim = next(each for each in cluster.members if each is not leader)
+        wait_for(lambda: not list(victim.data_dir.rglob("0000000000000001.wal")), "a shorter log")
+        victim.stop()
+        damage(victim, b"good value", b"evil value")
+        leader.calls.put(b"meanwhile", b"1")
+        victim.serve()
+        cluster.wait_equal()
+        assert read_here(victim, b"k") == b"good value"
+        assert victim.has_logged(COPIED)
+        assert len(cluster.hashes()) == 1
+        # An operator finds a corrupt member, and does what etcd's guide says.
+        corrupt = {"memberID": victim.status().header.member_id, "alarm": pb.AlarmType.CORRUPT}
+        leader.calls("Maintenance/Alarm", pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, **corrupt))
+        cluster.wait_equal()
+        victim.stop()
+        (victim.data_dir / "member/snap").rename(victim.data_dir / "moved")
+        victim.serve()
+        assert sum(line["msg"] == COPIED for line in victim.log_lines()) == 2
+
+
+def test_a_snapshot_is_not_sent_again_while_it_is_checked():
+    """Starting the process that checks it takes longer than a heartbeat interval."""
+    flags = [
+        "--snapshot-count=50",
+        "--heartbeat-interval=10",
+        "--election-timeout=2000",
+        "--slow-leader-transfer=false",
+    ]
+    with running_cluster(size=3, flags=flags, prepare=shorten_log) as cluster:
+        leader = cluster.leader()
+        follower = next(each for each in cluster.members if each is not leader)
+        follower.stop()
+        for _ in range(4):
+            leader.calls.put_all((b"k%d" % (number % 9), b"") for number in range(2_000))
+        wait_for(lambda: not list(leader.data_dir.rglob("0000000000000001.wal")), "a shorter log")
+        follower.serve()
+        cluster.wait_equal()
+        assert sum(line["msg"] == "received a snapshot" for line in follower.log_lines()) == 1
+
+
+def test_a_missing_truncated_or_stale_database_is_replaced(tmp_path):
+    with running_cluster(size=3, flags=["--snapshot-count=50"], prepare=shorten_log) as cluster:
+        leader = cluster.leader()
+        victim = next(each for each in cluster.members if each is not leader)
+        victim.stop()
+        database = database_of(victim)
+        stale = database.read_bytes()
+        victim.serve()
+        leader.calls.put(b"k", b"good value")
+        for _ in range(5):
+            leader.calls.put_all((b"k%d" % (number % 9), b"") for number in range(2_000))
+        wait_for(lambda: not list(victim.data_dir.rglob("0000000000000001.wal")), "a shorter log")
+        for count, spoil in enumerate(
+            (database.unlink, lambda: os.truncate(database, 3 * 4096), lambda: database.write_bytes(stale)), 1
+        ):
+            victim.stop()
+            spoil()
+            victim.serve()
+            cluster.wait_equal()
+            assert read_here(victim, b"k") == b"good value"
+            assert sum(line["msg"] == COPIED for line in victim.log_lines()) == count
+
+
+@pytest.mark.parametrize("how", ["prefix", "history", "http"])
+def test_every_kind_of_read_starts_a_repair(how):
+    with running_cluster() as cluster:
+        (member,) = cluster.members
+        revision = member.calls.put(b"k", b"good value").header.revision
+        member.calls.put(b"l", b"other")
+        member.stop()
+        member.serve()
+        damage(member, b"good value", b"evil value")
+        with contextlib.suppress(grpc.RpcError):
+            if how == "http":
+                ask(f"http://{member.endpoint}/v3/kv/range", b'{"key": "aw==", "range_end": "bQ=="}')
+            else:
+                member.calls.range(b"k", range_end=b"m", revision=revision if how == "history" else 0)
+        wait_for(lambda: member.has_logged(REBUILT), "the repair")
+        member.wait_ready()
+        assert read_here(member, b"k") == b"good value"
+
+
+def copy_again(cluster, prepare):
+    """A member that is down is told that its data differ, and takes a copy when it is started."""
+    victim, other, _ = cluster.members
+    wait_for(lambda: victim.has_logged("ready to serve client requests"), "the others know its data")
+    other.calls.put(b"k", b"good value")
+    cluster.wait_equal()
+    victim.stop()
+    mark(str(database_of(victim)), DIFFERENT)
+    prepare(victim)
+    victim.serve()
+    assert read_here(victim, b"k") == b"good value"
+
+
+@pytest.mark.parametrize("offset", ["16", "8202"], ids=["and cannot be sent", "and is found later"])
+def test_another_copy_is_taken_if_the_first_is_damaged(tmp_path, monkeypatch, offset):
+    flip_next = tmp_path / "flip"
+    monkeypatch.setenv("FLIP", str(flip_next))
+    program = (sys.executable, "-m", "tests.integration.crash.flipped_copies")
+    with running_cluster(size=3, prepare=lambda member: setattr(member, "program", program)) as cluster:
+        copy_again(cluster, lambda victim: flip_next.write_text(offset))
+        assert not flip_next.exists()
+
+
+def test_a_copy_comes_from_members_that_have_replaced_those_in_the_database():
+    def rename_others(victim):
+        (victim.data_dir / "member/members").unlink()  # as after an upgrade
+        with opened(victim) as (txn, tables):
+            for key, stored in list(txn.cursor(tables[MEMBERS])):
+                record = MemberRecord.FromString(stored)
+                record.member.ID += record.member.name != victim.name
+                txn.put(key, record.SerializeToString(), db=tables[MEMBERS])
+
+    with running_cluster(size=3) as cluster:
+        copy_again(cluster, rename_others)
+
+
+def test_damage_to_a_running_member_is_not_served():
+    """It starts again by itself, and mends its database."""
+    with running_cluster(size=3) as cluster:
+        victim = next(each for each in cluster.members if each is not cluster.leader())
+        victim.calls.put(b"k", b"good value")
+        for member in cluster.members:  # so that they read it from LMDB
+            member.stop()
+            member.start()
+        cluster.wait_ready()
+        damage(victim, b"good value", b"evil value")
+
+        def mended():
+            with contextlib.suppress(grpc.RpcError):
+                assert read_here(victim, b"k") == b"good value"
+                return True
+
+        wait_for(mended, "the right value")
+        assert victim.has_logged(REBUILT)
+        cluster.wait_equal()
+
+
+def test_member_that_differs_takes_a_copy():
+    with running_cluster(size=3, prepare=shorten_log) as cluster:
+        leader = cluster.leader()
+        leader.calls.put(b"k", b"good value")
+        cluster.wait_equal()
+        victim = next(each for each in cluster.members if each is not leader)
+        victim.stop()
+        alter(victim, b"k", b"good", b"evil")
+        victim.serve()
+        leader.calls.put(b"more", b"1")
+        wait_for(lambda: victim.has_logged(COPIED), "the copy")
+        victim.wait_ready()
+        assert read_here(victim, b"k") == b"good value"
+        cluster.wait_equal()
+        assert all(member.is_running for member in cluster.members)
+        (found,) = [
+            each for each in leader.log_lines() if each["msg"] == "a member's data differ from the others'"
+        ]
+        assert found["member"] == f"{victim.status().header.member_id:x}"
+
+
+def flip(member):
+    """One bit of the last value that is stored, as if this member had always held that."""
+    with opened(member) as (txn, tables):
+        cursor = txn.cursor(tables[HISTORY])
+        assert cursor.last()
+        position, record = bytes(cursor.key()), bytearray(cursor.value())
+        assert len(record) > KV_AT
+        sums = load_sums(txn, tables)
+        sums[HISTORY] -= sum_of([(position, record)])
+        record[-1] ^= 1
+        txn.put(position, bytes(record), db=tables[HISTORY])
+        sums[HISTORY] += sum_of([(position, record)])
+        store_sums(txn, tables, sums)
+
+
+def alarms(member):
+    return member.calls("Maintenance/Alarm", pb.AlarmRequest()).alarms
+
+
+def test_leader_reports_the_corrupt_member_and_the_initial_check_refuses_it():
+    with running_cluster(size=3, flags=["--experimental-corrupt-check-time=300ms"]) as cluster:
+        leader = cluster.leader()
+        for number in range(20):
+            leader.calls.put(b"k%d" % number, b"value")
+        cluster.wait_equal()
+        victim = next(member for member in cluster.members if member is not leader)
+        status = victim.status()
+        victim.stop()
+        flip(victim)
+        victim.start()
+        expected = [(status.header.member_id, pb.AlarmType.CORRUPT)]
+        wait_for(
+            lambda: [(one.memberID, one.alarm) for one in alarms(cluster.leader())] == expected,
+            "the alarm of the member that differs",
+        )
+        with pytest.raises(grpc.RpcError) as refused:
+            leader.calls.put(b"k", b"more")
+        assert refused.value.details() == "etcdserver: corrupt cluster"
+        assert refused.value.code() == grpc.StatusCode.DATA_LOSS
+        victim.stop()
+        victim.start("--experimental-initial-corrupt-check")
+        assert victim.wait_exit() == 1
+        (line,) = [one for one in victim.log_lines() if one["msg"] == "member stopped"]
+        assert "found data inconsistency with peers" in line["error"]
+        healthy = next(one for one in cluster.members if one not in (leader, victim))
+        healthy.stop()
+        healthy.start("--feature-gates=InitialCorruptCheck=true")
+        wait_for(lambda: healthy.has_logged("initial corruption checking passed; no corruption"), "its start")

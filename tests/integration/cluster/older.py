@@ -1,0 +1,37 @@
+"""A member of a version without command levels: python -m tests.integration.cluster.older, with the flags of kvstore.
+
+It does not publish a level, ignores the levels of others, and does not know the commands that need one.
+"""
+
+import sys
+
+from kvstore import __main__ as program
+from kvstore.member.assembly import Member
+from kvstore.member.commands import NEEDS_LEVEL
+from kvstore.member.server import peer_handshake, publish
+from kvstore.member.state.apply.applier import Applier
+from kvstore.member.state.apply.member_commands import MemberCommands
+from kvstore.member.state.storage import tables
+from kvstore.pb.internal_pb2 import MemberRecord
+
+_init, _publish = Applier.__init__, MemberCommands._publish
+
+
+def init(self, *arguments):
+    _init(self, *arguments)
+    for kind in NEEDS_LEVEL:
+        for effects in (self._effects, self._effects_without_alarms):
+            effects.pop(kind, None)
+
+
+def apply_publish(self, payload):
+    record = MemberRecord.FromString(payload)
+    record.level = 0
+    return _publish(self, record.SerializeToString())
+
+
+if __name__ == "__main__":
+    Applier.__init__, MemberCommands._publish = init, apply_publish
+    Member._all_know_authors = lambda self: False
+    publish.LEVEL = peer_handshake.LEVEL = tables.LEVEL = 0
+    sys.exit(program.main())

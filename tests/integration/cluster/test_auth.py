@@ -1,0 +1,176 @@
+"""Authentication on three members: turned on and off under load, no member differs (etcd 14571), nothing that was
+forbidden by an acknowledged change is written after it, and a token counts everywhere at once."""
+
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+
+from kvstore.client import Client, errors
+from kvstore.member.state.encoding.records import AUTH
+from kvstore.member.state.machine import StateMachine
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.members import QUICK_ELECTIONS, running_cluster
+from tests.unit.state.harness import hash_kv
+
+ROUNDS = 8
+FLAGS = ["--bcrypt-cost", "4", "--log-level", "warn"]
+
+
+async def add_users(root, *permission, **options):
+    """root, and u, who may do this alone."""
+    await root.role_add("writer")
+    await root.role_grant_permission("writer", *permission, **options)
+    for user, role in (("root", "root"), ("u", "writer")):
+        await root.user_add(user, "p")
+        await root.user_grant_role(user, role)
+
+
+async def write(client, who, seen):
+    """seen: gets (who, whether it was allowed)."""
+    number = 0
+    while True:
+        number += 1
+        try:
+            await client.put(f"k/{who}/{number}", "v")
+            seen.add((who, True))
+        except (errors.InvalidRequest, errors.PermissionDenied, errors.Unauthenticated):
+            seen.add((who, False))
+
+
+async def change(root):
+    """Every kind of change."""
+    for number in range(ROUNDS):
+        await root.auth_enable()
+        await asyncio.sleep(0.02)
+        await root.role_revoke_permission("writer", "k/", prefix=True)
+        await root.user_add(f"another{number}", "p")
+        await asyncio.sleep(0.02)
+        await root.role_grant_permission("writer", "write", "k/", prefix=True)
+        await root.user_change_password("u", "p")
+        await asyncio.sleep(0.02)
+        await root.auth_disable()
+        await asyncio.sleep(0.02)
+
+
+def stored(cluster):
+    """Stops the members, and returns what each has stored: users and roles, a hash of the keys, and the revisions."""
+    found = []
+    for member in cluster.members:
+        member.stop()
+        machine = StateMachine(str(member.data_dir / "member" / "db"), backend="sync", sync=False)
+        table = list(machine.storage.reader.table(AUTH))
+        found.append((table, hash_kv(machine), machine.revision, machine.auth.revision))
+        machine.abandon()
+    return found
+
+
+async def test_members_stay_equal_when_authentication_is_enabled_under_load():
+    with running_cluster(size=3, flags=FLAGS) as cluster:
+        seen = set()
+        async with AsyncExitStack() as stack, Client(cluster.endpoints, user="root", password="p") as root:
+            await add_users(root, "write", "k/", prefix=True)
+            writing = []
+            for endpoint in cluster.endpoints:
+                for who in ("nobody", "u", "root"):
+                    known = {} if who == "nobody" else {"user": who, "password": "p"}
+                    client = await stack.enter_async_context(Client(endpoint, **known))
+                    writing.append(asyncio.ensure_future(write(client, who, seen)))
+            await change(root)
+            assert not any(each.done() for each in writing)
+            for each in writing:
+                each.cancel()
+            await asyncio.gather(*writing, return_exceptions=True)
+        assert seen == {(who, True) for who in ("nobody", "u", "root")} | {("nobody", False), ("u", False)}
+        cluster.wait_equal()
+        first, *others = stored(cluster)
+        assert all(other == first for other in others)
+        assert len(first[0]) == 1 + 2 + ROUNDS + 1  # state, users, a role
+
+
+@asynccontextmanager
+async def behind(follower):
+    """The member stands still meanwhile. What is put into the list has been sent to it by then, and is the first
+    thing it reads when it goes on, or nearly."""
+    sent = []
+    follower.pause()
+    try:
+        yield sent
+        await asyncio.sleep(0.05)  # for the bytes to be on their way; whether they are decides nothing
+    finally:
+        follower.resume()
+
+
+async def test_member_with_outdated_permissions_admits_no_write():
+    """It asks nobody for a name, or finds a permission that is gone; what it then proposes is refused by all."""
+    with running_cluster(size=3, flags=FLAGS) as cluster:
+        leader = cluster.leader()
+        follower = next(member for member in cluster.members if member is not leader)
+        async with (
+            Client(leader.endpoint, user="root", password="p") as root,
+            Client(follower.endpoint, timeout_s=10) as nobody,
+            Client(follower.endpoint, user="u", password="p", timeout_s=10) as user,
+        ):
+            await add_users(root, "readwrite", "k")
+            for _ in range(4):
+                await nobody.put("k", "while it is off")
+                async with behind(follower) as sent:
+                    await root.auth_enable()
+                    sent += [asyncio.ensure_future(nobody.put("k", "forbidden")) for _ in range(5)]
+                for put in sent:
+                    with pytest.raises(errors.NoUserName):
+                        await put
+                await user.put("k", "as u")
+                async with behind(follower) as sent:
+                    await root.role_revoke_permission("writer", "k")
+                    sent += [asyncio.ensure_future(user.put("k", "forbidden")) for _ in range(5)]
+                for put in sent:
+                    with pytest.raises(errors.PermissionDenied):
+                        await put
+                assert (await root.get("k")).kvs[0].value == b"as u"
+                await root.role_grant_permission("writer", "readwrite", "k")
+                await root.auth_disable()
+                await user.get("k")
+
+
+async def test_new_token_is_valid_on_every_member():
+    with running_cluster(size=3, flags=FLAGS) as cluster:
+        async with Client(cluster.endpoints, user="root", password="p") as root:
+            await root.user_add("root", "p")
+            await root.user_grant_role("root", "root")
+            await root.auth_enable()
+        for number in range(18):
+            at = number % 3
+            login = pb.AuthenticateRequest(name="root", password="p")
+            token = cluster.members[at].calls("Auth/Authenticate", login).token
+            other = cluster.members[(at + 1 + number // 3 % 2) % 3]
+            read = pb.RangeRequest(key=b"k", serializable=number % 2 == 0)
+            other.calls("KV/Range", read, metadata=(("token", token),))
+        async with Client(cluster.endpoints) as nobody:
+            with pytest.raises(errors.NoUserName):
+                await nobody.get("k")
+
+
+async def test_root_can_log_in_on_a_member_that_is_left_alone(tmp_path):
+    """To see what it has, and to save it."""
+    with running_cluster(size=3, flags=[*FLAGS, *QUICK_ELECTIONS]) as cluster:
+        survivor, *lost = cluster.members
+        async with Client(survivor.endpoint) as client:
+            await client.put("kept", "x")
+            await client.user_add("root", "p")
+            await client.user_grant_role("root", "root")
+            await client.auth_enable()
+        for member in lost:
+            member.kill()
+        async with Client(survivor.endpoint, user="root", password="p", timeout_s=20) as root:
+            while (status := await root.status()).leader:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            assert "etcdserver: no leader" in status.errors
+        async with Client(survivor.endpoint, user="root", password="p") as root:  # logs in without a leader
+            assert (await root.get("kept", serializable=True)).kvs[0].value == b"x"
+            assert await root.save_snapshot(tmp_path / "left.db") > 0
+            with pytest.raises((errors.NoLeader, errors.RequestTimeout)):
+                await root.put("kept", "y")
+        async with Client(survivor.endpoint, user="root", password="wrong") as stranger:
+            with pytest.raises(errors.AuthenticationFailed):
+                await stranger.status()

@@ -1,0 +1,34 @@
+"""Writes whose clients have given up."""
+
+import asyncio
+from random import Random
+
+from kvstore.client import Client, ClientError, Op
+from tests.support.members import QUICK_ELECTIONS, running_cluster
+from tests.support.waiting import wait_for
+from tests.system.chaos.go_client import call_as_go_does
+
+SIZES = [10**4] * 5 + [10**5, 10**6]
+
+
+async def test_a_write_that_timed_out_without_a_leader_is_not_made_later():
+    """And none is made twice, although etcd's Go client repeats a write that a member ends too early."""
+    with running_cluster(size=3, flags=QUICK_ELECTIONS) as cluster:
+        member, *others = cluster.members
+        for other in others:
+            other.kill()
+        wait_for(lambda: (status := member.status()) is not None and not status.leader, "no leader")
+        async with Client(cluster.endpoints) as client:
+            call_as_go_does(client, Random(1))
+            puts = [client.put(f"late/{number}", "x") for number in range(300)]
+            puts += [client.txn(success=[Op.put(f"late/large/{size}", bytes(size))]) for size in SIZES]
+            answers = await asyncio.gather(*puts, return_exceptions=True)
+        assert all(isinstance(answer, ClientError) for answer in answers)
+        for other in others:
+            other.start()
+        cluster.wait_ready()
+        member.calls.put(b"after")
+        async with Client(member.endpoint) as client:  # the dropped transactions have released their window
+            await client.txn(success=[Op.put("large", bytes(10**6))])
+        made = member.calls.range(b"late/", range_end=b"late0").kvs
+        assert {kv.key: kv.version for kv in made} == {}

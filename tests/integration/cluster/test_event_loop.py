@@ -1,0 +1,48 @@
+"""No member waits for its disk on its event loop, on which its heartbeats depend: a busy disk may take seconds."""
+
+import contextlib
+import re
+import subprocess
+
+import pytest
+
+from tests.integration.cluster.short_log import shorten_log
+from tests.support.members import running_cluster
+from tests.support.programs import need, run_kvctl
+from tests.support.waiting import wait_for
+
+BLOCKING = (
+    "unlink,unlinkat,rename,renameat,renameat2,link,linkat,truncate,ftruncate,fallocate,"
+    "sync,syncfs,fsync,fdatasync,sync_file_range,copy_file_range,sendfile"
+)
+
+
+@contextlib.contextmanager
+def traced(member, path):
+    """Writes the blocking calls of all threads to a file."""
+    options = ["-fy", f"--output={path}", f"--trace={BLOCKING}", f"--attach={member.process.pid}"]
+    with subprocess.Popen([need("strace"), *options], stderr=subprocess.PIPE) as tracer:
+        tracer.stderr.readline()  # "attached"
+        try:
+            yield
+        finally:
+            tracer.terminate()
+
+
+@pytest.mark.deep
+def test_snapshots_do_not_block_event_loops(tmp_path):
+    """One member sends a snapshot to another, which installs it, and one to a client."""
+    with running_cluster(size=3, flags=["--snapshot-count=50"], prepare=shorten_log) as cluster:
+        leader = cluster.leader()
+        follower = next(member for member in cluster.members if member is not leader)
+        follower.pause()
+        leader.calls.put_all((b"k%d" % (number % 9), b"") for number in range(8_000))
+        files = {member: tmp_path / member.name for member in (leader, follower)}
+        with traced(leader, files[leader]), traced(follower, files[follower]):
+            follower.resume()
+            wait_for(lambda: follower.has_logged("installed a snapshot"), "a snapshot")
+            wait_for(lambda: "out-1.db" in files[leader].read_text(), "the leader deletes its copy")
+            backup = ["snapshot", "save", str(tmp_path / "backup")]
+            assert run_kvctl(["--endpoints", leader.endpoint, *backup])[0] == 0
+        for member, path in files.items():
+            assert re.findall(rf"^{member.process.pid} +(\w+\(.*)", path.read_text(), re.MULTILINE) == []

@@ -1,0 +1,122 @@
+"""A client that asks for a leader is told that there is none, by every call; nothing hangs."""
+
+import contextlib
+import re
+
+import grpc
+import pytest
+from google.protobuf.wrappers_pb2 import BytesValue
+
+from kvstore.member.api.access import REQUESTS, RULES
+from kvstore.member.api.stream_wrapper import NEEDS_NO_LEADER
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.members import QUICK_ELECTIONS, running_cluster
+from tests.support.programs import run_kvctl
+from tests.support.waiting import wait_for
+
+STREAMS = "Watch LeaseKeepAlive Snapshot Observe RangeStream Announce Successor ServerReflectionInfo".split()
+ASKING = (("hasleader", "true"),)
+NO_LEADER = (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
+FIELDS = (("key", b"k"), ("name", b"n"), ("prefix", b"p"), ("revision", 1), ("ID", 7), ("TTL", 5))
+
+
+def end(stream):
+    """Reads the remaining replies. Returns the status and message with which the stream ends."""
+    with contextlib.suppress(grpc.RpcError):
+        for _ in stream.replies:
+            pass
+    stream.end()
+    return stream.replies.code(), stream.replies.details()
+
+
+def request_of(path):
+    """Whatever it takes to come as far as asking for a leader."""
+    if path == "/etcdserverpb.Watch/Watch":
+        return pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
+    if "/MemberAdd" in path:  # also kvstore.Cluster/MemberAddReadOnly
+        return pb.MemberAddRequest(peerURLs=["http://127.0.0.1:1"])
+    if path.endswith("/MemberUpdate"):
+        return pb.MemberUpdateRequest(ID=1, peerURLs=["http://127.0.0.1:1"])
+    if path.endswith("/Cutover"):
+        return pb.AlarmRequest(action="ACTIVATE", alarm="CUTOVER")
+    if path.endswith("/Successor"):
+        return BytesValue()
+    request = REQUESTS[path]()
+    for field, value in FIELDS:
+        if field in request.DESCRIPTOR.fields_by_name:
+            text = request.DESCRIPTOR.fields_by_name[field].type == 9  # string
+            setattr(request, field, value.decode() if text and isinstance(value, bytes) else value)
+    return request
+
+
+def test_calls_that_require_a_leader_fail_without_one(tmp_path):
+    with running_cluster(size=3, flags=QUICK_ELECTIONS) as cluster:
+        member, *others = cluster.members
+        calls = member.calls
+        calls("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=7, TTL=600))
+        calls.put(b"n/1", b"leads", lease=7)
+        watch, keep_alive = "/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"
+        open_before = [
+            calls.stream(path, request_of(path), metadata=ASKING)
+            for path in (keep_alive, "/v3electionpb.Election/Observe", watch)
+        ]
+        for stream in open_before:
+            assert next(stream.replies)
+        wait_for(lambda: all(each.clientURLs for each in calls.members()), "published addresses")
+        for other in others:
+            other.kill()
+        wait_for(lambda: (status := member.status()) is not None and not status.leader, "no leader")
+        assert any("its log ends at term" in problem for problem in member.calls.status().errors)
+        for command in (["endpoint", "status", "--cluster"], ["top", "--once"]):
+            _, shown, problems = run_kvctl(["--endpoints", member.endpoint, *command])
+            assert all(each.endpoint.encode() in shown + problems for each in cluster.members), command
+        saved = ["--endpoints", ",".join(cluster.endpoints), "snapshot", "save", str(tmp_path / "last.db")]
+        status, _, warning = run_kvctl(saved)
+        assert (status, b"acknowledged writes may be missing" in warning) == (0, True), warning
+        for path in sorted(set(RULES) - NEEDS_NO_LEADER):
+            name = path.rpartition("/")[2]
+            if name in STREAMS:
+                reply = None if path in REQUESTS else BytesValue
+                assert end(calls.stream(path, request_of(path), reply=reply, metadata=ASKING)) == NO_LEADER, (
+                    path
+                )
+                continue
+            told = calls.method("unary_unary", path, reply=pb.RangeResponse).future(
+                request_of(path), timeout=20, metadata=ASKING
+            )
+            assert (told.code(), told.details()) == NO_LEADER, path
+        assert [end(stream) for stream in open_before] == [NO_LEADER] * 3
+        assert member.calls.range(b"n/1", serializable=True).count == 1
+
+
+def log_end(member):
+    """(term, entry), as a member that runs alone tells it."""
+    member.start()
+    status = wait_for(lambda: (found := member.status()) is not None and found.errors and found, "its errors")
+    member.kill()
+    found = re.search(r"its log ends at term (\d+), entry (\d+)", " ".join(status.errors))
+    assert found is not None, status.errors
+    return int(found[1]), int(found[2])
+
+
+@pytest.mark.deep
+def test_the_latest_log_has_what_was_acknowledged_and_not_the_longest():
+    with running_cluster(size=3) as cluster:
+        former = cluster.leader()
+        others = [member for member in cluster.members if member is not former]
+        for member in others:
+            member.kill()
+        with contextlib.suppress(grpc.RpcError):
+            former.calls.put_all([(b"lost", b"")] * 100, timeout_s=0.3)
+        former.kill()
+        for member in others:
+            member.start()
+        cluster.wait_ready()
+        others[0].calls.put(b"kept", b"x")
+        for member in others:
+            member.kill()
+        ends = {member.name: log_end(member) for member in cluster.members}
+        assert max(cluster.members, key=lambda each: ends[each.name][1]) is former, ends
+        latest = max(cluster.members, key=lambda each: ends[each.name])
+        latest.serve("--force-new-cluster")
+        assert latest.calls.range(b"kept").kvs[0].value == b"x"

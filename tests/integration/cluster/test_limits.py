@@ -1,0 +1,37 @@
+"""Limits of a connection that flags set, on a real member."""
+
+import socket
+
+from kvstore.transport.wire import frames as h2
+from tests.support.members import running_cluster
+from tests.support.programs import port_of
+
+
+def pinged(member, count):
+    """(streams it allows, pings it answered, what it said when it sent us away) of so many pings at once."""
+    with socket.create_connection(("127.0.0.1", port_of(member.endpoint)), timeout=20) as sock:
+        pings = h2.frame(h2.PING, 0, 0, b"12345678") * count
+        sock.sendall(h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0) + pings)
+        streams = answered = 0
+        file = sock.makefile("rb")
+        while answered < count and (head := file.read(h2.FRAME_BYTES)):
+            upper, lower, kind, flags, _ = h2.FRAME.unpack(head)
+            payload = file.read(upper << 8 | lower)
+            if kind == h2.SETTINGS and not flags & h2.ACK:
+                streams = dict(h2.SETTING.iter_unpack(payload))[h2.MAX_CONCURRENT_STREAMS]
+            elif kind == h2.PING and flags & h2.ACK:
+                answered += 1
+            elif kind == h2.GOAWAY:
+                return streams, answered, payload[8:].decode()
+        return streams, answered, ""
+
+
+def test_client_that_pings_too_often_is_disconnected():
+    with running_cluster() as cluster:
+        (member,) = cluster.members
+        streams, answered, told = pinged(member, 10)
+        assert (streams, told) == (10_000, "too_many_pings") and answered < 10
+        member.stop()
+        member.serve("--grpc-keepalive-min-time=0s", "--max-concurrent-streams=7")
+        assert pinged(member, 10) == (7, 10, "")
+        assert not any("keepalive" in line["msg"] for line in member.log_lines() if line["level"] == "warn")

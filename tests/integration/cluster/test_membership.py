@@ -1,0 +1,313 @@
+"""Members that are added, promoted, replaced and removed, with etcdctl where it can, and killed at every step."""
+
+import asyncio
+import re
+import shutil
+import subprocess
+import time
+
+import pytest
+
+from kvstore.client import Client
+from kvstore.client.sync import Client as SyncClient
+from tests.support.guarantees import checking
+from tests.support.http import ask
+from tests.support.members import new_member, running_cluster
+from tests.support.programs import program_path, run_kvctl
+from tests.support.waiting import wait_for
+
+
+def etcdctl(cluster, *words):
+    endpoints = ",".join(member.endpoint for member in cluster.running)
+    command = [program_path("etcdctl"), f"--endpoints={endpoints}", *words]
+    return subprocess.run(command, capture_output=True, text=True, timeout=30)
+
+
+def done(cluster, *words):
+    """Runs etcdctl, and repeats the command until it succeeds, because members may refuse it temporarily."""
+    tried = []
+
+    def attempt():
+        tried.append(etcdctl(cluster, *words))
+        return tried[-1].returncode == 0
+
+    wait_for(attempt, lambda: f"etcdctl {' '.join(words)}: {tried[-1].stderr}")
+    return tried[-1].stdout
+
+
+def add(cluster, member, *flags, url="", state="existing"):
+    """Adds a member as etcd's guide has it. It is not started yet. Returns what etcdctl has printed."""
+    printed = done(cluster, "member", "add", member.name, f"--peer-urls={url or member.peer_url}", *flags)
+    member.join(printed, state)
+    return printed
+
+
+def grow(cluster, member):
+    """Adds a member, and kills it while it joins, after it has joined, and after its promotion."""
+    (member_id,) = re.findall(r"Member\s+([0-9a-f]+) added", add(cluster, member, "--learner"))
+    cluster.members.append(member)
+    for after_s in (0.25, 0.5, 0.8):  # importing, bootstrapping, catching up
+        member.start()
+        time.sleep(after_s)
+        member.kill()
+    refused = etcdctl(cluster, "member", "promote", member_id)
+    assert refused.returncode != 0 or member.has_logged("ready to serve client requests")
+    member.start()
+    done(cluster, "member", "promote", member_id)
+    if len(cluster.members) > 2:  # of two voters none can be missed
+        member.kill()
+        member.start()
+    wait_for(member.votes, f"{member.name} votes")
+
+
+def listed(cluster):
+    """Peer URL to id, name and whether it is a learner."""
+    members = cluster.running[0].calls.members()
+    return {each.peerURLs[0]: (f"{each.ID:x}", each.name, each.isLearner) for each in members}
+
+
+def voters(cluster):
+    members = listed(cluster).values()
+    assert not any(is_learner for _, _, is_learner in members)
+    return {name for _, name, _ in members}
+
+
+@pytest.mark.deep
+def test_cluster_grows_and_shrinks_under_load(tmp_path):
+    """No write is lost, and no read is stale."""
+    joining = [new_member(name, tmp_path) for name in ("m2", "m3", "m4", "m5")]
+    with running_cluster() as cluster:
+        founder, leader = cluster.members[0], joining[1]
+        endpoints = [*cluster.endpoints, *(member.endpoint for member in joining)]
+        with checking(endpoints, "--for=30s") as found:
+            for member in joining:
+                grow(cluster, member)
+                assert voters(cluster) == {member.name for member in cluster.members}
+            if cluster.leader() is not leader:
+                done(cluster, "move-leader", listed(cluster)[leader.peer_url][0])
+            assert cluster.leader() is leader
+            for member in (leader, founder):
+                done(cluster, "member", "remove", listed(cluster)[member.peer_url][0])
+                assert member.wait_exit() == 0
+                assert member.has_logged("server error")
+                cluster.members.remove(member)
+            assert voters(cluster) == {"m2", "m4", "m5"}
+        assert found.status == 0, found.said
+        assert len(cluster.hashes()) == 1
+
+
+def test_reconfiguration_steps_of_etcds_guide(tmp_path):
+    """Grown from one member, with a wrong URL, two additions at once and a death on the way; a failed member
+    replaced, the leader removed, down to one again. After every step a write is taken."""
+    with running_cluster() as cluster:
+        first = cluster.members[0]
+        first.stop()
+        shutil.copytree(first.data_dir, tmp_path / "copy")
+        first.serve()
+
+        def step(*words):
+            done(cluster, *words)
+            done(cluster, "put", "k", " ".join(words))
+
+        def id_of(member):
+            return listed(cluster)[member.peer_url][0]
+
+        # Added with a URL that leads nowhere: removed, and added again.
+        second, third, fourth = (new_member(name, tmp_path) for name in ("m2", "m3", "m4"))
+        add(cluster, second, url="http://127.0.0.1:1")
+        done(cluster, "put", "k", "nobody is waited for")
+        member_id, name, is_learner = listed(cluster)["http://127.0.0.1:1"]
+        assert (name, is_learner) == ("", False)  # unstarted, as etcd lists it
+        step("member", "remove", member_id)
+        # Two at once, started in the other order, one as if it founded a cluster.
+        add(cluster, second, state="new")
+        add(cluster, third)
+        for member in (third, second):
+            done(cluster, "put", "k", "v")
+            cluster.members.append(member)
+            member.start()
+        for member in (second, third):
+            wait_for(member.votes, f"{member.name} votes")
+        # The first gets its disk back as it was when it was alone: it must not lead a second cluster.
+        first.stop()
+        first.data_dir.rename(tmp_path / "kept")
+        (tmp_path / "copy").rename(first.data_dir)
+        first.start()
+        assert first.wait_exit() == 1
+        assert "the data directory is an older copy" in first.log_lines()[-1]["error"]
+        shutil.rmtree(first.data_dir)
+        (tmp_path / "kept").rename(first.data_dir)
+        first.serve()
+        # One fails. Its successor is added first, and the failed one removed then.
+        third.kill()
+        cluster.members.remove(third)
+        add(cluster, fourth)
+        cluster.members.append(fourth)
+        fourth.start()
+        wait_for(lambda: (s := fourth.status()) is not None and s.leader, "m4 has joined")
+        assert not fourth.votes()  # of four voters, all three that run would be needed
+        step("member", "remove", id_of(third))
+        wait_for(fourth.votes, "m4 votes")
+        # The one that was removed comes back: with its directory, and with an empty one.
+        third.start()
+        assert third.wait_exit() == 0
+        assert any("permanently removed" in line.get("error", "") for line in third.log_lines())
+        shutil.rmtree(third.data_dir)
+        third.start()
+        assert third.wait_exit() == 1
+        assert "add it first" in third.log_path.read_text().splitlines()[-1]
+        # The leader goes, then all but one; the last stays.
+        while len(cluster.members) > 1:
+            leader = cluster.leader()
+            step("member", "remove", id_of(leader))
+            assert leader.wait_exit() == 0
+            cluster.members.remove(leader)
+        (last,) = cluster.members
+        refused = etcdctl(cluster, "member", "remove", id_of(last))
+        assert "not enough started members" in refused.stderr
+        done(cluster, "put", "k", "v")
+
+
+def test_a_member_joins_a_cluster_that_is_slow_to_answer(tmp_path):
+    """The only one to ask is stopped while the new one starts, for longer than a connection may take."""
+    member = new_member("m2", tmp_path)
+    with running_cluster() as cluster:
+        (first,) = cluster.members
+        add(cluster, member, "--learner")
+        cluster.members.append(member)
+        first.pause()
+        try:
+            member.start()
+            wait_for(
+                lambda: member.has_logged("waiting for a member of the cluster to answer"), "it asks again"
+            )
+        finally:
+            first.resume()
+        wait_for(lambda: (s := member.status()) is not None and s.leader and s.isLearner, "m2 has joined")
+
+
+def test_force_new_cluster_after_losing_the_majority(tmp_path):
+    with running_cluster(size=3) as cluster:
+        survivor = cluster.members[0]
+        survivor.calls.put(b"kept", b"x")
+        cluster.wait_equal()
+        for member in cluster.members:
+            member.kill()
+        cluster.members = [survivor]
+        survivor.serve("--force-new-cluster")
+        assert voters(cluster) == {"m1"}
+        assert survivor.stop() == -15
+        survivor.serve()
+        assert survivor.calls.range(b"kept").kvs[0].value == b"x"
+        grow(cluster, new_member("m4", tmp_path))
+        assert voters(cluster) == {"m1", "m4"}
+
+
+def test_no_promotion_succeeds_that_is_taken_back(tmp_path):
+    with running_cluster() as cluster:
+        member = new_member("m2", tmp_path)
+        (member_id,) = re.findall(r"Member\s+([0-9a-f]+) added", add(cluster, member, "--learner"))
+        cluster.members.append(member)
+        member.start()
+        wait_for(lambda: member.has_logged("ready to serve client requests"), "m2 is ready")
+        member.pause()
+        refused = etcdctl(cluster, "member", "promote", member_id)
+        member.resume()
+        assert refused.returncode != 0
+        done(cluster, "member", "promote", member_id)
+        wait_for(member.votes, "m2 votes")
+
+
+def add_reader(cluster, reader):
+    """Adds a read-only member. It is not started yet."""
+    words = ["member", "add", reader.name, f"--peer-urls={reader.peer_url}", "--read-only"]
+    status, printed, _ = run_kvctl([f"--endpoints={cluster.endpoints[0]}", *words])
+    assert status == 0
+    reader.join(printed.decode())
+    cluster.members.append(reader)
+
+
+def is_ready(member):
+    return ask(f"http://{member.endpoint}/readyz")[0] == 200
+
+
+def serialized(member, key):
+    """What the member itself holds, read without the leader."""
+    return [each.value for each in member.calls.range(key, serializable=True).kvs]
+
+
+def test_a_read_only_member_shares_the_port_of_another(tmp_path):
+    """It takes some of the connections, and answers as that one does."""
+    with running_cluster(flags=["--socket-reuse-port"]) as cluster:
+        voter, reader = cluster.members[0], new_member("r1", tmp_path, ["--socket-reuse-port"])
+        add_reader(cluster, reader)
+        for flag in ("listen-client-urls", "advertise-client-urls"):
+            reader.set_flag(flag, voter.flag(flag))
+        reader.start()
+        wait_for(lambda: reader.has_logged("ready to serve client requests"), "the reader serves")
+        answered_by = set()
+        for number in range(100):
+            with SyncClient(voter.endpoint) as client:
+                client.put("k", str(number))
+            with SyncClient(voter.endpoint) as client:
+                found = client.get("k")
+            assert found.kvs[0].value == str(number).encode()
+            answered_by.add(found.header.member_id)
+        assert len(answered_by) == 2
+
+
+async def test_read_only_members_serve_without_the_cluster(tmp_path):
+    with running_cluster() as cluster:
+        voter = cluster.members[0]
+        voter.calls.put(b"k", b"old")
+        first, second = (new_member(name, tmp_path) for name in ("r1", "r2"))
+        for member in (first, second):
+            await asyncio.to_thread(add_reader, cluster, member)
+            member.start()
+            wait_for(lambda: is_ready(member), f"{member.name} is ready")  # noqa: B023
+        async with Client([first.endpoint]) as client, client.watch("k") as watch:
+            await watch.created()
+            await client.put("k", "new")  # which it passes on
+            assert (await watch.next(10)).events[0].kv.value == b"new"
+        first.kill()
+        voter.calls.put(b"k", b"newest")  # waits for nobody
+        wait_for(lambda: serialized(second, b"k") == [b"newest"], "r2 follows")
+        async with Client([second.endpoint]) as client, client.watch("k") as watch:
+            await watch.created()
+            voter.kill()
+            assert serialized(second, b"k") == [b"newest"]
+            voter.start()
+            wait_for(voter.status, "the cluster is back")
+            voter.calls.put(b"k", b"back")
+            assert (await watch.next(20)).events[0].kv.value == b"back"
+
+
+def test_founder_that_lost_its_disk_rejoins_with_the_same_flags():
+    """In Kubernetes, the flags of a pod cannot be changed for a single start. When it starts, no other member is there
+    to refuse it. etcd asks only then; here each refuses it at every connection, too."""
+    with running_cluster(size=3) as cluster:
+        done(cluster, "put", "k", "v")
+        *others, lost = cluster.members
+        member_id, _, _ = listed(cluster)[lost.peer_url]
+        for member in cluster.members:
+            wait_for(lambda: is_ready(member), f"{member.name} has told that it has started")  # noqa: B023
+        cluster.wait_equal()
+        for member in cluster.members:
+            member.kill()
+        shutil.rmtree(lost.data_dir)
+        lost.start()
+        wait_for(lost.status, "the one without its data answers")
+        for member in others:
+            member.start()
+        assert lost.wait_exit() == 1  # its old votes count still
+        # Either a member refuses it, or it sees in the log that it had written before: what comes first.
+        reason = lost.log_lines()[-1]["error"]
+        assert "has already been bootstrapped" in reason or "is an older copy" in reason
+        shutil.rmtree(lost.data_dir)
+        lost.start()  # while the others are there
+        assert lost.wait_exit() == 1
+        assert "add it as a new one" in lost.log_lines()[-1]["error"]
+        done(cluster, "member", "remove", member_id)
+        done(cluster, "member", "add", lost.name, f"--peer-urls={lost.peer_url}")
+        lost.serve()
+        assert lost.calls.range(b"k").kvs[0].value == b"v"

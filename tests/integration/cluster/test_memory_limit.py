@@ -1,0 +1,100 @@
+"""Members under load stay within a memory limit of 128 MiB (docs/production.md). The tests require root."""
+
+import asyncio
+import contextlib
+import os
+import urllib.error
+import urllib.request
+
+import grpc
+import pytest
+
+from kvstore.client import Client
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.control_groups import MemoryGroup
+from tests.support.members import running_cluster
+from tests.support.programs import run_kvctl
+
+pytestmark = [pytest.mark.deep, pytest.mark.skipif(os.geteuid() != 0, reason="control groups require root")]
+LIMIT_BYTES = 128 << 20
+MB = 10**6
+
+
+@contextlib.contextmanager
+def limited_cluster(size, limited=("m1", "m2", "m3")):
+    """Runs a cluster whose named members have the limit, and fails if the kernel kills one of their processes."""
+    groups = {}
+
+    def limit(member):
+        if member.name in limited:
+            group = groups[member.name] = MemoryGroup(member.name, LIMIT_BYTES)
+            member.program = (*group.launcher, *member.program)
+
+    try:
+        with running_cluster(size=size, prepare=limit) as cluster:
+            yield cluster
+    finally:
+        killed = [name for name, group in groups.items() if group.oom_kills]
+        for group in groups.values():
+            group.remove()
+        assert not killed, f"out of memory: {killed}"
+
+
+def write(endpoints, writers, each, value_bytes):
+    """Runs concurrent writers, each with a connection of its own. Every write must succeed."""
+
+    async def writer(number):
+        async with Client(endpoints[number % len(endpoints)], timeout_s=60) as client:
+            for key in range(each):
+                await client.put(f"k/{number:03}/{key:03}", bytes(value_bytes))
+
+    async def all_writers():
+        await asyncio.gather(*map(writer, range(writers)))
+
+    asyncio.run(all_writers())
+
+
+@pytest.mark.parametrize("limited", [("m1", "m2", "m3"), ("m3",)], ids=["all limited", "follower limited"])
+def test_a_follower_catches_up(limited):
+    with limited_cluster(3, limited) as cluster:
+        first, _, follower = cluster.members
+        follower.stop()
+        cluster.wait_ready()
+        first.calls.put_all((b"k/%05d" % number, bytes(2000)) for number in range(50_000))
+        follower.serve()
+        assert follower.calls.range(b"k/", range_end=b"k0", count_only=True).count == 50_000
+
+
+@pytest.mark.parametrize(("writers", "only_at_leader"), [(16, True), (16, False), (64, True)])
+def test_concurrent_writers_of_large_values(writers, only_at_leader):
+    with limited_cluster(3) as cluster:
+        endpoints = [cluster.leader().endpoint] if only_at_leader else cluster.endpoints
+        write(endpoints, writers, 192 // writers, MB)
+        assert len(cluster.hashes()) == 1
+
+
+def test_a_range_and_a_snapshot_of_120_mb(tmp_path):
+    with limited_cluster(1) as cluster:
+        (member,) = cluster.members
+        write(cluster.endpoints, 4, 30, MB)
+        with pytest.raises(grpc.RpcError, match="read the range in pages"):
+            member.calls.everything()
+        assert len(member.calls.range(b"k/", range_end=b"k0", limit=20).kvs) == 20
+
+        url, body = (
+            f"http://{member.endpoint}/v3/kv/range",
+            b'{"key": "AA==", "range_end": "AA==", "limit": %d}',
+        )
+        with urllib.request.urlopen(url, body % 20) as response:
+            assert len(response.read()) > 20 * MB
+        with pytest.raises(urllib.error.HTTPError, match="400") as rejection:
+            urllib.request.urlopen(url, body % 0)
+        rejection.value.close()
+
+        stream = member.calls.method("unary_stream", "KV/RangeStream", pb.RangeStreamResponse)
+        chunks = stream(pb.RangeRequest(key=b"k/", range_end=b"k0"), timeout=60)
+        assert sum(len(chunk.range_response.kvs) for chunk in chunks) == 120
+
+        snapshot = tmp_path / "snapshot.db"
+        assert run_kvctl([f"--endpoints={member.endpoint}", "snapshot", "save", str(snapshot)])[0] == 0
+        assert snapshot.stat().st_size > 120 * MB

@@ -1,0 +1,201 @@
+"""`kvstore grpc-proxy start` with real members: what thousands of clients rely on when a member goes away."""
+
+import asyncio
+import contextlib
+import re
+
+import pytest
+
+from kvstore.client import Client, Compacted, NoLeader
+from kvstore.client.rpc.methods import ANNOUNCE, WATCH
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest
+from kvstore.services.routing.hints import receive_hints
+from tests.support.http import ask
+from tests.support.members import running_cluster
+from tests.support.programs import free_ports
+from tests.support.relay import Gateway, Relay
+from tests.support.waiting import until
+
+LIMIT_S = 30.0
+
+
+@contextlib.asynccontextmanager
+async def hints(announcer, listeners):
+    """What each listener hears of an instance that one client announces: once, when all listen."""
+    heard = []
+    listening = [
+        asyncio.create_task(receive_hints(client, b"s/", lambda hint: heard.append(hint.key)))
+        for client in listeners
+    ]
+    endpoint = announcer.caller.choice.pinned
+    await announcer.caller.connect(endpoint, LIMIT_S)
+    announcing = announcer.caller.open_stream(endpoint, ANNOUNCE)
+    async with asyncio.timeout(LIMIT_S):
+        while len(heard) < len(listeners):
+            heard.clear()
+            await announcing.write(AnnounceRequest(announce=Announcement(key=b"s/a", lease_id=1)))
+            await announcing.read(LIMIT_S)
+            await asyncio.sleep(0.1)
+    yield heard
+    for task in listening:
+        task.cancel()
+    await announcing.close()
+
+
+@pytest.fixture
+def cluster():
+    with running_cluster(size=3) as started:
+        yield started
+
+
+async def test_watches_share_one_upstream_watch_and_survive_the_leader(cluster, tmp_path):
+    relay = Relay(tmp_path, cluster.endpoints)
+    async with Client(relay.endpoint) as client, Client(cluster.endpoints) as direct:
+        watches = [client.watch("k", prefix=True) for _ in range(50)]
+        for watch in watches:
+            await watch.created()
+        await direct.put("before", "")
+        first = (await direct.put("k0", "0")).revision
+        assert relay.metric("watchers") == 50
+        assert relay.metric("watch_sources") == 1
+
+        leader = cluster.leader()
+        leader.kill()
+        async with Client([one.endpoint for one in cluster.members if one is not leader]) as survivors:
+            for number in range(1, 30):
+                await survivors.put(f"k{number}", str(number))
+        late = client.watch("k", prefix=True, start_revision=first)
+        expected = [str(number).encode() for number in range(30)]
+        for watch in (*watches, late):
+            values = []
+            async with asyncio.timeout(20):
+                while len(values) < 30:
+                    values += [event.kv.value for event in (await anext(watch)).events]
+            assert values == expected
+    relay.end()
+
+
+async def test_serializable_reads_continue_without_the_cluster(cluster, tmp_path):
+    relay = Relay(tmp_path, cluster.endpoints)
+    async with Client(relay.endpoint, timeout_s=20) as client:
+        await client.put("service/a", "1")
+        await client.put("other", "1")
+        for _ in range(5):
+            await client.get("service/", prefix=True, serializable=True)
+        await client.put("service/b", "2")
+
+        found, deadline = 0, asyncio.get_running_loop().time() + 20
+        while found < 2 or not relay.metric("copy_reads_total"):
+            found = len((await client.get("service/", prefix=True, serializable=True)).kvs)
+            assert asyncio.get_running_loop().time() < deadline, "the range is copied"
+        endpoint = client.caller.choice.pinned
+        stream = client.caller.open_stream(endpoint, WATCH, require_leader=True)
+        await stream.write(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
+        assert (await stream.read(20)).created
+        for member in cluster.members:
+            member.kill()
+        known = await client.get("service/", prefix=True, serializable=True)
+        assert [kv.value for kv in known.kvs] == [b"1", b"2"]
+        with pytest.raises(NoLeader):
+            await stream.read(20)
+        assert relay.metric("lost_seconds") > 0
+    relay.end()
+
+
+async def test_leases_namespaces_and_the_list_of_relays(cluster, tmp_path):
+    flags = ("--namespace=team/", "--resolver-prefix=relays", "--resolver-ttl=10")
+    relays = [Relay(tmp_path, cluster.endpoints, *flags) for _ in range(2)]
+    async with Client(relays[0].endpoint) as client, Client(cluster.endpoints) as direct:
+        async with client.lease(2) as lease, client.watch("k") as watch:
+            await watch.created()
+            await client.put("k", "v", lease=lease.id)
+            assert (await direct.get("team/k")).kvs[0].lease == lease.id
+            assert (await anext(watch)).events[0].kv.key == b"k"
+            await asyncio.sleep(3)
+            assert not lease.lost.is_set()
+        assert not (await direct.get("team/k")).kvs
+        async with hints(client, [client]) as heard:
+            assert heard[0] == b"s/a" and (await direct.get("team/s/a")).kvs
+        urls = {url for member in await client.members() for url in member.client_urls}
+        assert urls == {relay.endpoint for relay in relays}
+    for relay in relays:
+        relay.end()
+
+
+async def test_watches_and_reads_survive_every_fault_of_their_relay(tmp_path):
+    """A gateway connects it with the cluster, and passes over a member that is not there."""
+    with running_cluster() as cluster:
+        link = Gateway(tmp_path, f"127.0.0.1:{free_ports(1)[0]}", f"http://{cluster.endpoints[0]}")
+        relay = Relay(tmp_path, [link.endpoint])
+        async with (
+            Client(relay.endpoint, timeout_s=LIMIT_S) as client,
+            Client(cluster.endpoints, timeout_s=LIMIT_S) as direct,
+        ):
+
+            async def write(*keys):
+                return [(await direct.put(key, "")).revision for key in keys][-1]
+
+            async def read():
+                found = await client.get("k", prefix=True, serializable=True)
+                return [kv.key.decode() for kv in found.kvs]
+
+            async def hear(count):
+                heard = []
+                while len(heard) < count:
+                    heard += [event.kv.key.decode() for event in (await watch.next(LIMIT_S)).events]
+                return heard
+
+            async def is_cached():
+                await read()
+                return bool(relay.metric("copied_bytes"))
+
+            async def is_old():
+                return "serializable reads are" in await asyncio.to_thread(relay.page, "/health")
+
+            watch = client.watch("k", prefix=True)
+            await watch.created()
+            await write("k1")
+            assert await hear(1) == ["k1"]
+            await until(is_cached)
+
+            link.kill()
+            await write("k2", "k3")
+            await until(is_old)
+            assert await read() == ["k1"]
+            link.start()
+            assert await hear(2) == ["k2", "k3"]
+            assert await read() == ["k1", "k2", "k3"]
+
+            relay.kill()
+            await write("k4")
+            relay.start()
+            await write("k5")
+            assert await hear(2) == ["k4", "k5"]
+            await until(is_cached)
+
+            link.kill()
+            await direct.compact(await write("k6", "k7"))
+            await write("k8")
+            link.start()
+            with pytest.raises(Compacted):
+                await hear(1)
+            assert await read() == [f"k{number}" for number in range(1, 9)]
+        assert link.stop() == 0  # with the relay's connection
+        assert "Traceback" not in link.log_tail()
+        relay.end()
+
+
+async def test_clients_share_one_stream_of_hints(tmp_path):
+    with running_cluster() as cluster:
+        relay = Relay(tmp_path, cluster.endpoints)
+        async with (
+            Client(relay.endpoint) as client,
+            Client(cluster.endpoints) as direct,
+            hints(direct, [client] * 3) as heard,
+        ):
+            assert heard == [b"s/a"] * 3
+            _, page = await asyncio.to_thread(ask, f"http://{cluster.endpoints[0]}/metrics")
+            started = re.search(r'grpc_server_started_total{.*grpc_method="Hints".*} (\S+)', page)
+            assert started is not None and float(started[1]) == 1
+        relay.end()

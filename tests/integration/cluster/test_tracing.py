@@ -1,0 +1,62 @@
+"""KVSTORE_TRACE on real members: a put's whole way is in their files, and nothing is without the variable."""
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+from benchmarks.cases.hops import open_watch, tracing_to
+from benchmarks.harness.bench import leader_of
+from benchmarks.harness.load import put_request
+from benchmarks.harness.raw_client import RawConnection
+from benchmarks.harness.unary import PUT
+from benchmarks.reports import trace
+from kvstore.member.server.tracing import path_of
+from tests.support.programs import Programs
+from tools.cluster import LocalCluster, server_program
+
+PUTS = 20
+
+
+async def test_trace_has_every_stage_of_every_put(tmp_path):
+    with tracing_to(tmp_path):
+        async with Programs() as programs:
+            cluster = await LocalCluster.start(server_program(), tmp_path, programs)
+            leader = await leader_of(cluster)
+            watcher = await open_watch(leader)
+            client = await RawConnection.connect(leader.endpoint)
+            request = put_request().SerializeToString()
+            async with asyncio.timeout(60):
+                for _ in range(PUTS):
+                    await client.ask(PUT, request)
+            client.close()
+            watcher.close()
+    members = []
+    for member in cluster.members:
+        text = Path(path_of(str(tmp_path), member.name)).read_text(encoding="ascii")
+        members.append(trace.read(text.splitlines(keepends=True)))
+    found = trace.combine(members)
+    assert len(found) == PUTS
+    for way in found:
+        stamps = [way[stage] for stage in trace.STAGES]
+        assert stamps == sorted(stamps)
+        assert way["synced"] > way["appended"]
+    # The last may be under way when the watcher goes.
+    assert sum("watched" in way for way in found) >= PUTS - 1
+
+
+def test_tracer_is_not_imported_unless_enabled():
+    imported = "'kvstore.member.server.tracing' in sys.modules"
+    code = f"import sys, kvstore.member.server.member; sys.exit({imported})"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_unwritable_trace_file_is_reported(tmp_path):
+    path = tmp_path / "missing" / "file"
+    done = subprocess.run(
+        [sys.executable, "-m", "kvstore", f"--data-dir={tmp_path / 'data'}", "--listen-peer-urls=http://127.0.0.1:0",
+         "--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:1"],
+        env={"KVSTORE_TRACE": str(path), "PATH": ""}, capture_output=True, text=True, timeout=60, check=False,
+    )  # fmt: skip
+    assert done.returncode == 1
+    assert f"KVSTORE_TRACE: {path}: No such file or directory" in done.stdout + done.stderr

@@ -1,0 +1,95 @@
+"""python -m tests.integration.console.screenshots DIR: pictures of every page, in both themes and as on a phone."""
+
+import base64
+import json
+import sys
+from pathlib import Path
+from random import Random
+
+from kvstore.shared.instance import ROOT, decode, drained_key
+from kvstore.shared.shares import sharing_service
+from tests.integration.console.browser import chromium
+from tests.support import shop
+from tests.support.http import ask
+from tests.support.members import running_cluster
+from tests.support.programs import run_kvctl
+
+SHOP = (sys.executable, "-m", "tests.support.shop")
+PAGES = {
+    "services": ("#/services", "instances ready"),
+    "service": ("#/services/search", "search"),
+    "cluster": ("#/cluster", "members up"),
+    "keys": ("#/keys", "/shop/"),
+    "key": ("#/keys/key/%2Fshop%2Fconfig%2Fstorefront%2Fbanner", "Free shipping"),
+    "access": ("#/access", "Access"),
+}
+
+
+def main(directory):
+    directory.mkdir(parents=True, exist_ok=True)
+    with running_cluster(size=3, prepare=lambda member: setattr(member, "program", SHOP)) as cluster:
+        random = Random(7)
+        calls = cluster.members[0].calls
+        calls.put_all([*shop.instances(random), *shop.drains(random), *shop.shares()])
+        report_routes(cluster.members[0])
+        add_users(cluster.members[0])
+        earlier = json.dumps({"text": "Winter sale", "until": None}).encode()
+        calls.put(b"/shop/config/storefront/banner", earlier)  # after the rest: changes have names by now
+        calls.put_all(shop.settings())
+        with chromium() as browser:
+            browser.open(f"http://{cluster.endpoints[0]}/console")
+            take_all(browser, directory)
+
+
+def report_routes(member):
+    """Reports the times from ready to routed of all instances, like three proxies."""
+    random = Random(3)
+    found = member.calls.range(ROOT.encode(), range_end=b"/kvstore/services0")
+    instances = [
+        decode(kv.key, kv.value)
+        for kv in found.kvs
+        if drained_key(kv.key) is None and sharing_service(kv.key) is None
+    ]
+    for _ in range(3):
+        routed = [
+            {
+                "key": base64.b64encode(one.key).decode(),
+                "since_ms": one.since_ms,
+                "after_ms": random.uniform(1.4, 4),
+            }
+            for one in sorted(instances, key=lambda one: one.since_ms)[-60:]
+        ]
+        told = json.dumps({"router": "proxy", "instances": routed}).encode()
+        assert ask(f"http://{member.endpoint}/v3/overview/routed", told)[0] == 200
+
+
+def add_users(member):
+    commands = []
+    for role, prefixes in shop.ROLES.items():
+        commands.append(["role", "add", role])
+        for prefix, kind in prefixes.items():
+            commands.append(["role", "grant-permission", role, kind, prefix, "--prefix"])
+    for user, roles in shop.USERS.items():
+        commands.append(["user", "add", f"{user}:made up"])
+        commands += [["user", "grant-role", user, role] for role in roles]
+    for words in commands:
+        assert run_kvctl([f"--endpoints={member.endpoint}", *words])[0] == 0, words
+
+
+def take_all(browser, directory):
+    for width, height, name in ((1440, 900, ""), (390, 844, "-phone")):
+        browser.size(width, height, scale=2 if name else 1)
+        for page, (place, words) in PAGES.items():
+            browser.run("location.hash = arguments[0]", place)
+            browser.see(words)
+            browser.run("return new Promise(done => setTimeout(done, 400))")
+            for theme in ("light", "dark"):
+                browser.theme(theme)
+                browser.run("return new Promise(done => setTimeout(done, 200))")  # colours change gently
+                browser.screenshot(directory / f"{page}-{theme}{name}.png")
+    for complaint in browser.complaints():
+        print(complaint)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

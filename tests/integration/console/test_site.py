@@ -1,0 +1,72 @@
+"""The site in Chromium, with the simulated cluster. `make site` has built it."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.integration.console.browser import chromium, serving
+
+pytestmark = pytest.mark.deep
+
+SITE = Path(__file__).parents[3] / "build/site"
+LOAD_S = 100.0
+"""Python is compiled first, which takes a busy machine long."""
+
+
+@pytest.fixture(scope="module")
+def page():
+    """The browser knows no other host than this machine, and complains of what it cannot load."""
+    with serving(SITE) as site, chromium() as browser:
+        browser.open(site)
+        yield browser
+        assert browser.complaints() == []
+
+
+def ask_nobody_else(page):
+    asked = page.run("return performance.getEntriesByType('resource').map(each => new URL(each.name).host)")
+    assert set(asked) == {page.run("return location.host")}
+
+
+def test_the_documentation_can_be_searched(page):
+    page.run("document.querySelector('.md-search__button').click()")
+    page.until("document.activeElement.shadowRoot?.activeElement?.matches('input')")
+    for key in "linearizable":
+        page.press(key)
+    page.until("document.activeElement.shadowRoot.querySelector('dialog').textContent.includes('Guarantees')")
+    ask_nobody_else(page)
+
+
+@pytest.fixture
+def simulator(page):
+    page.open(page.run("return location.origin + '/simulator/#seed=1'"))
+    page.until("document.querySelector('.member-mark')", timeout_s=LOAD_S)
+    page.click("Fast")
+    yield page
+    ask_nobody_else(page)
+
+
+def test_a_leader_that_is_cut_off_is_replaced(simulator):
+    leaders = "[...document.querySelectorAll('[data-role=leader]')].map(each => each.ariaLabel)"
+    [first] = simulator.until(f"{leaders}.length && {leaders}")
+    simulator.click("Cut off the leader")
+    simulator.until(f"{leaders}.some(each => each !== arguments[0])", first)
+    simulator.click("Write")
+    simulator.click("Heal all")
+    simulator.see("everything is healed")
+    simulator.until(f"{leaders}.length === 1 && {leaders}[0] !== arguments[0]", first)
+
+
+def test_a_seeded_bug_is_caught(simulator):
+    simulator.run("document.querySelector('[name=bug]').value = 'vote_without_log_check'")
+    simulator.click("Find it")
+    simulator.see("leads without committed", timeout_s=60)
+    simulator.see("The rule: a new leader holds every entry that was committed in an earlier term")
+
+
+def test_a_link_replays_the_run(simulator):
+    simulator.click("Run")
+    simulator.click("Crash")
+    simulator.see("crashes")
+    simulator.click("Copy link")
+    simulator.until("location.hash.includes('crash')")
+    assert "seed=1&faults=" in simulator.run("return location.hash")

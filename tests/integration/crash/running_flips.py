@@ -1,0 +1,157 @@
+"""Flips bits in a database, one at a time, and reads all of it through the code of a member, without starting one.
+
+Whatever is read from a database that was whole when it was opened must be right, or an error. A few damaged pointers
+between LMDB's pages are found only by the next check of the whole database: they lead to a page that fits.
+
+  python -m tests.integration.crash.running_flips 2000
+  python -m tests.integration.crash.running_flips 2000 --structure
+"""
+
+import argparse
+import os
+import sys
+import tempfile
+from collections import Counter
+from pathlib import Path
+from random import Random
+
+import lmdb
+
+from kvstore.member.state.mvcc.keyspace import Keyspace
+from kvstore.member.state.storage.backend import DATABASE
+from kvstore.member.state.storage.process import open_environment, open_tables
+from kvstore.member.state.storage.reader import Reader
+from kvstore.member.state.storage.write_buffer import WriteBuffer
+from tests.unit.state.harness import MAP_BYTES, Replica, read_page, scan
+
+PAGE_BYTES = 4096
+KINDS = {0x01: "branch page", 0x02: "leaf page", 0x04: "overflow page", 0x08: "meta page"}
+KEYS = [b"k%04d" % (2 * number) for number in range(600)]
+MISSING = [b"k%04d" % (2 * number + 1) for number in range(0, 600, 3)]
+
+
+def fill(folder):
+    """Returns the newest revision."""
+    replica = Replica(str(folder))
+    for turn in range(2):
+        for number, key in enumerate(KEYS):
+            replica.put(key, b"%d of %d " % (turn, number) * (1 + number % 20))
+    replica.machine.flush_and_close()
+    return replica.machine.revision
+
+
+def questions(revision):
+    """What a member is asked, as functions of the key space."""
+    past = revision - len(KEYS) // 2
+    return [
+        *(lambda keyspace, key=key: bytes(keyspace.get(key) or b"") for key in KEYS + MISSING),
+        *(lambda keyspace, key=key: bytes(keyspace.get(key, past) or b"") for key in KEYS[::5]),
+        lambda keyspace: b"".join(read_page(keyspace, b"k", b"l").fields),
+        lambda keyspace: b"".join(read_page(keyspace, b"k", b"l", past).fields),
+        lambda keyspace: b"".join(bytes(record) for _, record in scan(keyspace, b"k", b"l")),
+        lambda keyspace: b"".join(keyspace.history(2)),
+    ]
+
+
+def _answer(question, keyspace, reader):
+    try:
+        return question(keyspace)
+    except (lmdb.Error, ValueError, IndexError):
+        reader.renew()  # an error ends LMDB's transaction
+        return None
+
+
+def kind_of(page, offset):
+    """Of a bit in a page: what it belongs to."""
+    kind = KINDS.get(int.from_bytes(page[10:12], "little") & 0x0F, "unused page")
+    lower = int.from_bytes(page[12:14], "little")
+    is_node = kind in ("branch page", "leaf page")
+    return f"{kind}, its {'header' if offset < (lower if is_node else 16) else 'content'}"
+
+
+def structure(data):
+    """The offsets of all bytes by which LMDB finds entries: the heads of pages, and sizes and keys of entries."""
+    for page in range(2 * PAGE_BYTES, len(data), PAGE_BYTES):
+        if int.from_bytes(data[page + 10 : page + 12], "little") & 3:
+            lower = int.from_bytes(data[page + 12 : page + 14], "little")
+            yield from range(page, page + lower)
+            for at in range(page + 16, page + lower, 2):
+                node = page + int.from_bytes(data[at : at + 2], "little")
+                yield from range(node, node + 8 + int.from_bytes(data[node + 6 : node + 8], "little"))
+
+
+def search(folder, jobs):
+    """jobs: returns (offset, bit) of each flip, for the bytes of the database. Returns the outcomes by kind of page."""
+    revision = fill(folder)
+    path, outcomes = Path(folder) / DATABASE, Counter()
+    data = path.read_bytes()
+    jobs = list(jobs(data))
+    while jobs:
+        reading, writing = os.pipe()
+        child = os.fork()
+        if not child:
+            try:
+                _flip_all(path, data, revision, jobs, writing)
+            finally:
+                os._exit(0)
+        os.close(writing)
+        with open(reading) as told:
+            lines = told.read().splitlines()
+        os.waitpid(child, 0)
+        path.write_bytes(data)
+        found = lines + ["crash"] * (len(lines) < len(jobs))
+        for (offset, bit), outcome in zip(jobs, found):
+            page = offset // PAGE_BYTES * PAGE_BYTES
+            kind = kind_of(data[page : page + PAGE_BYTES], offset - page)
+            outcomes[kind, outcome.partition(":")[0]] += 1
+            if outcome.startswith("wrong"):
+                print(f"bit {bit} at {offset}, {kind}: {outcome}", flush=True)
+        del jobs[: len(found)]
+    return outcomes
+
+
+def _flip_all(path, data, revision, jobs, told):
+    env = open_environment(str(path), map_bytes=MAP_BYTES, sync=False, read_only=True)
+    reader = Reader(env, open_tables(env, create=False))
+    file = os.open(path, os.O_RDWR)
+    asked = questions(revision)
+    right = None
+    for offset, bit in [(0, None), *jobs]:
+        if right is not None:
+            os.pwrite(file, bytes((data[offset] ^ 1 << bit,)), offset)
+        reader.renew()
+        keyspace = Keyspace(reader, WriteBuffer(), revision=revision, compact_revision=0)
+        found = [_answer(question, keyspace, reader) for question in asked]
+        if right is None:
+            assert None not in found, found.index(None)
+            right = found
+            continue
+        os.pwrite(file, data[offset : offset + 1], offset)
+        wrong = [n for n, (one, other) in enumerate(zip(found, right)) if one is not None and one != other]
+        outcome = f"wrong: {wrong[:5]}" if wrong else "error" if None in found else "right"
+        os.write(told, outcome.encode() + b"\n")
+
+
+def main():
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.integration.crash.running_flips", description=__doc__
+    )
+    parser.add_argument("count", type=int, nargs="?", default=500, help="bits (default: 500)")
+    parser.add_argument("--structure", action="store_true", help="only where LMDB finds entries by it")
+    parser.add_argument("--seed", type=int, default=1)
+    options = parser.parse_args()
+    random = Random(options.seed)
+
+    def jobs(data):
+        places = list(structure(data)) if options.structure else range(2 * PAGE_BYTES, len(data))
+        return [(random.choice(places), random.randrange(8)) for _ in range(options.count)]
+
+    with tempfile.TemporaryDirectory(prefix="kvstore-flip-") as name:
+        outcomes = search(name, jobs)
+    for (kind, outcome), count in sorted(outcomes.items()):
+        print(f"{count:6} {outcome:6} {kind}")
+    return any(outcome == "wrong" for _, outcome in outcomes)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

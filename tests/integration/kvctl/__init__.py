@@ -1,0 +1,1 @@
+"""kvctl and the client library with real members."""

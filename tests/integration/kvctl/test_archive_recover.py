@@ -1,0 +1,434 @@
+"""kvctl archive recover, against real members and the archives that they write.
+
+The invariant: after a recovery, each selected key has its archived value and lease, unless the command lists it as
+left alone. No other key is written, no concurrent change is lost, a second run creates no revision, and the printed
+undo command restores the previous state. tests/compat/conformance/test_pages.py runs docs/recover-keys.md.
+"""
+
+import base64
+import contextlib
+import errno
+import json
+import os
+import random
+import signal
+import subprocess
+import sys
+from dataclasses import dataclass
+
+import pytest
+
+from kvstore import client as aio
+from kvstore.backup import guarded_writes, point_in_time, recover_keys
+from kvstore.cli import review
+from kvstore.client.sync import Client
+from kvstore.testing import running_member
+from kvstore.testing.member import free_port
+from tests.support.depth import scaled
+from tests.support.programs import clean_environment, run_kvctl
+from tests.support.waiting import wait_for
+
+MAX_REQUEST_BYTES = 100_000
+MAX_TXN_OPS = 50
+"""Both limits are below the defaults, so that the command has to find them."""
+LIMITS = (f"--max-request-bytes={MAX_REQUEST_BYTES}", f"--max-txn-ops={MAX_TXN_OPS}")
+SEEDS_PER_STORE = 12
+
+
+@dataclass
+class Store:
+    endpoint: str
+    url: str
+    client: Client
+
+    def kvctl(self, *words):
+        status, out, err = run_kvctl([f"--endpoints={self.endpoint}", *map(str, words)])
+        return status, out.decode(), err.decode()
+
+    def recover(self, key, revision, *flags):
+        return self.kvctl("archive", "recover", self.url, key, "--revision", revision, *flags)
+
+    def revision(self):
+        return self.client.get("any").revision
+
+    def archived(self):
+        """Waits until the archive has the current revision, and returns that revision."""
+        revision = self.revision()
+        wait_for(lambda: "no archived key" in self.recover("none", revision, "--dry-run")[2], "the archive")
+        return revision
+
+    def state(self, prefix):
+        return {kv.key: (kv.value, kv.lease) for kv in self.client.get(prefix, prefix=True).kvs}
+
+    def fill(self, prefix, count):
+        for start in range(0, count, MAX_TXN_OPS):
+            numbers = range(start, min(count, start + MAX_TXN_OPS))
+            self.client.txn(success=[aio.Op.put(f"{prefix}{number:03}", "v") for number in numbers])
+
+
+@contextlib.contextmanager
+def running_store(folder, *flags):
+    url = f"file://{folder}/archive"
+    with running_member("--archive-url", url, *flags) as member, member.client() as client:
+        store = Store(member.endpoint, url, client)
+        wait_for(lambda: store.kvctl("archive", "verify", url)[0] == 0, "the first base snapshot")
+        yield store
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    with running_store(tmp_path_factory.mktemp("recover"), *LIMITS, "--bcrypt-cost=4") as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def original(store):
+    """A revision at which lost/ has 300 keys and few/ has three."""
+    store.fill("lost/", 300)
+    store.fill("few/", 3)
+    return store.archived()
+
+
+@pytest.fixture
+def lost(store, original):
+    """The same revision, after those keys have been deleted."""
+    store.client.delete("lost/", prefix=True)
+    store.client.delete("few/", prefix=True)
+    return original
+
+
+@pytest.fixture
+def on_prompt(monkeypatch):
+    """Simulates a terminal: runs an action while the command waits for confirmation, and then answers."""
+
+    def install(action, answer=True):
+        monkeypatch.setattr(review, "require_terminal", lambda: None)
+        monkeypatch.setattr(review.click, "confirm", lambda *_, **__: (action(), answer)[1])
+
+    return install
+
+
+@pytest.fixture
+def no_replay(monkeypatch):
+    monkeypatch.setattr(point_in_time, "replayed", lambda *_: pytest.fail("the archive was replayed"))
+
+
+def undo_arguments(printed):
+    """Returns the arguments of the printed undo command, as a shell parses them."""
+    command = printed.partition("To undo the recovery: kvctl ")[2].splitlines()[0]
+    parsed = subprocess.run(["bash", "-c", f"printf '%s\\0' {command}"], capture_output=True, check=True)
+    return [os.fsdecode(word) for word in parsed.stdout.split(b"\0")[:-1]]
+
+
+def mutate(client, generator, keys, leases):
+    for key in generator.sample(keys, generator.randrange(len(keys) // 2, len(keys))):
+        if generator.random() < 0.3:
+            client.delete(key)
+        else:
+            value = generator.choice([b"", b"a", b"a", b"\xff\0\n", generator.randbytes(1) * 40_000])
+            client.put(key, value, lease=generator.choice([0, 0, *leases]))
+
+
+def expected_state(archived, live, expired, flags):
+    """The table in docs/recover-keys.md, for the selected keys."""
+    state = {
+        key: pair for key, pair in live.items() if key in archived or pair[1] or "--delete-extra" not in flags
+    }
+    for key, (value, lease) in archived.items():
+        if lease != expired:
+            state[key] = (value, lease)
+        elif "--make-permanent" in flags and not live.get(key, (b"", 0))[1]:
+            state[key] = (value, 0)
+    return state
+
+
+@pytest.fixture
+def new_store(tmp_path):
+    """A store with an empty archive, which keeps the replays short however many seeds run."""
+    with running_store(tmp_path, *LIMITS) as running:
+        yield running
+
+
+@pytest.mark.parametrize("first_seed", range(0, scaled(SEEDS_PER_STORE), SEEDS_PER_STORE))
+def test_generated_recoveries(new_store, first_seed, monkeypatch):
+    monkeypatch.setattr(recover_keys, "PAGE_KEYS", 3)
+    store, client, cases = new_store, new_store.client, []
+    for seed in range(first_seed, first_seed + SEEDS_PER_STORE):
+        generator, root = random.Random(seed), b"generated/%d/" % seed
+        prefix = root + generator.choice([b"p", b"it's ", b"\xff", "é".encode()])
+        parts = [b"", b"\0", b"a", b"\xff", b"k" * 600, b"k" * 2000]
+        keys = sorted({prefix + b"".join(generator.choices(parts, k=3)) for _ in range(25)})
+        keys += [root, root + b"a", root[:-1] + b"0"]  # neighbors that are not selected
+        surviving, expired, new = (client.lease_grant(600).id for _ in range(3))
+        mutate(client, generator, keys, [surviving, expired])
+        client.put(prefix + b"permanent", "1")
+        revision, archived = store.revision(), store.state(prefix)
+        client.lease_revoke(expired)
+        mutate(client, generator, keys, [surviving, new])
+        client.delete(prefix + b"permanent")
+        flags = [flag for bit, flag in ((1, "--delete-extra"), (2, "--make-permanent")) if seed & bit]
+        cases.append((seed, prefix, revision, archived, expired, flags))
+    client.compact(store.archived())
+
+    for seed, prefix, revision, archived, expired, flags in cases:
+        scope = b"generated/%d" % seed
+        before, live, start = store.state(scope), store.state(prefix), store.revision()
+        wanted = expected_state(archived, live, expired, flags)
+        command = (os.fsdecode(prefix), revision, "--prefix", "-w", "json", *flags)
+        dry_status, dry_out, _ = store.recover(*command, "--dry-run", "--yes")
+        assert (dry_status, store.revision()) == (0, start), seed
+
+        status, out, err = store.recover(*command, "--yes")
+        assert status == 0, (seed, err)
+        outside = {key: pair for key, pair in before.items() if key not in live}
+        assert store.state(scope) == outside | wanted, seed
+        plan, result = map(json.loads, out.splitlines())
+        assert plan == json.loads(dry_out), seed
+        differing = sorted(key for key in {*live, *wanted} if live.get(key) != wanted.get(key))
+        assert [base64.b64decode(change["key"]) for change in plan["changes"]] == differing, seed
+        assert {base64.b64decode(key) for key in plan["kept"]} == wanted.keys() - archived.keys(), seed
+        missed = {key for key, (value, _) in archived.items() if wanted.get(key, [None])[0] != value}
+        assert {base64.b64decode(key) for key in plan["expired"]} == missed, seed
+        rewritten = {kv.key for kv in client.get(scope, prefix=True).kvs if kv.mod_revision > start}
+        assert rewritten == wanted.keys() & differing, seed
+        end = store.revision()
+        assert (result["written"], result["revisions"]) == (len(differing), [*range(start + 1, end + 1)]), (
+            seed
+        )
+
+        assert (store.recover(*command, "--yes")[0], store.revision()) == (0, end), seed
+        assert store.kvctl(*undo_arguments(err), "--yes")[0] == 0, seed
+        assert store.state(scope) == before, seed
+
+
+def test_single_key_does_not_select_longer_keys(store):
+    store.client.put("one", "1")
+    store.client.put("one/more", "2")
+    revision = store.archived()
+    store.client.delete("one", prefix=True)
+    store.client.put("one/new", "3")
+    assert store.recover("one", revision, "--yes", "--delete-extra")[:2] == (0, "+ one  1\n")
+    assert store.state("one") == {b"one": (b"1", 0), b"one/new": (b"3", 0)}
+
+
+def test_undo_command_spares_writes_between_the_transactions(store, monkeypatch):
+    store.fill("between/", 3 * MAX_TXN_OPS)
+    revision = store.archived()
+    store.client.delete("between/", prefix=True)
+    commit, others = guarded_writes._commit, {}
+
+    async def interleaved(*arguments):
+        key = b"between/other%d" % len(others)
+        others[key] = (b"1", 0)
+        await arguments[0].put(key, "1")
+        return await commit(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(guarded_writes, "_commit", interleaved)
+        status, _, err = store.recover("between/", revision, "--prefix", "--yes")
+    assert status == 0, err
+    assert store.kvctl(*undo_arguments(err), "--yes")[0] == 0
+    assert store.state("between/") == others
+
+
+def test_concurrent_changes_are_not_overwritten(store, lost, on_prompt):
+    store.client.put("lost/007", "wrong")
+    store.client.put("lost/extra", "wrong")
+    theirs = {b"lost/007": (b"theirs", 0), b"lost/200": (b"theirs", 0), b"lost/extra": (b"theirs", 0)}
+    on_prompt(lambda: [store.client.put(key, "theirs") for key in theirs])
+    status, _, err = store.recover("lost/", lost, "--prefix", "--delete-extra")
+    assert status == 1
+    assert "Skipped 3 keys because of a concurrent change:\n  lost/007\n  lost/extra\n  lost/200\n" in err
+    assert "Wrote 298 of 301 keys" in err
+    assert store.state("lost/") == {b"lost/%03d" % number: (b"v", 0) for number in range(300)} | theirs
+
+
+def test_leases_that_expire_never_leave_permanent_keys(store, on_prompt):
+    lease = store.client.lease_grant(600).id
+    store.client.put("leased/lock", "holder", lease=lease)
+    store.client.put("leased/plain", "1")
+    revision = store.archived()
+    store.client.delete("leased/", prefix=True)
+    on_prompt(lambda: store.client.lease_revoke(lease))
+    status, out, err = store.recover("leased/", revision, "--prefix")
+    assert (status, out) == (1, f"+ leased/lock  holder  (lease {lease:x})\n+ leased/plain  1\n")
+    assert "Skipped 1 key because the lease has just expired:\n  leased/lock\n" in err
+    status, _, err = store.recover("leased/lock", revision, "--yes")
+    assert status == 1
+    assert "--make-permanent" in err
+    assert store.state("leased/") == {b"leased/plain": (b"1", 0)}
+
+
+def test_key_that_is_too_large_to_guard_is_reported(store):
+    store.client.put(b"large/" + b"k" * (MAX_REQUEST_BYTES * 2 // 3), "1")
+    store.client.put("large/value", b"v" * (MAX_REQUEST_BYTES - 200))
+    revision = store.archived()
+    store.client.delete("large/", prefix=True)
+    status, out, err = store.recover("large/", revision, "--prefix", "--yes")
+    assert status == 1
+    assert "Skipped 1 key because a guarded write would exceed --max-request-bytes" in err
+    assert list(store.state("large/")) == [b"large/value"]
+    assert f"({MAX_REQUEST_BYTES - 200} bytes, SHA-256 " in out
+    assert len(out + err) < 5000
+
+
+@pytest.mark.parametrize("fault", ["SIGINT", "SIGTERM", "lost response"])
+def test_second_run_finishes_an_interrupted_recovery(store, lost, monkeypatch, fault):
+    txn, commits = aio.Client.txn, []
+
+    async def failing(client, *arguments, **keywords):
+        result = await txn(client, *arguments, **keywords)
+        commits.extend([result] * result.succeeded)
+        if len(commits) == 2:
+            if fault == "lost response":
+                raise aio.OutcomeUnknown("connection lost")
+            signal.raise_signal(signal.Signals[fault])
+        return result
+
+    with monkeypatch.context() as patch:
+        patch.setattr(aio.Client, "txn", failing)
+        status, out, err = store.recover("lost/", lost, "--prefix", "--yes", "-w", "json")
+    result, present = json.loads(out.splitlines()[1]), len(store.state("lost/"))
+    assert status == {"SIGINT": 130, "SIGTERM": 143, "lost response": 1}[fault]
+    assert 0 < result["written"] + result["unknown"] == present < 300
+    assert bool(result["unknown"]) == ("may have been committed" in err) == (fault == "lost response")
+    status, _, err = store.recover("lost/", lost, "--prefix", "--yes")
+    assert (status, len(store.state("lost/"))) == (0, 300)
+    assert f"Wrote {300 - present} of {300 - present} keys" in err
+
+
+def test_quotas(store, lost):
+    try:
+        store.kvctl("quota", "set", "lost/", "--keys", 100)
+        status, _, err = store.recover("lost/", lost, "--prefix", "--yes")
+        assert status == 1
+        assert f"Wrote {len(store.state('lost/'))} of 300 keys" in err
+        assert "kvctl quota set" in err
+
+        # The extra keys sort last and fill the quota, so they have to be deleted first.
+        store.client.delete("lost/", prefix=True)
+        store.kvctl("quota", "set", "lost/", "--keys", 300)
+        store.fill("lost/extra", 300)
+        status, _, err = store.recover("lost/", lost, "--prefix", "--yes", "--delete-extra")
+        assert status == 0, err
+    finally:
+        store.kvctl("quota", "remove", "lost/")
+    assert list(store.state("lost/")) == [b"lost/%03d" % number for number in range(300)]
+
+
+def test_rate_quota_only_slows_the_recovery(store, lost):
+    assert store.kvctl("quota", "set", "few/", "--qps", 2)[0] == 0
+    status, _, err = store.recover("few/", lost, "--prefix", "--yes")
+    store.kvctl("quota", "remove", "few/")
+    assert (status, len(store.state("few/"))) == (0, 3), err
+
+
+def test_full_database(tmp_path):
+    with running_store(tmp_path, "--quota-backend-bytes=1000000") as store:
+        store.client.put("key", "1")
+        revision = store.archived()
+        store.client.delete("key")
+        with pytest.raises(aio.NoSpace):
+            for _ in range(100):
+                store.client.put("filler", b"x" * 100_000)
+        status, _, err = store.recover("key", revision, "--yes")
+        assert status == 1
+        assert "Wrote 0 of 1 key." in err
+        assert "database space exceeded: free space first" in err
+
+
+def test_user_with_permissions_on_one_prefix(store, request):
+    lease = store.client.lease_grant(600).id
+    store.client.put("team/key", "1", lease=lease)
+    store.client.put("readable/key", "1")
+    revision = store.archived()
+    store.client.delete("team/key")
+    for command in (
+        *("user add root:secret", "user grant-role root root", "user add ada:secret", "role add team"),
+        "role grant-permission team readwrite team/ --prefix",
+        "role grant-permission team read readable/ --prefix",
+        *("user grant-role ada team", "auth enable"),
+    ):
+        assert store.kvctl(*command.split())[0] == 0
+    request.addfinalizer(lambda: store.kvctl("auth", "disable", "--user=root:secret"))
+    user = "--user=ada:secret"
+
+    status, _, err = store.recover("team/", revision, "--prefix", "--yes", user)
+    assert status == 0, err
+    assert store.kvctl("del", "team/key", user)[1] == "1\n"
+    deleted = json.loads(store.kvctl("get", "team/key", "-w", "json", user)[1])["header"]["revision"]
+    assert store.kvctl("undo", "--revision", deleted, "--prefix", "team/", "--yes", user)[0] == 0
+    assert store.recover("readable/", revision, "--prefix", "--dry-run", user)[0] == 0
+    request.getfixturevalue("no_replay")
+    for key, flag, needed in (("readable/", "--yes", "read and write"), ("other/", "--dry-run", "read")):
+        status, out, err = store.recover(key, revision, "--prefix", flag, user)
+        assert (status, out) == (1, "")
+        assert f"needs {needed} permission on the prefix {key}" in err
+
+
+def test_failures_before_the_replay(store, no_replay):
+    status, _, err = store.recover("key", 1)
+    assert (status, "pass --yes" in err) == (1, True)
+    assert store.recover("", 1, "--yes")[0] == 128
+    assert store.recover("key", 1, "--yes", "-w", "table")[0] == 4
+    assert "does not exist" in store.recover("key", 1, "--yes", "--temp-dir", "/no/such/directory")[2]
+    absent = Store(f"127.0.0.1:{free_port()}", store.url, None)
+    status, _, err = absent.recover("key", 1, "--yes", "--command-timeout=100ms")
+    assert (status, "cannot reach" in err) == (1, True)
+
+
+def test_no_match_is_an_error(store, lost):
+    for key, flags, hint in (("few/", (), "pass --prefix"), ("typo/", ("--prefix",), "an earlier state")):
+        status, out, err = store.recover(key, lost, "--yes", *flags)
+        assert (status, out) == (1, "")
+        assert hint in err
+    status, _, err = store.recover("few/", lost + 1_000_000, "--prefix", "--yes")
+    assert (status, err.startswith("Error: ")) == (1, True)
+
+
+def test_empty_prefix_selects_all_keys(store, lost):
+    revision = store.revision()
+    status, out, _ = store.recover("", lost, "--prefix", "--dry-run")
+    assert status == 0
+    assert {"+ few/000  v", "+ lost/299  v"} <= set(out.splitlines())
+    assert store.revision() == revision
+
+
+def test_declining_writes_nothing_and_leaves_no_temporary_files(store, lost, on_prompt, tmp_path):
+    during_prompt = []
+    on_prompt(lambda: during_prompt.append(os.listdir(tmp_path)), answer=False)
+    status, _, err = store.recover("few/", lost, "--prefix", "--temp-dir", tmp_path)
+    assert (status, during_prompt, store.state("few/")) == (1, [[]], {})
+    assert "canceled" in err
+
+
+def test_sigterm_removes_the_temporary_copy(store, lost, monkeypatch, tmp_path):
+    def terminated(*_, **__):
+        assert os.listdir(tmp_path)
+        signal.raise_signal(signal.SIGTERM)
+
+    monkeypatch.setattr(recover_keys, "archived_pairs", terminated)
+    assert store.recover("few/", lost, "--prefix", "--yes", "--temp-dir", tmp_path)[0] == 130
+    assert os.listdir(tmp_path) == []
+
+
+def test_full_temporary_directory(store, lost, monkeypatch):
+    def full(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(point_in_time, "replayed", full)
+    status, _, err = store.recover("few/", lost, "--prefix", "--yes")
+    assert (status, "choose another directory with --temp-dir" in err) == (1, True)
+
+
+def test_closed_pipe_writes_nothing(store, lost):
+    reader, writer = os.pipe()
+    os.close(reader)
+    command = [sys.executable, "-m", "kvstore.cli", f"--endpoints={store.endpoint}", "archive", "recover"]
+    command += [store.url, "few/", "--prefix", f"--revision={lost}", "--yes"]
+    with open(writer, "wb") as closed:
+        done = subprocess.run(
+            command, stdout=closed, stderr=subprocess.PIPE, text=True, env=clean_environment(), check=False
+        )
+    assert (done.returncode, store.state("few/")) == (1, {})
+    assert done.stderr.splitlines()[-1].startswith("Nothing was written")

@@ -1,0 +1,52 @@
+"""Members that find one another at a discovery service: keys in kvstore (etcd's v3 protocol), or etcd's v2 API."""
+
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from tests.support.http import ask
+from tests.support.members import new_member, running_cluster
+from tests.support.waiting import wait_for
+
+
+@contextmanager
+def key_service():
+    with running_cluster() as service:
+        service.members[0].calls.put(b"/_etcd/registry/blue/_config/size", b"3")
+        yield [f"--discovery-endpoints=http://{service.endpoints[0]}", "--discovery-token=blue"]
+
+
+@contextmanager
+def http_service():
+    with running_cluster("etcd", flags=["--enable-v2"]) as service:
+        token = f"http://{service.endpoints[0]}/v2/keys/discovery/blue"
+        assert ask(f"{token}/_config/size", b"value=3", method="PUT")[0] == 201
+        yield [f"--discovery={token}"]
+
+
+@pytest.mark.parametrize("service", [key_service, http_service])
+def test_discovery_forms_a_cluster_and_refuses_further_members(tmp_path, service):
+    with ExitStack() as stack:
+        with service() as flags:
+            members = [new_member(f"m{at}", tmp_path, flags, peers="") for at in range(4)]
+            for member in members:
+                stack.callback(member.end)
+            for member in members[:3]:
+                member.start()
+            wait_for(lambda: all(each.status() and each.status().leader for each in members[:3]), "a leader")
+            assert {each.name for each in members[0].calls.members()} == {"m0", "m1", "m2"}
+            members[3].start()
+            assert members[3].wait_exit() == 1
+            assert "discovery: cluster is full" in members[3].log_path.read_text()
+        members[1].kill()
+        members[1].start()  # knows its cluster: it starts without the service
+        wait_for(members[1].status, "it serves again")
+
+
+def test_discovery_token_without_a_size_is_reported(tmp_path):
+    with running_cluster() as service:
+        flags = [f"--discovery-endpoints={service.endpoints[0]}", "--discovery-token=red"]
+        member = new_member("m1", tmp_path, flags, peers="")
+        member.start()
+        assert member.wait_exit() == 1
+        assert "put /_etcd/registry/red/_config/size NUMBER_OF_MEMBERS" in member.log_path.read_text()

@@ -1,0 +1,144 @@
+"""Every kvctl command runs against an empty store, no match, an unreachable store, a restricted user and a closed pipe.
+
+Invariant: no command prints a traceback, and one that fails says why, unless its reader has gone away.
+"""
+
+import itertools
+import os
+import re
+import shlex
+import signal
+import subprocess
+from contextlib import contextmanager
+
+import pytest
+
+from tests.support.depth import some
+from tests.support.fixtures.cli_examples import EXAMPLES, GO_ON
+from tests.support.fixtures.cli_options import VERBS
+from tests.support.members import running_cluster
+from tests.support.programs import KVCTL, clean_environment, run_kvctl
+
+RUNS_FOR_S = 2.5
+"""A command that is still running after this time is interrupted."""
+NOWHERE = "127.0.0.1:1"
+COMMANDS = {
+    **EXAMPLES,
+    **{name: shlex.split(f"{name} {flags}") for name, flags in GO_ON.items()},
+    **{
+        name: shlex.split(f"{name} {flags}")
+        for name, flags in {
+            "snapshot restore": "--archive file://{dir}/archive",
+            "snapshot status": "template",
+            "archive list": "file://{dir}/archive",
+            "archive verify": "file://{dir}/archive --restore",
+            "archive recover": "file://{dir}/archive app/ --prefix --yes",
+            "migrate": f"--from {NOWHERE}",
+            "make-mirror": NOWHERE,
+            "announce docker": "--engine unix://{dir}/none.sock",
+            "announce folder": "{dir}/archive",
+            "undo": "--revision 2 --yes",
+            "diff": "--revision 1",
+            "route xds-bootstrap": f"grpc --server {NOWHERE}",
+            "completion": "bash",
+            "version": "",
+            "options": "",
+            "help": "",
+        }.items()
+    },
+}
+SITUATIONS = ("empty store", "no match", "unreachable store", "restricted user", "closed pipe")
+
+
+def test_no_command_is_left_out():
+    assert set(COMMANDS) == {name for name, _ in VERBS}
+
+
+@contextmanager
+def store(situation):
+    """Yields the flags that put a command into a situation."""
+    if situation == "unreachable store":
+        yield [f"--endpoints={NOWHERE}", "--command-timeout=200ms"]
+        return
+    with running_cluster(flags=("--bcrypt-cost", "4")) as cluster:
+        flags = [f"--endpoints={cluster.endpoints[0]}"]
+        setup = {
+            "no match": ["put other 1", "del other", "put other/key 2", "compaction 3"],
+            "closed pipe": [
+                "put greeting hello",
+                "put app/db 1",
+                "put app/db 2",
+                "user add alice:p",
+                "role add reader",
+            ],
+            "restricted user": [
+                *(
+                    "put own/key 1",
+                    "put app/db 1",
+                    "user add root:p",
+                    "user grant-role root root",
+                    "user add bob:p",
+                ),
+                *(
+                    "role add own",
+                    "role grant-permission own readwrite own/ --prefix",
+                    "user grant-role bob own",
+                ),
+                "auth enable",
+            ],
+        }
+        for words in setup.get(situation, ()):
+            assert run_kvctl([*flags, *words.split()])[0] == 0
+        yield [*flags, "--user=bob:p"] if situation == "restricted user" else flags
+
+
+def problem_of(name, flags, situation, directory):
+    """Runs a command, and returns what is wrong with the way it ended, or None."""
+    words = [word.replace("{dir}", str(directory)) for word in COMMANDS[name]]
+    reader, writer = os.pipe()
+    os.close(reader)
+    with subprocess.Popen(
+        [*KVCTL, *flags, *words],
+        stdin=subprocess.PIPE,
+        stdout=writer if situation == "closed pipe" else subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        cwd=directory,
+        env=clean_environment(),
+    ) as process:
+        os.close(writer)
+        try:
+            out, err = process.communicate(b"\n\n\n" if name == "txn" else b"p\np\n", timeout=RUNS_FOR_S)
+            is_silent = process.returncode and not (err or out) and situation != "closed pipe"
+        except subprocess.TimeoutExpired:
+            process.send_signal(signal.SIGINT)
+            try:
+                err, is_silent = process.communicate(timeout=30)[1], False
+            finally:
+                process.kill()
+    text = err.decode(errors="replace")
+    if is_silent or re.search(
+        r"Traceback|Exception ignored|never retrieved|was destroyed|--help' for usage", text
+    ):
+        return f"{name}: status {process.returncode}: {text[-600:]}"
+    return None
+
+
+def check(situation, names, directory):
+    (directory / "template").touch()
+    (directory / "archive").mkdir()
+    with store(situation) as flags:
+        problems = [problem for name in names if (problem := problem_of(name, flags, situation, directory))]
+    assert not problems, "\n".join(problems)
+
+
+@pytest.mark.parametrize("situation", SITUATIONS)
+def test_some_commands(situation, tmp_path):
+    offset = SITUATIONS.index(situation)
+    check(situation, some([*itertools.islice(COMMANDS, offset, None)], 4), tmp_path)
+
+
+@pytest.mark.deep
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("situation", SITUATIONS)
+def test_every_command(situation, tmp_path):
+    check(situation, COMMANDS, tmp_path)

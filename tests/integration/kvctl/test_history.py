@@ -1,0 +1,368 @@
+"""kvctl log, history, diff and undo, compared with a model of generated histories.
+
+The invariants:
+- `log` lists exactly the logged changes that match its filters, and says when it omits older ones.
+- A change is attributed to its own author or to `unknown`, never to another client.
+- `diff` shows exactly the keys whose value or lease differs. A printed time selects the change that it belongs to.
+- `undo` restores the values and leases of the keys that the named revisions changed, and writes no other key.
+- A restricted user gets the same results for the readable keys, and learns nothing about other keys or their authors.
+"""
+
+import base64
+import contextlib
+import json
+import random
+import shlex
+import subprocess
+import sys
+import time
+import urllib.request
+from typing import NamedTuple
+
+import pytest
+
+from kvstore import client as aio
+from kvstore.cli.times import format_time
+from kvstore.client.sync import Client
+from kvstore.member.replication.proposals import TIME_STEP_S
+from tests.support.certificates import Authority, trusting
+from tests.support.depth import scaled
+from tests.support.members import Member, running_cluster
+from tests.support.programs import clean_environment, run_kvctl
+from tests.support.waiting import wait_for
+
+WRITES = {"root": ("",), "ann": ("a/", "c/"), "bob": ("b/",)}
+READS = {**WRITES, "ann": ("a/", "c/", "r/")}
+KEYS = [f"{prefix}{name}" for prefix in ("a/", "b/", "c/", "r/") for name in ("1", "2", "noisy")]
+EXCLUDED = ("a/noisy", "b/noisy")
+
+
+class Change(NamedTuple):
+    revision: int
+    key: str
+    user: str
+    is_logged: bool
+
+
+class World:
+    """A member with three users, and a model with the state (value and lease by key) at each revision."""
+
+    def __init__(self, member, stack):
+        self.member, self.is_logging = member, True
+        self.states, self.changes, self.compacted = {1: {}}, [], 1
+        with Client(member.endpoint) as client:
+            for user in WRITES:
+                client.user_add(user, "secret")
+                client.role_add(user)
+                client.user_grant_role(user, user)
+                for prefix in filter(None, READS[user]):
+                    kind = "readwrite" if prefix in WRITES[user] else "read"
+                    client.role_grant_permission(user, kind, prefix, prefix=True)
+            client.auth_enable()
+        self.clients = {
+            user: stack.enter_context(Client(member.endpoint, user=user, password="secret"))
+            for user in WRITES
+        }
+        self.root = self.clients["root"]
+        self.leases = {prefix: self.root.lease_grant(600).id for prefix in ("a/", "b/", "c/", "r/")}
+
+    @property
+    def revision(self):
+        return max(self.states)
+
+    def kvctl(self, user, *words):
+        status, out, err = run_kvctl(
+            [f"--endpoints={self.member.endpoint}", f"--user={user}:secret", *map(str, words)]
+        )
+        hidden = [key for key in KEYS if not key.startswith(READS[user])]
+        assert not any(key.encode() in out + err for key in hidden)
+        assert user != "ann" or b"bob" not in out + err
+        return status, out.decode(), err.decode()
+
+    def json(self, user, *words):
+        status, out, err = self.kvctl(user, *words, "-w", "json")
+        assert status == 0, err
+        return json.loads(out)
+
+    def state(self):
+        return {kv.key.decode(): (kv.value, kv.lease) for kv in self.root.get("", prefix=True).kvs}
+
+    def record(self, user, revision, keys):
+        self.states[revision] = self.state()
+        self.changes += [Change(revision, key, user, self.is_logging and key not in EXCLUDED) for key in keys]
+
+    def write(self, generator, count):
+        for _ in range(count):
+            user = generator.choice(list(WRITES))
+            keys = generator.sample(
+                [key for key in KEYS if key.startswith(WRITES[user])], generator.randint(1, 3)
+            )
+            operations = [
+                aio.Op.delete(key)
+                if key in self.states[self.revision] and generator.random() < 0.4
+                else aio.Op.put(
+                    key, generator.choice("xyz"), lease=generator.choice([0, self.leases[key[:2]]])
+                )
+                for key in keys
+            ]
+            self.record(user, self.clients[user].txn(success=operations).revision, keys)
+
+    def restart(self, *, is_logging):
+        self.member.stop()
+        self.member.set_flag("change-log-size", str(is_logging << 28))
+        self.member.serve()
+        self.is_logging = is_logging
+        if not is_logging:  # a size of 0 also discards the existing entries
+            self.changes = [each._replace(is_logged=False) for each in self.changes]
+
+    def compact(self):
+        self.compacted = self.revision
+        self.root.compact(self.compacted, physical=True)
+
+    def next_time(self):
+        """Waits until a new change gets a later time than all previous ones."""
+        later = time.time() + 2 * TIME_STEP_S
+        wait_for(lambda: time.time() > later, "the clock")
+
+
+@contextlib.contextmanager
+def running_world():
+    flags = ("--bcrypt-cost=4", "--change-log-size", "1000000", f"--change-log-exclude={','.join(EXCLUDED)}")
+    with running_cluster(flags=flags) as cluster, contextlib.ExitStack() as stack:
+        yield World(cluster.members[0], stack)
+
+
+@pytest.fixture(scope="module", params=range(scaled(1)))
+def world(request):
+    """A history with a period without a change log, a compaction, and changes both on disk and in memory."""
+    generator = random.Random(request.param)
+    with running_world() as made:
+        made.write(generator, 6)
+        made.restart(is_logging=False)
+        made.write(generator, 6)
+        made.restart(is_logging=True)
+        made.write(generator, 20)
+        made.compact()
+        made.write(generator, 25)
+        made.generator = generator
+        yield made
+
+
+def decoded(text):
+    return base64.b64decode(text).decode()
+
+
+def summary(change):
+    return change["revision"], decoded(change["key"]), change.get("user", "")
+
+
+def differences(world, user, first, last, prefix=""):
+    old, new = world.states[first], world.states[last]
+    keys = [key for key in sorted(KEYS) if key.startswith(READS[user]) and key.startswith(prefix)]
+    return [(key, old.get(key), new.get(key)) for key in keys if old.get(key) != new.get(key)]
+
+
+def printed_differences(records):
+    def pair(record, name):
+        return record[name] and (base64.b64decode(record[name]), record.get(f"{name}_lease", 0))
+
+    return [(decoded(each["key"]), pair(each, "before"), pair(each, "after")) for each in records]
+
+
+def test_log_lists_the_matching_changes(world):
+    generator = world.generator
+    for _ in range(40):
+        user = generator.choice(list(READS))
+        prefix, by = generator.choice(["", *READS[user], READS[user][0][:1]]), generator.choice(["", *WRITES])
+        start, limit = generator.randint(1, world.revision), generator.choice([0, 1, 7])
+        expected = [
+            each[:3]
+            for each in world.changes
+            if each.is_logged and each.revision >= start and by in ("", each.user)
+            if each.key.startswith(READS[user]) and each.key.startswith(prefix)
+        ]
+        words = ("log", "--prefix", prefix, "--user", by, "--revision", start, "--limit", limit, "-w", "json")
+        status, out, err = world.kvctl(user, *words)
+        assert status == 0, err
+        assert list(map(summary, json.loads(out).get("changes", []))) == expected[-limit:], words
+        assert ("Only the newest" in err, "No changes" in err) == (0 < limit < len(expected), not expected)
+
+
+def test_history_names_the_right_author_or_none(world):
+    for key in KEYS:
+        user = "bob" if key.startswith("b/") else "ann"
+        found = [summary(each["change"]) for each in world.json(user, "history", key).get("versions", [])]
+        changes = [each for each in world.changes if each.key == key]
+        known = [(each.revision, key, each.user * each.is_logged) for each in changes]
+        required = {each.revision for each in changes if each.is_logged or each.revision > world.compacted}
+        listed = {revision for revision, *_ in found}
+        assert found == [each for each in known if each[0] in listed | required]
+
+
+def test_diff_shows_the_differences(world):
+    for _ in range(20):
+        user = world.generator.choice(list(READS))
+        first, last = sorted(world.generator.choices(range(world.compacted, world.revision + 1), k=2))
+        records = world.json(user, "diff", "--revision", first, "--revision", last)
+        assert printed_differences(records) == differences(world, user, first, last)
+
+
+def test_printed_times_select_their_changes(world):
+    rows = [
+        line.split() for line in world.kvctl("root", "log", "--revision", world.compacted)[1].splitlines()[1:]
+    ]
+    for printed in world.generator.sample([row[1] for row in rows], 6):
+        same = [row for row in rows if row[1] == printed]
+        words = ("log", "--revision", world.compacted, "--since", printed, "--until", printed)
+        assert [line.split() for line in world.kvctl("root", *words)[1].splitlines()[1:]] == same
+        records = world.json("ann", "diff", "--at", printed, "--prefix", "c/")
+        assert printed_differences(records) == differences(
+            world, "ann", int(same[-1][0]), world.revision, "c/"
+        )
+
+
+def test_undo_writes_only_the_keys_of_the_named_revisions(world):
+    generator = world.generator
+    for _ in range(25):
+        world.write(generator, 2)
+        user, end = generator.choice(list(READS)), world.revision
+        named = generator.sample(range(end - 5, end + 1), generator.randint(1, 3))
+        first = {each.key: each.revision for each in reversed(world.changes) if each.revision in named}
+        now, readable = world.states[end], [key for key in first if key.startswith(READS[user])]
+        old = {key: world.states[first[key] - 1].get(key) for key in readable}
+        wanted = {key: pair for key, pair in old.items() if pair != now.get(key)}
+        denied = {key for key in wanted if not key.startswith(WRITES[user])}
+        conflicts = {
+            each.key
+            for each in world.changes
+            if each.key in wanted.keys() - denied
+            and each.revision > first[each.key]
+            and each.revision not in named
+        }
+        words = ["--revision", ",".join(map(str, named))]
+        status, _, err = world.kvctl(user, "undo", *words, "--yes")
+        if conflicts:
+            assert (status, world.state()) == (1, now)
+            overwrite, skip = err.partition("To undo that, too: ")[2].split("; to keep later changes: ")
+            words = shlex.split(generator.choice([overwrite, skip]))
+            status, _, err = world.kvctl(user, "undo", *words, "--yes")
+        written = wanted.keys() - denied - (conflicts if "--skip-changed" in words else set())
+        expected = now | {key: wanted[key] for key in written}
+        assert world.state() == {key: pair for key, pair in expected.items() if pair}, err
+        assert status == (not readable or bool(denied and not written)), err
+        assert all(f"  {key}\n" in err for key in denied)
+        world.kvctl(user, "undo", *words, "--yes")
+        assert world.root.get("any").revision == end + bool(written), "a second run writes nothing"
+        if written:
+            world.record(user, end + 1, sorted(written))
+
+
+@pytest.fixture(scope="module")
+def plain():
+    with running_world() as made:
+        yield made
+
+
+def test_unreadable_prefix_is_explained(plain):
+    for words in (("log",), ("diff", "--revision", 1), ("undo", "--revision", 2)):
+        status, out, err = plain.kvctl("ann", *words, "--prefix", "b/")
+        assert (status, out) == (1, "")
+        assert "cannot read the prefix b/" in err
+    status, _, err = plain.kvctl("ann", "history", "b/secret")
+    assert (status, "permission denied" in err) == (1, True)
+
+
+def test_lease_that_is_shared_with_another_user_does_not_block_undo(plain):
+    lease = plain.root.lease_grant(600).id
+    plain.root.txn(success=[aio.Op.put(key, "x", lease=lease) for key in ("a/1", "b/1")])
+    plain.root.put("a/2", "x")
+    revision = plain.clients["ann"].delete("a/", prefix=True).revision
+    status, out, err = plain.kvctl("ann", "undo", "--revision", revision, "--yes")
+    assert (status, out) == (0, "+ a/2  x\n")
+    assert "not attach to the previous lease:\n  a/1\n" in err
+
+
+def test_filters_accept_what_people_type(plain):
+    name = "system:node\x1b[2K"
+    plain.root.user_add(name, "secret")
+    plain.root.user_grant_role(name, "root")
+    with Client(plain.member.endpoint, user=name, password="secret") as client:
+        client.put("typed", "x")
+    quoted = '"system:node\\x1b[2K"'
+    matching = [("--user", word) for word in (name, quoted, "127.0.0.1", f"{quoted} 127.0.0.1")]
+    matching += [
+        ("--address", word) for word in ("127.0.0.1:5", "localhost", "127.0.0.0/8", "[::ffff:127.0.0.1]")
+    ]
+    for words in matching:
+        assert f"  {quoted} 127.0.0.1  " in plain.kvctl("root", "log", "--prefix=typed", *words)[1], words
+    for words in (("--user", "unknown"), ("--user", "kvstore"), ("--address", "unix"), ("--address", "::1")):
+        assert plain.kvctl("root", "log", "--prefix=typed", *words)[:2] == (0, "")
+    assert "expected an IP address" in plain.kvctl("root", "log", "--address", "db.example")[2]
+
+
+def test_follow_covers_all_readable_prefixes_once(plain):
+    start = plain.root.put("c/follow", "x").revision
+    words = (f"--endpoints={plain.member.endpoint}", "--user=ann:secret", "log", "-f", f"--revision={start}")
+    command = ["timeout", "60", sys.executable, "-m", "kvstore.cli", *words]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=clean_environment()) as process:
+        try:
+            assert [process.stdout.readline().split()[-1] for _ in range(2)] == ["KEY", "c/follow"]
+            plain.root.txn(success=[aio.Op.put(key, "x") for key in ("c/f", "b/f", "a/f")])
+            for key in ("b/g", "r/g", "a/g"):
+                plain.root.put(key, "x")
+            assert [process.stdout.readline().split()[-1] for _ in range(4)] == ["c/f", "a/f", "r/g", "a/g"]
+        finally:
+            process.terminate()
+
+
+def test_time_without_a_logged_revision_is_not_guessed(plain):
+    plain.root.put("c/quiet", "old")
+    plain.clients["ann"].put("a/noisy", "1")
+    plain.next_time()
+    at = format_time(time.time_ns() // 10**6)
+    plain.next_time()
+    revision = plain.clients["ann"].put("a/noisy", "2").revision
+    plain.root.put("c/quiet", "new")
+    for is_compacted in (False, True):
+        if is_compacted:
+            plain.root.compact(revision, physical=True)
+        status, out, err = plain.kvctl("ann", "diff", "--at", at, "--prefix", "c/")
+        assert (status, out, "Warning" in err) == (0, "- c/quiet  old\n+ c/quiet  new\n", is_compacted)
+        status, out, err = plain.kvctl("ann", "diff", "--at", at, "--prefix", "a/")
+        assert (status, out, "the change log has no times" in err) == (1, "", True)
+
+
+@pytest.mark.deep
+def test_changes_in_a_gap_of_the_log_are_reported_as_unknown():
+    with running_cluster(flags=("--change-log-size", "10000000")) as cluster:
+        (member,) = cluster.members
+        with Client(member.endpoint) as client:
+            for _ in range(300):  # more entries than the member discards while the log is disabled
+                client.txn(success=[aio.Op.put(f"other/{number}", "") for number in range(100)])
+        member.calls.put(b"key", b"x")
+        for size in ("0", "10000000"):
+            member.stop()
+            member.set_flag("change-log-size", size)
+            member.serve()
+            member.calls.put(b"key", b"x")
+        status, out, err = run_kvctl([f"--endpoints={member.endpoint}", "log", "--revision=302"])
+        assert [line.split()[0] for line in out.splitlines()[1:]] == [b"302", b"304"]
+        assert (status, err) == (0, b"The change log has no entries for revision 303.\n")
+        _, out, _ = run_kvctl([f"--endpoints={member.endpoint}", "history", "key"])
+        assert [line.split()[2] for line in out.splitlines()[1:]] == [b"127.0.0.1", b"unknown", b"127.0.0.1"]
+
+
+def test_change_over_http_has_the_name_of_the_certificate(tmp_path):
+    authority = Authority(tmp_path)
+    own, context = authority.issue("client", cn="deploy", hosts=()), trusting(authority.cert)
+    context.load_cert_chain(own.cert, own.key)
+    flags = [
+        *authority.issue("server").flags(""),
+        f"--trusted-ca-file={authority.cert}",
+        "--client-cert-auth",
+    ]
+    with running_cluster(flags=flags, prepare=Member.add_tls_port) as cluster:
+        (member,) = cluster.members
+        url = f"https://127.0.0.1:{member.tls_port}/v3/kv/put"
+        urllib.request.urlopen(url, b'{"key": "aw=="}', timeout=10, context=context).close()
+        assert b"  deploy 127.0.0.1  Put " in run_kvctl([f"--endpoints={member.endpoint}", "log"])[1]

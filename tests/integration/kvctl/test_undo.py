@@ -1,0 +1,198 @@
+"""kvctl diff and undo: a mistake is taken back as a whole, or not at all."""
+
+import base64
+import json
+import time
+from datetime import UTC, datetime
+
+import pytest
+
+from kvstore.cli import review
+from kvstore.member.replication.proposals import TIME_STEP_S
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.members import running_cluster
+from tests.support.programs import run_kvctl
+from tests.support.waiting import wait_for
+
+
+@pytest.fixture(scope="module")
+def member():
+    with running_cluster() as cluster:
+        yield cluster.members[0]
+
+
+@pytest.fixture
+def kvctl(member):
+    """Runs a command. Returns its exit status, and what it printed; error messages last."""
+
+    def run(*words):
+        status, out, err = run_kvctl([f"--endpoints={member.endpoint}", *map(str, words)])
+        return status, (out + err).decode().splitlines()
+
+    return run
+
+
+@pytest.fixture
+def write(member, request):
+    """Writes keys below a prefix of the test's own: value by key, None to delete. Returns (revision, prefix)."""
+    prefix = request.node.name.encode() + b"/"
+
+    def run(**values):
+        operations = [
+            {"request_delete_range": pb.DeleteRangeRequest(key=prefix + key.encode())}
+            if value is None
+            else {"request_put": pb.PutRequest(key=prefix + key.encode(), value=value.encode())}
+            for key, value in values.items()
+        ]
+        found = member.calls("KV/Txn", pb.TxnRequest(success=operations))
+        return found.header.revision, prefix.decode()
+
+    return run
+
+
+def values(member, prefix):
+    end = prefix.encode()[:-1] + b"0"
+    found = member.calls.range(prefix.encode(), range_end=end).kvs
+    return {kv.key.decode().removeprefix(prefix): kv.value.decode() for kv in found}
+
+
+def test_mistake_is_undone(member, kvctl, write):
+    write(changed="1", deleted="2", same="3")
+    revision, prefix = write(changed="9", deleted=None, same="3", created="4")
+    write(later="5")
+    status, printed = kvctl("undo", "--revision", revision, "--prefix", prefix, "--yes")
+    assert (status, printed[:-1]) == (
+        0,
+        [f"- {prefix}changed  9", f"+ {prefix}changed  1", f"- {prefix}created  4", f"+ {prefix}deleted  2"],
+    )
+    assert values(member, prefix) == {"changed": "1", "deleted": "2", "same": "3", "later": "5"}
+
+
+def test_later_changes_are_not_overwritten(member, kvctl, write):
+    write(a="1", b="1")
+    first, prefix = write(a=None, b=None)
+    last, _ = write(a="new")
+    status, printed = kvctl("undo", "--revision", first, "--yes")
+    assert status == 1
+    assert printed == [
+        f"Error: {prefix}a was changed again in revision {last}, so nothing was written. To undo that, too: "
+        f"--revision {first} --overwrite; to keep later changes: --revision {first} --skip-changed"
+    ]
+    assert values(member, prefix) == {"a": "new"}
+    assert kvctl("undo", "--revision", first, "--prefix", prefix + "b", "--yes")[0] == 0
+    assert values(member, prefix) == {"a": "new", "b": "1"}
+
+
+def test_change_while_it_asks(member, kvctl, write, monkeypatch):
+    write(a="1", b="1")
+    revision, prefix = write(a=None, b=None)
+    monkeypatch.setattr(review, "is_confirmed", lambda: write(b="new"))
+    status, printed = kvctl("undo", "--revision", revision)
+    assert (status, printed[-1]) == (
+        1,
+        "Error: cannot write a key because of a concurrent change; nothing was written. Repeating the command is safe",
+    )
+    assert values(member, prefix) == {"b": "new"}
+
+
+def test_nothing_is_written_unasked(member, kvctl, write):
+    write(a="1")
+    revision, prefix = write(a=None)
+    status, printed = kvctl("undo", "--revision", revision)
+    assert (status, printed[0]) == (1, f"+ {prefix}a  1")
+    assert "--yes" in printed[-1]
+    assert values(member, prefix) == {}
+
+
+def test_more_keys_than_a_transaction_takes(member, kvctl, write):
+    for start in (0, 100, 200):
+        write(**{f"{number:03}": "x" for number in range(start, start + 100)})
+    _, prefix = write(other="1")
+    gone = member.calls.delete(prefix.encode(), prefix.encode()[:-1] + b"0").header.revision
+    assert kvctl("undo", "--revision", gone, "--yes")[0] == 0
+    assert len(values(member, prefix)) == 301
+
+
+def test_keys_of_ended_leases_stay_away(member, kvctl, write):
+    lease = member.calls("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=600)).ID
+    _, prefix = write(other="1")
+    key = prefix.encode() + b"leased"
+    member.calls.put(key, b"1", lease=lease)
+    gone = member.calls.delete(key).header.revision
+    assert kvctl("undo", "--revision", gone, "--yes")[0] == 0
+    (pair,) = member.calls.range(key).kvs
+    assert pair.lease == lease
+    ended = member.calls("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=lease)).header.revision
+    status, printed = kvctl("undo", "--revision", ended, "--yes")
+    assert status == 1
+    assert printed[:2] == ["Skipping 1 key whose previous lease has expired:", f"  {key.decode()}"]
+
+
+def test_states_are_compared(member, kvctl, write):
+    first, prefix = write(a="1", b="2")
+    second, _ = write(a="3", b=None, c="4")
+    third, _ = write(a="1", c="5")
+    compare = ("diff", "--prefix", prefix, "--revision", first)
+    after_second = [f"- {prefix}a  1", f"+ {prefix}a  3", f"- {prefix}b  2", f"+ {prefix}c  4"]
+    assert kvctl(*compare, "--revision", second) == (0, after_second)
+    assert kvctl(*compare) == (0, [f"- {prefix}b  2", f"+ {prefix}c  5"])
+    assert kvctl(*compare, "--revision", first) == (0, [])
+    rows = json.loads(kvctl(*compare, "-w", "json")[1][0])
+    assert rows[0] == {
+        "key": base64.b64encode(f"{prefix}b".encode()).decode(),
+        "before": "Mg==",
+        "after": None,
+    }
+    status, printed = kvctl(*compare, "--revision", third + 100)
+    assert (status, printed) == (
+        1,
+        [f"Error: revision {third + 100} does not exist yet: the newest is {third}"],
+    )
+
+
+def test_times_are_compared(kvctl, write):
+    _, prefix = write(a="1")
+    (written,) = json.loads(kvctl("log", "--prefix", prefix, "-w", "json")[1][0])["changes"]
+    at = datetime.fromtimestamp((written["at_ms"] + 1) / 1000, UTC).isoformat()
+    next_ms = written["at_ms"] + 1000 * TIME_STEP_S + 2
+    wait_for(lambda: time.time() * 1000 > next_ms, "another time")
+    write(a="2")
+    status, printed = kvctl("diff", "--prefix", prefix, "--at", at)
+    assert (status, printed) == (0, [f"- {prefix}a  1", f"+ {prefix}a  2"])
+    status, printed = kvctl("diff", "--prefix", prefix, "--at", "24h")
+    assert (status, printed) == (0, [f"+ {prefix}a  2"])
+
+
+def test_text_with_several_lines_gets_a_line_diff(kvctl, write):
+    lines = [f"line {number}" for number in range(20)]
+    first, prefix = write(a="\n".join(lines) + "\n", b="one\n")
+    write(a="\n".join([*lines[:10], "\x1b[2K", *lines[11:]]) + "\n", b="one", c="x\n\ty")
+    context = [f"     {line}" for line in lines]
+    assert kvctl("diff", "--prefix", prefix, "--revision", first)[1] == [
+        *(f"- {prefix}a", f"+ {prefix}a", "    @@ -8,7 +8,7 @@", *context[7:10]),
+        *("    -line 10", '    +"\\x1b[2K"', *context[11:14]),
+        *(f'- {prefix}b  "one\\n"', f"+ {prefix}b  one"),
+        *(f"+ {prefix}c", "    @@ -0,0 +1,2 @@", "    +x", "    +\ty"),
+    ]
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["", "--revision 1", "--revision 3,x", "--revision -3", "--revision 3,5 --revision 7", "--revision 3-"],
+)
+def test_invalid_revisions_are_rejected(kvctl, words):
+    status, printed = kvctl("undo", "--yes", *words.split())
+    assert status != 0
+    assert "7,9-12" in "".join(printed)
+
+
+def test_compacted_state_is_said(member, kvctl, write):
+    write(a="1")
+    revision, _ = write(a=None)
+    member.calls.compact(revision)
+    for command in (("undo", "--yes"), ("diff", "--revision", revision - 1)):
+        status, printed = kvctl(*command, "--revision", revision)
+        assert (status, len(printed)) == (1, 1)
+        assert f"the values before revision {revision} are compacted" in printed[0]
+    status, printed = kvctl("history", "test_compacted_state_is_said/a")
+    assert [line.split()[-1] for line in printed[1:]] == ["(compacted)", "(deleted)"]

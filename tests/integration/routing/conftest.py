@@ -1,0 +1,46 @@
+"""The tests run against a kvstore and against an etcd, or those in STORES of their module."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.members import running_cluster
+from tests.support.routing.backends import fleet
+from tests.support.routing.programs import environment
+
+
+def pytest_generate_tests(metafunc):
+    stores = getattr(metafunc.module, "STORES", ("kvstore", "etcd"))
+    if "store" in metafunc.fixturenames:
+        metafunc.parametrize("store", stores, indirect=True, scope="module")
+
+
+@pytest.fixture(scope="module")
+def store(request):
+    """One store for all tests of a module. Each test uses its own service in it."""
+    with running_cluster(request.param) as cluster:
+        yield cluster.members[0]
+
+
+@pytest.fixture
+async def env(store, request):
+    """A service named after the test, on the module's store."""
+    service = request.node.name.partition("[")[0]
+    async with environment(service, store.endpoint) as made:
+        yield made
+
+
+@pytest.fixture
+async def backends(env):
+    """Instances of the service in the test process."""
+    async with fleet(env) as made:
+        yield made
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Marks all tests as deep, except one for each proxy with kvstore, which `make test` runs too."""
+    for item in items:
+        is_smoke = item.get_closest_marker("smoke") and "[etcd]" not in item.name
+        if item.path.parent == Path(__file__).parent and not is_smoke:
+            item.add_marker("deep")

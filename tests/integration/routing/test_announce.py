@@ -1,0 +1,192 @@
+"""kvctl announce with a real store: what is in the store, and when; and names that are taken."""
+
+import asyncio
+import signal
+
+import pytest
+
+from kvstore.client import Client
+from kvstore.discovery import announce
+from kvstore.shared.instance import Instance, encode, prefix
+from tests.support.programs import free_ports
+from tests.support.routing.announcements import stored, until_stored
+from tests.support.waiting import until
+
+
+async def test_stored_instance_has_the_given_fields(env):
+    port = free_ports(1)[0]
+    options = ["--weight=7", "--zone=z1", "--tag=blue", "--tag=fast", "--protocol=h2c", "--check=none"]
+    announcer = await env.kvctl("a", "announce", env.service, f"--address=:{port}", *options)
+    await announcer.wait_line("announced ")
+    (found,) = (await stored(env)).values()
+    assert found.id == found.address == f"127.0.0.1:{port}"  # the store is reached over loopback
+    assert (found.weight, found.zone, found.tags, found.protocol) == (7, "z1", ("blue", "fast"), "h2c")
+    assert found.since_ms > 1_700_000_000_000
+    assert await announcer.stop() == 0
+    assert await stored(env) == {}
+
+
+async def announced_script(env, script, *options):
+    """A shell script that runs until one of its signal handlers ends it."""
+    words = ["announce", env.service, "--address=:1", "--check=none", *options, "--", "sh", "-c"]
+    announcer = await env.kvctl("a", *words, f"{script}; echo running; while :; do sleep 0.01; done")
+    await announcer.wait_line("^running")
+    await announcer.wait_line("announced ")
+    return announcer
+
+
+@pytest.mark.parametrize("name", ["TERM", "QUIT", "WINCH"])
+async def test_signal_withdraws_the_instance_before_the_command_stops(env, name):
+    """Each is what `docker stop` sends to some image: Traefik's, nginx's and Apache's."""
+    announcer = await announced_script(env, f"trap 'echo stopping; exit 3' {name}")
+    announcer.signal(signal.Signals[f"SIG{name}"])
+    assert await announcer.ended() == 3
+    told = [line for line in announcer.lines if line.endswith("withdrawn") or line == "stopping"]
+    assert told[0].endswith("withdrawn")
+    assert told[1] == "stopping"
+
+
+async def test_command_that_survives_sigquit_is_announced_again(env):
+    """Java prints its threads on SIGQUIT and goes on. SIGKILL follows only a signal that always means to stop."""
+    script = "trap 'echo threads' QUIT; trap 'exit 3' TERM"
+    announcer = await announced_script(env, script, "--stop-timeout=200ms")
+    seen = len(announcer.lines)
+    announcer.signal(signal.SIGQUIT)
+    await announcer.wait_line("^threads")
+    await announcer.wait_line(
+        "the command goes on after SIGQUIT: announcing it again; --stop-signal TERM passes"
+    )
+    await announcer.wait_line("announced ", start=seen)
+    assert await announcer.stop() == 3
+
+
+async def test_other_signals_are_only_forwarded(env):
+    script = "trap 'echo got HUP' HUP; trap 'echo got QUIT' QUIT; trap 'echo got INT; exit 0' INT"
+    announcer = await announced_script(env, script, "--stop-signal=INT")
+    for name in ("HUP", "QUIT"):
+        announcer.signal(signal.Signals[f"SIG{name}"])
+        await announcer.wait_line(f"^got {name}")
+    assert not any("withdrawing" in line for line in announcer.lines)
+    announcer.signal(signal.SIGTERM)
+    await announcer.wait_line("^got INT")
+    assert await announcer.ended() == 0
+
+
+async def test_instance_whose_key_was_deleted_by_hand_is_announced_again(env):
+    await env.announce("a", "--ttl=1s")
+    async with Client(env.endpoint) as client:
+        await client.delete(prefix(env.service), prefix=True)
+    await until_stored(env, "a")
+
+
+FAST = ("--interval=20ms", "--fall=1")
+
+
+async def until_state(env, state):
+    async def holds():
+        return [one.state.value for one in (await stored(env)).values()] == [state]
+
+    await until(holds, f"it is {state}")
+
+
+@pytest.mark.smoke
+async def test_instance_that_is_not_ready_is_shown_with_the_reason(env, tmp_path):
+    marker = tmp_path / "ready"
+    words = ["announce", env.service, "--address=:1", f"--check=file:{marker}", *FAST]
+    announcer = await env.kvctl("a", *words)
+    hidden = await env.kvctl("b", *words, "--id=b", "--show-unready=false")
+    await until_state(env, "starting")
+    marker.touch()
+    await until_stored(env, "127.0.0.1:1", "b")
+    marker.unlink()
+    await until_state(env, "failed")
+    shown = await env.kvctl("services", "services", "list", env.service)
+    await shown.wait_line(f"failed .* there is no file {marker}")
+    assert await announcer.stop() == await hidden.stop() == 0
+    assert await stored(env) == {}
+
+
+async def test_ready_instance_takes_the_name_of_one_that_is_not(env, tmp_path):
+    """As of a database and its replica, whose check is who leads."""
+    markers = [tmp_path / "first", tmp_path / "second"]
+    for number, marker in enumerate(markers, start=1):
+        words = ["announce", env.service, "--id=a", f"--address=10.0.0.{number}:80", f"--check=file:{marker}"]
+        await env.kvctl(marker.name, *words, *FAST)
+
+    async def served_by(number):
+        async def holds():
+            return [one.address for one in (await stored(env)).values() if one.is_ready] == [
+                f"10.0.0.{number}:80"
+            ]
+
+        await until(holds, f"{number} is ready")
+
+    await until_state(env, "starting")
+    for _ in range(2):
+        for number, marker in enumerate(markers, start=1):
+            marker.touch()
+            await served_by(number)
+            marker.unlink()
+
+
+async def test_name_of_another_hosts_instance_is_refused(env):
+    """The two announcers stand for different hosts, because their addresses differ."""
+    first = await env.kvctl(
+        "first", "announce", env.service, "--id=a", "--address=10.0.0.7:80", "--check=none"
+    )
+    await first.wait_line("announced ")
+    words = ["announce", env.service, "--id=a", "--address=10.0.0.8:80", "--check=none"]
+    second = await env.kvctl("second", *words)
+    host = (await stored(env))["a"].host
+    assert host != ""
+    await second.wait_line(
+        f"warning: {env.service}/a is announced already by another announcer of host {host}, at 10.0.0.7:80: "
+        "give this one another --id, stop the other, or take it with --take-over"
+    )
+    assert (await stored(env))["a"].address == "10.0.0.7:80"
+    assert await first.stop() == 0
+    await second.wait_line("announced ")
+    await second.wait_line("the name is free after")
+    assert [one.address for one in (await stored(env)).values()] == ["10.0.0.8:80"]
+
+
+async def test_instance_name_can_be_taken_over(env, store):
+    words = ["announce", env.service, "--id=a", "--check=none", "--ttl=1s", "--take-over"]
+    first = await env.kvctl("first", *words, "--address=10.0.0.7:80")
+    await first.wait_line("announced ")
+    second = await env.kvctl("second", *words, "--address=10.0.0.8:80")
+    await second.wait_line("announced ")
+    if store.is_ours:  # etcd has no way to tell it
+        await first.wait_line("the lease is lost; announcing again")
+        await first.wait_line("is announced already by another announcer")
+    assert await first.stop() == 0
+    assert [one.address for one in (await stored(env)).values()] == ["10.0.0.8:80"]
+
+
+async def test_key_that_was_put_by_hand_is_taken_or_reported(env, store):
+    """kvstore lets an announcer take over a key without a lease. On etcd, kvctl reports that the key exists, and
+    waits."""
+    instance = Instance(service=env.service, id="a", address="10.0.0.9:80")
+    async with Client(env.endpoint) as client:
+        await client.put(instance.key, encode(instance))
+    announcer = await env.kvctl("a", "announce", env.service, "--id=a", "--address=:1", "--check=none")
+    if not store.is_ours:
+        await announcer.wait_line("is announced already by another announcer, at 10.0.0.9:80")
+        async with Client(env.endpoint) as client:
+            await client.delete(instance.key)
+    await announcer.wait_line("announced ")
+
+
+@pytest.mark.parametrize("leaving", [0, 1])
+async def test_workers_of_one_server_are_one_instance(env, leaving, caplog):
+    """Whichever ends, the other one serves and is announced."""
+    workers = [announce(env.service, port=80, endpoints=env.endpoint, ttl_s=60, wait_s=50) for _ in range(2)]
+    async with asyncio.timeout(40):  # the second does not wait for its turn
+        for worker in workers:
+            await worker.__aenter__()
+    assert list(await stored(env)) == ["127.0.0.1:80"]
+    await workers.pop(leaving).__aexit__(None, None, None)
+    await until_stored(env, "127.0.0.1:80")
+    await workers.pop().__aexit__(None, None, None)
+    assert await stored(env) == {}
+    assert caplog.text == ""

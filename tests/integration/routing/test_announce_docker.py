@@ -1,0 +1,106 @@
+"""Restarting and upgrading `kvctl announce docker`, with a fake engine and both stores."""
+
+import asyncio
+import os
+import signal
+
+import pytest
+from aiohttp import web
+
+from kvstore.client import Client
+from kvstore.services.readiness.terms import LINGERING
+from kvstore.shared.instance import drain_key, prefix
+from tests.support.fixtures.docker import document, labelled, published
+from tests.support.routing.instances import serving
+from tests.support.waiting import until
+
+
+class Fixture:
+    """A fake engine that runs the containers `a` and `b`, and a client of the store."""
+
+    def __init__(self, env, client):
+        self.env, self.client, self.address = env, client, ""
+        self.root = prefix(env.service)
+        self.containers = [
+            document(name, ports=published("0.0.0.0", port=port), **labelled(service=env.service))
+            for name, port in (("a", "8001"), ("b", "8002"))
+        ]
+
+    async def respond(self, request):
+        *_, parent, last = request.path.split("/")
+        if last == "events":
+            await web.StreamResponse().prepare(request)
+            await asyncio.sleep(60)
+        if last == "json":
+            return web.json_response(
+                next((one for one in self.containers if one["Id"] == parent), self.containers)
+            )
+        info = {"ApiVersion": "1.41", "Name": "alpha", "SystemTime": "2026-01-31T12:00:00+00:00"}
+        return web.json_response([] if last == "networks" else info)
+
+    async def announcer(self, *options):
+        words = ["announce", "docker", f"--engine=tcp://{self.address}", "--linger=5m", *options]
+        announcer = await self.env.kvctl("announcer", *words)
+        for one in self.containers:
+            port = one["NetworkSettings"]["Ports"]["80/tcp"][0]["HostPort"]
+            await announcer.wait_line(f"announced .*:{port} ")
+        return announcer
+
+    async def stored(self):
+        found = await self.client.get(self.root, prefix=True)
+        return {kv.key.removeprefix(self.root).decode(): kv for kv in found.kvs}
+
+    async def created(self):
+        """Returns the revision in which each key was created. It changes if the key is deleted even briefly."""
+        return {name: kv.create_revision for name, kv in (await self.stored()).items()}
+
+
+@pytest.fixture
+async def docker(env):
+    async with Client(env.endpoint) as client:
+        made = Fixture(env, client)
+        async with serving(made.respond) as made.address:
+            yield made
+
+
+@pytest.mark.parametrize("overlaps", [False, True])
+async def test_instances_outlive_a_restart(docker, overlaps):
+    first = await docker.announcer("--grace=0")
+    before = await docker.created()
+    assert list(before) == ["alpha:a", "alpha:b"]
+    if not overlaps:
+        assert await first.stop() == 0
+    second = await docker.announcer()
+    assert await first.stop() == 0
+    assert await docker.created() == before
+    assert not any(LINGERING.encode() in kv.value for kv in (await docker.stored()).values())
+    os.kill(second.pid, signal.SIGINT)
+    await second.wait_line("SIGINT received: withdrawing")
+
+    async def is_empty():
+        return not await docker.stored()
+
+    await until(is_empty)
+
+
+async def test_successor_withdraws_a_container_that_stopped_meanwhile(docker):
+    await (await docker.announcer()).stop()
+    assert list(await docker.stored()) == ["alpha:a", "alpha:b"]
+    docker.containers.pop()
+    await docker.announcer()
+    assert list(await docker.stored()) == ["alpha:a"]
+
+
+async def test_instances_expire_without_a_successor(docker):
+    await (await docker.announcer("--linger=1s")).stop()
+
+    async def is_empty():
+        return not await docker.stored()
+
+    await until(is_empty)
+
+
+async def test_container_keeps_the_id_under_which_an_earlier_version_drained_it(docker):
+    await docker.client.put(drain_key(docker.root + b"127.0.0.1:8001"), b"{}")
+    await docker.announcer()
+    assert list(await docker.stored()) == ["127.0.0.1:8001", "127.0.0.1:8001/drain", "alpha:b"]

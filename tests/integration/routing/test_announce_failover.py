@@ -1,0 +1,106 @@
+"""Announced instances outlast what happens to the members that they are announced through, and routers hear of them
+before a majority has written them down."""
+
+import asyncio
+from contextlib import AsyncExitStack
+
+from kvstore.client import Client, ClientError
+from kvstore.client.rpc.methods import ANNOUNCE
+from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse
+from kvstore.services.readiness.registration import Registration
+from kvstore.services.routing.instance_watcher import InstanceWatcher
+from kvstore.shared.instance import Instance, encode, prefix
+from tests.support.members import running_cluster
+from tests.support.waiting import until
+
+TTL_MS = 2000
+
+
+async def created(client):
+    """The revision in which each instance was announced. It is another one if the instance was away meanwhile."""
+    found = await client.get(prefix("web"), prefix=True)
+    return {kv.key: kv.create_revision for kv in found.kvs}
+
+
+async def end_of_a_lease(client):
+    """Waits until a lease that is granted now, and never renewed, has ended: so have those that lost their time."""
+
+    async def grant():
+        try:
+            return (await client.lease_grant(TTL_MS // 1000 + 1)).id
+        except ClientError:  # there is no leader yet
+            return 0
+
+    await client.put("k", "v", lease=await until(grant, "a leader grants a lease"))
+
+    async def has_ended():
+        return not (await client.get("k")).kvs
+
+    await until(has_ended, "the lease ends")
+
+
+async def test_instances_outlast_a_leader_that_hangs(monkeypatch):
+    """Its machine still takes what is sent to it, so only its silence shows that."""
+
+    async def stay(client):
+        """One instance is announced through each member."""
+
+    monkeypatch.setattr(Client, "prefer_leader", stay)
+    with running_cluster(size=3) as cluster:
+        leader = cluster.leader()
+        async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
+            tasks = []
+            for first, member in enumerate(cluster.members):
+                endpoints = cluster.endpoints[first:] + cluster.endpoints[:first]
+                registration = Registration(
+                    await stack.enter_async_context(Client(endpoints, shuffle=False)), TTL_MS
+                )
+                registration.want(Instance("web", member.name, "10.0.0.1:80"))
+                tasks.append(group.create_task(registration.run()))
+            others = [member.endpoint for member in cluster.members if member is not leader]
+            client = await stack.enter_async_context(Client(others))
+
+            async def announced():
+                return len(before := await created(client)) == 3 and before
+
+            before = await until(announced, "all are announced")
+            leader.pause()
+            try:
+                await end_of_a_lease(client)
+                assert await created(client) == before
+            finally:
+                leader.resume()
+            for task in tasks:
+                task.cancel()
+
+
+async def test_hinted_instance_gets_requests_before_its_announcement_is_applied():
+    sets, one = [], Instance(service="web", id="one", address="127.0.0.1:80")
+    with running_cluster(size=3) as cluster:
+        async with Client(cluster.endpoints) as client:
+            leader = cluster.leader()
+            followers = [member for member in cluster.members if member is not leader]
+            follower = InstanceWatcher(client, "web", sets.append)
+            following = asyncio.create_task(follower.run())
+            await follower.listed.wait()
+            await client.prefer_leader(timeout_s=10)
+            endpoint = client.caller.choice.pinned
+            await client.caller.connect(endpoint, 2.0)
+            await asyncio.sleep(0.2)  # its stream of hints is there
+            stream = client.caller.open_stream(endpoint, ANNOUNCE)
+            before = (await client.get("x")).revision
+
+            for member in followers:
+                member.pause()
+            try:
+                request = Announcement(key=one.key, value=encode(one), lease_id=7)
+                await stream.write(AnnounceRequest(announce=request))
+                await until(lambda: sets[-1] == [one], "the router has heard", 1.0)
+                assert follower.revision <= before, "it was replicated already"
+            finally:
+                for member in followers:
+                    member.resume()
+            assert (await stream.read(10.0)).kind == AnnounceResponse.ANNOUNCED
+            await until(lambda: follower.revision > before, "the store has confirmed it")
+            assert sets == [[], [one]]
+            following.cancel()

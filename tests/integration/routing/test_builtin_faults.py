@@ -1,0 +1,212 @@
+"""Instances that fail, the end of the proxy, a lost store, and renewed certificates: what clients notice."""
+
+import asyncio
+import os
+import shutil
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+from kvstore.services.routing.builtin.balance import Algorithm
+from kvstore.services.routing.builtin.ejection import EjectionPolicy
+from kvstore.services.routing.builtin.retry import Fault, RetryBudget
+from kvstore.services.routing.builtin.status import StatusServer
+from kvstore.shared.instance import Instance
+from tests.support.certificates import Authority, trusting
+from tests.support.programs import need
+from tests.support.routing.instances import accepts_and_closes, echo, head, named, proxying, serving
+from tests.support.routing.programs import count_answers, sending_requests
+from tests.support.waiting import until
+
+DEAD = "127.0.0.1:1"  # nobody listens there
+LONG = EjectionPolicy(consecutive_failures=3, base_s=60.0, max_s=600.0)
+
+
+def faults(local, name):
+    return next(one.faults for one in local.proxy.upstreams if one.instance.id == name)
+
+
+async def test_requests_with_side_effects_are_not_retried():
+    async with proxying(named("a"), accepts_and_closes, ejection=LONG) as local:
+        assert await count_answers(local.url, 20, "POST") == {"a": 17, "502": 3}
+
+
+async def test_instance_that_refuses_connections_is_tried_once():
+    async with proxying(named("a"), DEAD, DEAD, DEAD, ejection=LONG) as local:
+        assert await count_answers(local.url, 20, "POST") == {"a": 20}
+        assert [faults(local, name)[Fault.CONNECT_FAILED] for name in "bcd"] == [1, 1, 1]
+        local.withdraw("a")  # nobody is left that is well: all are asked, and say so themselves
+        assert await count_answers(local.url, 1) == {"503": 1}
+        assert [faults(local, name)[Fault.CONNECT_FAILED] for name in "bcd"] == [2, 2, 2]
+
+
+async def test_gateway_errors_eject_an_instance():
+    async def sick(_):
+        return web.Response(status=503)
+
+    async with proxying(sick, named("b"), ejection=LONG) as local:
+        assert await count_answers(local.url, 20) == {"503": 3, "b": 17}
+
+
+async def test_without_retry_budget_the_client_gets_the_error():
+    never, budget = EjectionPolicy(consecutive_failures=0), RetryBudget(share=0.0, min_per_s=0.2)
+    async with proxying(named("a"), accepts_and_closes, ejection=never, retry_budget=budget) as local:
+        assert await count_answers(local.url, 20) == {"a": 12, "502": 8}  # two of ten faults were made good
+        assert (local.proxy.retry_budget.retry_count, local.proxy.retry_budget.refused_count) == (2, 8)
+
+
+async def test_least_requests_avoids_slow_instances():
+    may_end = asyncio.Event()
+
+    async def slow(_):
+        await may_end.wait()
+        return web.Response(text="slow")
+
+    async with serving(named("b")) as second, proxying(slow, algorithm=Algorithm.LEAST_REQUESTS) as local:
+        waiting = asyncio.ensure_future(count_answers(local.url, 1))
+
+        await until(lambda: len(local.proxy.busy_connections) == 1, "one request is with the slow one")
+        local.announce("b", second)
+        assert await count_answers(local.url, 10) == {"b": 10}
+        may_end.set()
+        assert await waiting == {"slow": 1}
+
+
+async def test_stop_finishes_requests_and_closes_idle_connections():
+    async def slow(request):
+        if request.raw_path != "/slow":
+            return web.Response(text="fast")
+        response = web.StreamResponse()
+        await response.prepare(request)
+        await response.write(b"begun, ")
+        await response.write(await request.read())
+        return response
+
+    async with proxying(slow, stop_timeout_s=30.0, idle_grace_s=1.0) as local:
+        idle, idle_writer = await local.connect()
+        last, last_writer = await local.connect()
+        busy, busy_writer = await local.connect()
+        busy_writer.write(b"POST /slow HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
+        await head(busy)
+        for reader, writer in ((idle, idle_writer), (last, last_writer)):
+            writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+            assert b"Connection: close" not in await head(reader)
+            assert await reader.readexactly(4) == b"fast"
+        stopping = asyncio.ensure_future(local.listener.stop())
+
+        await until(lambda: local.proxy.is_stopping, "it stops")
+        last_writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")  # one more was on its way already
+        assert b"Connection: close" in await head(last)
+        assert await last.read() == b"fast"
+        assert await idle.read() == b""
+        with pytest.raises(OSError):
+            await local.connect()
+        assert not stopping.done()
+        busy_writer.write(b"4\r\ndone\r\n0\r\n\r\n")
+        assert (await asyncio.wait_for(busy.read(), 10)).endswith(b"begun, \r\n4\r\ndone\r\n0\r\n\r\n")
+        await asyncio.wait_for(stopping, 10)
+        for writer in (idle_writer, last_writer, busy_writer):
+            writer.close()
+
+
+async def test_the_status_page():
+    async with serving(named("a")) as good, proxying(ejection=LONG) as local:
+        status = StatusServer(local.proxy, "127.0.0.1", 0)
+        await status.start()
+        async with aiohttp.ClientSession(f"http://{status.address}") as client:
+            async with client.get("/ready") as answer:
+                assert answer.status == 503
+            local.announce("a", good, zone="eu-1")
+            local.announce("b", DEAD)
+            await count_answers(local.url, 4)
+            async with client.get("/ready") as answer:
+                assert answer.status == 200
+            async with client.get("/") as answer:
+                shown = await answer.json()
+            a, b = shown.pop("instances")
+            assert shown.pop("retries") == {"made": 1, "refused": 0}
+            assert shown == {"service": "web", "stopping": False, "requests": 4, "in_flight": 0}
+            assert a.pop("ejected_s") == 0 < b.pop("ejected_s") <= 60
+            same = {
+                "state": "ready",
+                "weight": 100,
+                "in_flight": 0,
+                "websockets": 0,
+                "answers": {},
+                "faults": {},
+            }
+            assert a == same | {"instance": "a", "address": good, "zone": "eu-1", "answers": {"2xx": 4}}
+            assert b == same | {"instance": "b", "address": DEAD, "zone": "", "faults": {"not connected": 1}}
+            async with client.get("/metrics") as answer:
+                lines = (await answer.text()).splitlines()
+            assert 'kvstore_route_answers_total{class="2xx",instance="a",service="web"} 4.0' in lines
+            assert 'kvstore_route_faults_total{fault="not connected",instance="b",service="web"} 1.0' in lines
+            assert 'kvstore_route_ejected{instance="b",service="web"} 1.0' in lines
+            assert 'kvstore_route_retries_total{service="web"} 1.0' in lines
+        await status.stop()
+
+
+STORES = ("kvstore",)
+
+
+async def test_proxy_and_announcers_continue_without_the_store(store, env):
+    await env.announce("a")
+    await env.announce("b")
+    async with sending_requests(await env.builtin("--balance=least-requests")) as answers:
+        await answers.answered_by("a", "b")
+        await asyncio.to_thread(store.kill)
+        c = await env.start_announce("c")
+        await c.wait_line("the store cannot be reached: .*; trying again until it does")
+        env.kill_web("a")  # nobody can be told: the proxy finds out by itself
+        await answers.answered_by("b")
+        await asyncio.to_thread(store.serve)
+        await answers.answered_by("b", "c")
+        assert answers.failures == []
+
+
+async def curl(*words):
+    process = await asyncio.create_subprocess_exec(need("curl"), "-s", *words, stdout=asyncio.subprocess.PIPE)
+    out, _ = await process.communicate()
+    assert process.returncode is not None
+    return process.returncode, out.decode()
+
+
+async def test_tls_with_a_renewed_certificate(env, backends, tmp_path):
+    async def answer(request):
+        if "Upgrade" in request.headers:
+            return await echo(request)
+        return web.Response(text=request.headers["X-Forwarded-Proto"])
+
+    first, second = Authority(tmp_path / "first"), Authority(tmp_path / "second")
+    pair, other = first.issue("web"), second.issue("web")
+    cert, key = tmp_path / "web.pem", tmp_path / "web.key"
+
+    def install(new_cert, new_key):
+        for source, target in ((new_cert, cert), (new_key, key)):
+            shutil.copy(source, tmp_path / "new")
+            os.replace(tmp_path / "new", target)
+
+    install(pair.cert, pair.key)
+    async with serving(answer) as address:
+        await backends.put(Instance(env.service, "a", address))
+        words = ["route", "builtin", f"--service={env.service}", "--listen=127.0.0.1:0"]
+        proxy = await env.kvctl("proxy", *words, f"--tls-cert={cert}", f"--tls-key={key}")
+        url = f"https://{(await proxy.wait_line('listening on (.*)'))[1]}/"
+        assert await curl("--cacert", str(first.cert), url) == (0, "https")
+        assert (await curl("--cacert", str(second.cert), url))[0] != 0
+        refused, _ = await curl("--cacert", str(first.cert), "--tls-max", "1.1", url)
+        assert refused == 35
+        context = trusting(first.cert)
+        async with aiohttp.ClientSession() as session, session.ws_connect(url, ssl=context) as socket:
+            await socket.send_str("hello")
+            assert await socket.receive_str() == "hello"
+            install(other.cert, pair.key)  # half of a change
+            assert (await curl("--cacert", str(first.cert), url))[0] == 0
+            await proxy.wait_line("error: tls: private key .* does not match public key .*going on with")
+            install(other.cert, other.key)
+            assert (await curl("--cacert", str(second.cert), url))[0] == 0
+            assert (await curl("--cacert", str(first.cert), url))[0] != 0
+            await socket.send_str("still the old one here")
+            assert await socket.receive_str() == "still the old one here"
+        assert await proxy.stop() == 0

@@ -1,0 +1,325 @@
+"""Requests and responses through the builtin proxy: bodies, headers, unusual requests and limits. And what it refuses:
+ambiguous requests, and those whose client or instance is too slow."""
+
+import asyncio
+import hashlib
+import json
+import re
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+from kvstore.services.routing.builtin.exchange import BUFFER_BYTES
+from kvstore.services.routing.builtin.headers import TrustedProxies
+from kvstore.services.routing.builtin.upstreams import Timeouts
+from tests.support.routing.instances import head, named, proxying, saying, serving
+from tests.support.waiting import until
+
+PIECE = bytes(range(256)) * 256
+LIMIT_BYTES = 24 * 1024 * 1024  # of what the kernel's and the proxy's buffers may hold together
+
+
+async def steady(count):
+    """Waits until the number stays as it is."""
+    last = -1
+
+    async def holds():
+        nonlocal last
+        before, last = last, count[0]
+        await asyncio.sleep(0.2)
+        return count[0] > 0 and before == last == count[0]
+
+    await until(holds, "it stands still", 30)
+    return last
+
+
+async def test_response_is_streamed_at_the_speed_of_the_client():
+    sent = [0]
+
+    async def download(request):
+        response = web.StreamResponse()
+        await response.prepare(request)
+        for _ in range(1024):
+            await response.write(PIECE)
+            sent[0] += len(PIECE)
+        return response
+
+    async with proxying(download) as local:
+        async with local.client.get("/") as answer:
+            assert await steady(sent) < LIMIT_BYTES
+            got = 0
+            async for piece in answer.content.iter_any():
+                got += len(piece)
+        assert got == sent[0] == 1024 * len(PIECE)
+
+
+@pytest.mark.parametrize("length", [None, 1024 * len(PIECE)])
+async def test_request_body_is_streamed_at_the_speed_of_the_instance(length):
+    sent, may_read = [0], asyncio.Event()
+
+    async def upload(request):
+        await may_read.wait()
+        digest = hashlib.sha256()
+        async for piece in request.content.iter_any():
+            digest.update(piece)
+        return web.Response(text=f"{digest.hexdigest()} {request.content_length}")
+
+    async def body():
+        for _ in range(1024):
+            sent[0] += len(PIECE)
+            yield PIECE
+
+    async with proxying(upload) as local:
+        headers = {} if length is None else {"Content-Length": str(length)}
+        sending_requests = asyncio.ensure_future(local.client.post("/", data=body(), headers=headers))
+        assert await steady(sent) < LIMIT_BYTES
+        may_read.set()
+        async with await sending_requests as answer:
+            expected = hashlib.sha256(PIECE * 1024).hexdigest()
+            assert await answer.text() == f"{expected} {length}"
+
+
+async def test_expect_100_continue():
+    async with serving(named("a")) as address, proxying() as local:
+        request = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n"
+        refused = await local.exchange(request)  # and then the connection ends: nobody knows what follows
+        assert refused.startswith(b"HTTP/1.1 503 ")
+        assert b"100 Continue" not in refused
+        local.announce("a", address)
+        for length, body in ((b"4", b"body"), (b"100000", b"x" * 100_000)):
+            reader, writer = await local.connect()
+            writer.write(request.replace(b"4", length, 1))
+            assert await head(reader) == b"HTTP/1.1 100 Continue\r\n\r\n"
+            writer.write(body)
+            assert (await head(reader)).startswith(b"HTTP/1.1 200 ")
+            writer.close()
+
+
+async def seen_by_instance(request):
+    return web.json_response([request.method, request.raw_path, list(request.headers.items())])
+
+
+async def headers_seen(local, headers):
+    async with local.client.get("/", headers=headers) as answer:
+        return dict((await answer.json())[2])
+
+
+FORWARDED = {"X-Forwarded-For": "1.2.3.4", "X-Forwarded-Proto": "https", "X-Forwarded-Host": "shop.example"}
+
+
+async def test_hop_by_hop_headers_are_removed_and_forwarded_headers_added():
+    hop_by_hop = {"Connection": "X-Secret, keep-alive", "X-Secret": "1", "TE": "trailers", "Upgrade": "h2c"}
+    hop_by_hop |= {"Keep-Alive": "timeout=5", "Proxy-Authorization": "Basic eA=="}
+    forged = {**FORWARDED, "Forwarded": "for=1.2.3.4"}
+    async with proxying(seen_by_instance) as local:
+        seen = await headers_seen(local, {**hop_by_hop, **forged, "X-Kept": "1", "Host": "web.example"})
+        for name in ("Accept", "Accept-Encoding", "User-Agent"):
+            seen.pop(name)
+        assert seen == {
+            "Host": "web.example",
+            "X-Forwarded-For": "127.0.0.1",
+            "X-Forwarded-Proto": "http",
+            "X-Forwarded-Host": "web.example",
+            "X-Kept": "1",
+        }
+
+
+async def test_forwarded_headers_of_a_trusted_proxy_are_kept():
+    async with proxying(seen_by_instance, trusted=TrustedProxies(["127.0.0.0/8"])) as local:
+        seen = await headers_seen(local, FORWARDED)
+        assert FORWARDED | {"X-Forwarded-For": "1.2.3.4, 127.0.0.1"} == {
+            name: seen[name] for name in FORWARDED
+        }
+
+
+@pytest.mark.parametrize("peer", ["10.1.2.3", "::ffff:10.1.2.3", "fd00::1"])
+def test_trusted_networks(peer):
+    assert peer in TrustedProxies(["10.0.0.0/8", "fd00::/8"])
+    assert peer not in TrustedProxies(["11.0.0.0/8"])
+    assert "unknown" not in TrustedProxies(["10.0.0.0/8"])
+
+
+async def test_hop_by_hop_headers_of_responses_are_removed():
+    answer = (
+        b"HTTP/1.1 200 Fine\r\nConnection: X-Hop\r\nX-Hop: 1\r\nKeep-Alive: timeout=9\r\nX-Kept: 1\r\n"
+        b"Set-Cookie: a=1\r\nSet-Cookie: b=2\r\nContent-Type: text/x\r\nDate: now\r\nContent-Length: 2\r\n\r\nhi"
+    )
+    async with proxying(saying(answer)) as local, local.client.get("/") as got:
+        assert (got.reason, await got.read()) == ("Fine", b"hi")
+        assert sorted(f"{name}: {value}" for name, value in got.headers.items()) == [
+            "Content-Length: 2",
+            "Content-Type: text/x",
+            "Date: now",
+            "Server: kvstore",
+            "Set-Cookie: a=1",
+            "Set-Cookie: b=2",
+            "X-Kept: 1",
+        ]
+
+
+@pytest.mark.parametrize("size", [5, BUFFER_BYTES + 1])
+async def test_no_content_type_is_added(size):
+    """RFC 9110, 8.3: without a Content-Type, the receiver may find out what it is. Long answers are passed on in
+    pieces, others whole."""
+    answer = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (size, b"x" * size)
+    async with proxying(saying(answer)) as local, local.client.get("/") as got:
+        assert "Content-Type" not in got.headers
+        assert len(await got.read()) == size
+
+
+@pytest.mark.parametrize(
+    ("asked", "seen"),
+    [
+        ("/a/../b/./c", None),
+        ("//double//slash", None),
+        ("/a%2Fb%20c%00", None),
+        ("/?x=%20+&y=1&y=2", None),
+        ("/a;b=c?d=e/f?g", None),
+        ("http://other.example/path?q", "/path?q"),
+    ],
+)
+async def test_path_is_not_normalized(asked, seen):
+    async with proxying(seen_by_instance) as local:
+        request = f"GET {asked} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode("latin-1")
+        answer = await local.exchange(request)
+        assert answer.startswith(b"HTTP/1.1 200 "), answer
+        method, path, headers = json.loads(answer.partition(b"\r\n\r\n")[2])
+        assert (method, path) == ("GET", seen or asked.encode("latin-1").decode())
+        assert dict(headers)["Host"] == ("other.example" if seen else "x")
+
+
+async def test_responses_without_a_body():
+    async def answer(request):
+        if request.method == "HEAD":
+            return web.Response(headers={"Content-Length": "1000000"})
+        return web.Response(status=int(request.raw_path[1:]))
+
+    async with proxying(answer) as local:
+        async with local.client.head("/") as got:
+            assert got.headers["Content-Length"] == "1000000"
+        for status in (204, 304, 205):
+            async with local.client.get(f"/{status}") as got:
+                assert (got.status, await got.read()) == (status, b"")
+
+
+async def test_disconnected_client_cancels_its_request():
+    began, cancelled = asyncio.Event(), asyncio.Event()
+
+    async def wait(_):
+        began.set()
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            cancelled.set()
+            raise
+        raise AssertionError
+
+    async with proxying(wait) as local:
+        _, writer = await local.connect()
+        writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+        await asyncio.wait_for(began.wait(), 10)
+        writer.close()
+        await asyncio.wait_for(cancelled.wait(), 10)
+        assert not any(local.proxy.upstreams[0].faults.values())
+
+
+HEAD = b"POST / HTTP/1.1\r\nHost: x\r\n"
+HIDDEN = b"GET /hidden HTTP/1.1\r\nHost: x\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    "request_bytes",
+    [
+        HEAD + b"Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n" + HIDDEN,
+        HEAD + b"Content-Length: 0\r\nContent-Length: 35\r\n\r\n" + HIDDEN,
+        HEAD + b"Content-Length: 35, 0\r\n\r\n" + HIDDEN,
+        HEAD + b"Transfer-Encoding: xchunked\r\n\r\n" + HIDDEN,
+        HEAD + b"Transfer-Encoding : chunked\r\n\r\n0\r\n\r\n" + HIDDEN,
+        HEAD + b"Transfer-Encoding: chunked\r\n\r\n0x0\r\n\r\n" + HIDDEN,
+        HEAD + b"X: a\r\n b\x00\r\n\r\n" + HIDDEN,
+        b"GET / HTTP/1.1\nHost: x\nContent-Length: 35\n\n" + HIDDEN,
+        b"GET / HTTP/1.1\r\nHost: x\r\nX: a\rY: b\r\n\r\n",
+        b"\x16\x03\x01\x02\x00\x01",
+    ],
+)
+async def test_ambiguous_requests_are_refused(request_bytes):
+    asked = []
+    async with proxying(named("a", asked)) as local:
+        answer = await local.exchange(request_bytes)
+        assert set(re.findall(rb"HTTP/1\.\d (\d+)", answer)) == {b"400"}, answer
+        assert asked == []
+
+
+async def test_malformed_body_is_refused():
+    bodies = []
+
+    async def upload(request):
+        bodies.append(None)
+        bodies[-1] = await request.read()
+        return web.Response()
+
+    async with proxying(upload, timeouts=Timeouts(read_s=0.2)) as local:
+        reader, writer = await local.connect()
+        writer.write(HEAD + b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n")
+
+        await until(lambda: bool(bodies), "the instance has the request")
+        writer.write(b"xyz\r\n" + HIDDEN)
+        answer = await asyncio.wait_for(reader.read(), 10)
+        writer.close()
+        assert set(re.findall(rb"HTTP/1\.\d (\d+)", answer)) <= {b"400", b"408"}, answer
+        assert bodies == [None]
+
+
+async def test_too_long_header_is_refused():
+    async with proxying(named("a"), max_header_bytes=4096) as local:
+        for size, status in ((3000, b"200"), (5000, b"400")):
+            request = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\nX: " + b"x" * size + b"\r\n\r\n"
+            assert (await local.exchange(request)).split()[1] == status
+
+
+@pytest.mark.parametrize(("begins", "status"), [(False, 504), (True, None)])
+async def test_instance_without_a_response_times_out(begins, status):
+    async def silent(request):
+        response = web.StreamResponse()
+        if begins:
+            await response.prepare(request)
+            await response.write(b"x")
+        await asyncio.Event().wait()
+        return response
+
+    async with proxying(silent, timeouts=Timeouts(read_s=0.2)) as local, local.client.get("/") as answer:
+        if status is not None:
+            assert answer.status == status
+        else:
+            with pytest.raises(aiohttp.ClientError):
+                await answer.read()
+
+
+@pytest.mark.parametrize("size", [100, 1_000_000])
+async def test_client_that_does_not_send_its_body_times_out(size):
+    async with proxying(named("a"), timeouts=Timeouts(read_s=0.2)) as local:
+        answer = await local.exchange(HEAD + b"Content-Length: %d\r\n\r\nx" % size)
+        assert answer.startswith(b"HTTP/1.1 408 ")
+
+
+async def test_instance_that_does_not_read_the_body_times_out():
+    async def ignore(request):
+        await asyncio.Event().wait()
+        raise AssertionError
+
+    async def body():
+        while True:
+            yield PIECE
+
+    async with (
+        proxying(ignore, timeouts=Timeouts(read_s=0.3)) as local,
+        local.client.post("/", data=body()) as answer,
+    ):
+        assert answer.status == 504
+
+
+async def test_connect_is_refused():
+    async with proxying(named("a")) as local:
+        answer = await local.exchange(b"CONNECT x:443 HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
+        assert answer.startswith(b"HTTP/1.1 501 ")

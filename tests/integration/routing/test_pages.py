@@ -1,0 +1,176 @@
+"""The pages under docs/ about proxies: their commands are run as they stand, with the real programs."""
+
+import contextlib
+import os
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.pages import ROOT, blocks, run
+from tests.support.programs import need
+
+BIN = Path(sys.executable).parent
+
+
+@pytest.mark.parametrize(
+    ("page", "programs"),
+    [
+        ("deploy", ["curl"]),
+        ("route-builtin", ["curl", "openssl"]),
+        ("route-caddy", ["caddy"]),
+        ("route-envoy", [str(BIN / "envoy")]),
+        ("route-grpc", []),
+        ("route-haproxy", ["haproxy"]),
+        ("route-traefik", [str(BIN / "traefik")]),
+    ],
+)
+def test_commands_print_what_the_page_shows(page, programs, tmp_path):
+    for program in programs:
+        need(program)
+    (tmp_path / "Caddyfile").write_text(":8081\nreverse_proxy 127.0.0.1:1\n")
+    run(f"docs/{page}.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)} if "haproxy" in page else None)
+
+
+UNBOUND = """
+```sh
+cat >>unbound.conf <<'END'
+server:
+    interface: 127.0.0.1@5354
+    directory: "."
+    username: ""
+    chroot: ""
+    pidfile: ""
+    use-syslog: no
+    trust-anchor: ". DS 20326 8 2 E06D44B80B8F1D39A95C0B0D7C65D08458E880409BBC683457104237C7F8EC8D"
+remote-control:
+    control-enable: no
+END
+unbound -d -c unbound.conf &
+until dig @127.0.0.1 -p 5354 web.kv.internal | grep 127.0.0.1$; do sleep 0.1; done
+```
+"""
+
+
+OVER_TCP = """
+```sh
+dig @127.0.0.1 -p 5353 +tcp web.kv.internal | grep 127.0.0.1$
+```
+"""
+
+
+@pytest.mark.parametrize(
+    ("program", "more"), [pytest.param("dig", OVER_TCP, marks=pytest.mark.smoke), ("unbound", UNBOUND)]
+)
+def test_dns(program, more, tmp_path):
+    """Unbound validates answers by the root's key, as packaged ones do."""
+    for each in ("dig", "haproxy", program):
+        need(each)
+    run("docs/route-dns.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)}, more=more)
+
+
+def test_nginx(tmp_path):
+    with nginx(tmp_path):
+        run("docs/route-nginx.md", tmp_path, replaced={"/etc/nginx/kvstore": str(tmp_path)})
+
+
+SYSTEMCTL = """#!/bin/sh
+port=${2#web@}; . ./$port.env
+[ -e web-$port.pid ] && ./docker stop web-$port
+eval "exec $(sed -n "s/^ExecStart=//p" web@.service | sed "s/%i/$port/g")" >>$port.log 2>&1 &
+echo $! >web-$port.pid
+"""
+DOCKER = """#!/bin/sh
+case $1 in
+stop) kill $(cat $2.pid); tail --pid=$(cat $2.pid) -f /dev/null ;;
+run)
+    for port; do :; done
+    tag=$(echo "$*" | sed 's/.* kvstore.tags=\\([^ ]*\\) .*/\\1/')
+    kvctl announce web --address 127.0.0.1:$port --tag $tag --check / -- $tag/server $port >>$port.log 2>&1 &
+    echo $! >web-$port.pid ;;
+esac
+"""
+SERVER = "#!/bin/sh\nexec python3 -m kvstore.demo.webserver version $1\n"
+DEPLOYED = """
+```sh
+for port in 9001 9002 9003; do
+    echo VERSION=v1 >$port.env
+    ./systemctl restart web@$port
+done
+kvctl services wait web --ready 3 --tag v1
+bash deploy.sh v2 v1
+kvctl services wait web --ready 3 --tag v2 --timeout 1s
+```
+
+```sh
+bash deploy.sh bad v2 2>bad.log; echo "status $?"
+```
+```text
+status 1
+```
+
+```sh
+grep 'after 8 s only 2 of 3' bad.log
+kvctl services wait web --ready 3 --tag v2 --timeout 1s
+sed -n '/^for/,$p' deploy.sh >>docker.sh
+bash docker.sh v1 v2
+kvctl services wait web --ready 3 --tag v1 --timeout 1s
+```
+"""
+
+
+def test_deploy_script(tmp_path: Path) -> None:
+    """With stand-ins for systemctl and docker, and a version that never gets ready."""
+    for name, text in {
+        "systemctl": SYSTEMCTL,
+        "docker": DOCKER,
+        "v1": SERVER,
+        "v2": SERVER,
+        "bad": "#!/bin/sh\nsleep 60\n",
+    }.items():
+        program = tmp_path / name if text in (SYSTEMCTL, DOCKER) else tmp_path / name / "server"
+        program.parent.mkdir(exist_ok=True)
+        program.write_text(text)
+        program.chmod(0o755)
+    replaced = {
+        "/etc/web": str(tmp_path),
+        "/opt/web": str(tmp_path),
+        "--address :%i": "--address 127.0.0.1:%i",
+    }
+    replaced |= {"--timeout 30s": "--timeout 8s", "--stable 2s": "--stable 100ms"}
+    run("docs/deploy.md", tmp_path, replaced=replaced, only=DEPLOYED)
+
+
+@contextlib.contextmanager
+def nginx(folder):
+    """Packaged nginx looks where it was built for, which only root may write: a program of that name in folder tells
+    it to look there."""
+    program = need("nginx")
+    temporary = " ".join(
+        f"{name}_temp_path {folder};" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    )
+    settings = f"s|http {{|http {{ {temporary} access_log off;|"
+    wrapper = folder / "nginx"
+    wrapper.write_text(
+        f"#!/bin/sh\nsed '{settings}' {folder}/nginx.conf >{folder}/$$.conf && mv {folder}/$$.conf {folder}/own.conf\n"
+        f'exec {program} -c {folder}/own.conf -e {folder}/error.log -g "pid {folder}/nginx.pid;" "$@"\n'
+    )
+    wrapper.chmod(0o755)
+    try:
+        yield
+    finally:
+        pid = folder / "nginx.pid"
+        if pid.exists() and pid.read_text():  # `nginx -t` makes an empty one
+            os.kill(int(pid.read_text()), 15)
+
+
+@pytest.mark.parametrize(
+    ("page", "example"), [("route-haproxy", "haproxy.cfg"), ("route-caddy", "caddy.json")]
+)
+def test_the_configuration_on_the_page_is_that_of_deploy(page, example):
+    (shown,) = (
+        each.text for each in blocks((ROOT / "docs" / f"{page}.md").read_text()) if each.label == example
+    )
+    deployed = (ROOT / "deploy" / example).read_text().replace("# server-template", "server-template")
+    assert shown == re.sub(r"(?m)^ *#.*\n", "", deployed).lstrip()

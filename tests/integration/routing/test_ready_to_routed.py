@@ -1,0 +1,97 @@
+"""From ready to routed: the benchmark's hops, the times that routers report, and announcements that do not wait."""
+
+import asyncio
+import json
+import logging
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from benchmarks.cases.routed import hops
+from kvstore.client import Client
+from kvstore.services.readiness.registration import Registration
+from kvstore.shared.instance import Instance
+from tests.support.http import metric
+from tests.support.routing.announcements import stored, until_stored
+from tests.support.routing.programs import sending_requests
+from tests.support.routing.proxies import running
+from tests.support.waiting import until
+
+STORES = ("kvstore",)  # etcd does not know the calls
+ROOT = Path(__file__).parents[3]
+
+
+def test_smoke_run_with_etcd(tmp_path):
+    found = tmp_path / "rows.json"
+    command = [sys.executable, "-m", "benchmarks.cases.ready_to_routed", "--smoke", "--json", str(found)]
+    command += ["--only", "announce", "ready", "crowd", "--drivers", "builtin"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=110)
+    assert done.returncode == 0, done.stdout + done.stderr
+    rows = {row["hop"]: row for row in json.loads(found.read_text())["rows"]}
+    beside = [*hops.NAMES.values(), "announce (etcd: grant, put) → event on another member"]
+    for hop in beside:
+        assert set(rows[hop]["spreads"]) == {"kvstore", "etcd"}, hop
+        assert rows[hop]["spreads"]["kvstore"]["quantiles"][0] > 0, hop
+    assert rows["events that did not arrive"]["reached"] is True
+    assert rows["announce → event at each router"]["spreads"]["kvstore"]["count"] > 0
+
+
+def times(endpoint):
+    """Sum in seconds and number, as the member's metrics have them."""
+    return tuple(metric(endpoint, f"kvstore_ready_to_routed_seconds_{part}") for part in ("sum", "count"))
+
+
+@pytest.mark.parametrize("kind", ["builtin", "haproxy"])
+async def test_the_time_of_each_new_instance_is_reported(env, tmp_path, kind):
+    await env.announce("early")
+    proxy = await running(kind, env, tmp_path)
+    async with sending_requests(proxy.url) as answers:
+        await answers.answered_by("early")
+        before = times(env.endpoint)
+        await env.announce("new")
+
+        await until(lambda: times(env.endpoint)[1] > before[1], "the router has told the store")
+    total_s, count = times(env.endpoint)
+    assert count == before[1] + 1, "the one that was there before the router is not new"
+    assert 0 <= total_s - before[0] < 5
+
+
+def wait_blocking(env, wanted):
+    """Waits until the store has these instances, without letting this thread's event loop run."""
+    deadline = time.monotonic() + 5
+    with ThreadPoolExecutor(1) as elsewhere:
+        while set(elsewhere.submit(asyncio.run, stored(env)).result()) != wanted:
+            assert time.monotonic() < deadline, f"the store does not hold {wanted}"
+
+
+async def test_changes_are_sent_without_waiting_for_the_event_loop(env, caplog):
+    caplog.set_level(logging.INFO)
+    instance = Instance(env.service, "a", "127.0.0.1:1")
+    async with Client(env.endpoint, wait_for_endpoints=False) as client:
+        registration = Registration(client, 2000)
+        running = asyncio.create_task(registration.run())
+        registration.want(instance)
+        await until_stored(env, "a")
+        while registration.announced is None:  # noqa: ASYNC110 - its answer is on the way
+            await asyncio.sleep(0.001)
+        await asyncio.sleep(0)  # it rests
+        registration.want(None)
+        wait_blocking(env, set())
+        # Its withdrawal is not answered yet, as far as it knows.
+        registration.want(replace(instance, weight=7))
+        await until_stored(env, "a")
+        while registration.announced is None:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+        await asyncio.sleep(0)
+        registration.withdraw_now()
+        wait_blocking(env, set())
+        running.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await running
+    said = [record.message for record in caplog.records if "withdrawn" in record.message]
+    assert said == ["withdrawn", "withdrawn"]

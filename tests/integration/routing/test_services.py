@@ -1,0 +1,100 @@
+"""kvctl services wait with a real store."""
+
+import asyncio
+import json
+
+import pytest
+
+from kvstore.client import Client
+from kvstore.discovery import Instances
+from kvstore.shared.instance import Instance, State, encode
+from tests.support.programs import run_kvctl
+from tests.support.waiting import until
+
+STORES = ("kvstore",)
+
+
+def instance(env, name, tag, state=State.READY, answer=""):
+    return Instance(env.service, name, "10.0.0.7:80", tags=(tag,), state=state, answer=answer)
+
+
+@pytest.mark.smoke
+async def test_wait_ends_when_enough_of_the_version_are_ready_and_stay_so(env):
+    words = ["services", "wait", env.service, "--ready=2", "--tag=v2", "--stable=50ms"]
+    waiting = await env.kvctl("wait", *words)
+    what = f"instances of {env.service} with the tag v2 ready"
+    await waiting.wait_line(f"0 of 2 {what}")
+    async with Client(env.endpoint) as client:
+        for one in (instance(env, "old", "v1"), instance(env, "a", "v2")):
+            await client.put(one.key, encode(one))
+        await waiting.wait_line(f"1 of 2 {what}")
+        failing = instance(env, "b", "v2", State.FAILED, "HTTP status 500")
+        await client.put(failing.key, encode(failing))
+        await waiting.wait_line("b 10.0.0.7:80 failed: HTTP status 500")
+        ready = instance(env, "b", "v2")
+        await client.put(ready.key, encode(ready))
+        assert await waiting.ended() == 0
+
+
+@pytest.mark.smoke
+async def test_wait_names_the_reason_of_each_instance_that_is_not_ready(env):
+    async with Client(env.endpoint) as client:
+        for one in (
+            instance(env, "a", "v2"),
+            instance(env, "b", "v2", State.FAILED, "HTTP status 500"),
+            instance(env, "c", "v1", State.STARTING, "of another version"),
+        ):
+            await client.put(one.key, encode(one))
+    words = [f"--endpoints={env.endpoint}", "services", "wait", env.service, "--ready=2", "--tag=v2"]
+    status, out, err = await asyncio.to_thread(run_kvctl, [*words, "--timeout=300ms", "-w", "json"])
+    said = err.decode().splitlines()
+    assert status == 1
+    assert [one["instance"] for one in json.loads(out)] == ["a", "b"]
+    assert said[-2:] == [
+        f"{env.service} b 10.0.0.7:80 failed: HTTP status 500",
+        f"Error: after 0.3 s only 1 of 2 instances of {env.service} with the tag v2 are ready",
+    ]
+    assert "of another version" not in err.decode()
+
+
+@pytest.mark.smoke
+async def test_a_shift_is_seen_and_followed_until_it_is_undone(env):
+    async with Client(env.endpoint) as client, Instances(env.service, endpoints=env.endpoint) as routed:
+
+        async def run(*words):
+            status, out, err = await asyncio.to_thread(run_kvctl, [f"--endpoints={env.endpoint}", *words])
+            assert status == 0, err
+            return out.decode()
+
+        async def shares():
+            found = json.loads(await run("services", "list", env.service, "-w", "json"))
+            return {one["instance"]: one["share"] for one in found}
+
+        shift = ["services", "shift", env.service, "--tag=v2"]
+        assert "none is" in await run(*shift, "--share=10%")
+        for one in (instance(env, "a", "v1"), instance(env, "b", "v1"), instance(env, "c", "v2")):
+            await client.put(one.key, encode(one))
+        assert await shares() == {"a": 45, "b": 45, "c": 10}
+        assert await run(*shift, "--share=0") == f"{env.service}: 0% for v2, 100% for the others\n"
+        await until(
+            lambda: [one.weight for one in routed] == [256, 256, 0], "the new version gets no requests"
+        )
+        await run("services", "shift", env.service, "--undo")
+        await until(lambda: [one.weight for one in routed] == [100, 100, 100], "the weights are as announced")
+
+
+@pytest.mark.smoke
+async def test_a_shift_warns_when_a_rolled_back_version_gets_traffic_again(env):
+    async with Client(env.endpoint) as client:
+        for one in (instance(env, "a", "v1"), instance(env, "b", "v2")):
+            await client.put(one.key, encode(one))
+
+    async def warnings(*words):
+        words = [f"--endpoints={env.endpoint}", "services", "shift", env.service, *words]
+        status, _, err = await asyncio.to_thread(run_kvctl, words)
+        assert status == 0, err
+        return err.decode()
+
+    for words in (["--undo"], ["--tag=v3", "--share=0"]):
+        assert await warnings("--tag=v2", "--share=0") == ""
+        assert "tagged v2 were excluded from traffic and now receive 50%" in await warnings(*words)

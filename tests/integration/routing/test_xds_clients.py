@@ -1,0 +1,275 @@
+"""Real gRPC clients on xds:///SERVICE, without a proxy, and real Envoy, with nothing but a bootstrap file: they ask who
+is ready, and nothing takes them down."""
+
+import asyncio
+import json
+import re
+import socket
+import sys
+from collections import Counter
+
+import pytest
+
+from tests.support.certificates import Authority
+from tests.support.programs import free_ports
+from tests.support.routing.programs import count_answers, sending_requests
+from tests.support.routing.proxies import ControlPlane, Envoy
+from tests.support.waiting import until
+
+STORES = ("kvstore",)
+
+
+class GrpcClient:
+    """A process that makes one gRPC call after another, and prints the name of the instance that answered."""
+
+    def __init__(self, program):
+        self.program = program
+
+    @classmethod
+    async def start(cls, env, target, bootstrap=None):
+        """target: xds:///SERVICE with a bootstrap file, or any other."""
+        command = [sys.executable, "-m", "tests.support.routing.grpc_calls", target]
+        environment = {"PYTHONUNBUFFERED": "1", "GRPC_XDS_BOOTSTRAP": str(bootstrap or "")}
+        return cls(await env.programs.start("calls", command, environment))
+
+    @property
+    def failures(self):
+        return [line for line in self.program.lines if line.startswith("! ")]
+
+    async def answered_by(self, *names, count=12):
+        """Waits until the last answers came from exactly these instances."""
+        start = len(self.program.lines)
+
+        def holds():
+            last = self.program.lines[start:][-count:]
+            return len(last) == count and set(last) == set(names)
+
+        await until(holds, lambda: f"answers from {names}, last: {self.program.lines[-count:]}")
+
+
+@pytest.fixture
+def plane(env, tmp_path):
+    return ControlPlane(env, tmp_path)
+
+
+@pytest.mark.smoke
+async def test_grpc_clients_call_announced_instances_only(env, plane, backends):
+    await plane.route("--service=web", "--service=api")
+    bootstrap = await plane.bootstrap("grpc")
+    web = await GrpcClient.start(env, "xds:///web", bootstrap)
+    api = await GrpcClient.start(env, "xds:///api", bootstrap)
+    await web.program.wait_line("! UNAVAILABLE .*")
+    await backends.announce("w1", service="web", protocol="grpc")
+    await backends.announce("a1", service="api", protocol="grpc")
+    await web.answered_by("w1")
+    await api.answered_by("a1")
+    await backends.announce("w2", service="web", protocol="grpc", zone="z")
+    await web.answered_by("w1", "w2")
+    before = len(web.failures)
+    await backends.withdraw("w1")
+    await web.answered_by("w2")
+    await api.answered_by("a1")
+    assert len(web.failures) == before
+    await backends.withdraw("w2")
+    await web.program.wait_line("! UNAVAILABLE .*", start=len(web.program.lines))
+
+
+async def test_weights_and_calls_in_hand_of_an_instance_that_drains(env, plane, backends):
+    await plane.route()
+    a = await backends.announce("a", protocol="grpc", weight=30)
+    await backends.announce("b", protocol="grpc", weight=10)
+    c = await backends.announce("c", protocol="grpc", weight=0)
+    bootstrap = await plane.bootstrap("grpc")
+    client = await GrpcClient.start(env, f"xds:///{env.service}", bootstrap)
+    await client.answered_by("a", "b", count=24)
+    start = len(client.program.lines)
+    await until(lambda: len(client.program.lines) >= start + 400, "400 calls", 30.0)
+    shares = Counter(client.program.lines[start : start + 400])
+    assert set(shares) == {"a", "b"}
+    assert 240 <= shares["a"] <= 350, shares  # localities are drawn at random
+    assert c.answered == 0
+
+    a.is_holding = True
+    await until(lambda: a.held > 0, "a has a call in hand")  # and this client waits for its answer
+    other = await GrpcClient.start(env, f"xds:///{env.service}", bootstrap)
+    await backends.drain("a")
+    await other.program.wait_line("^b$")
+    held = a.held
+    await other.answered_by("b")
+    a.released.set()
+    await client.answered_by("b")
+    assert a.answered >= held
+    assert client.failures == []
+
+
+async def test_clients_prefer_their_zone_over_mutual_tls(env, plane, backends):
+    """They get the instances of others when there is none."""
+    authority = Authority(plane.folder / "ca")
+    ours, theirs = authority.issue("server"), authority.issue("client")
+    await plane.route("--prefer-zone", *ours.flags(), f"--client-ca-file={authority.cert}")
+    await backends.announce("a", protocol="grpc", zone="za")
+    await backends.announce("b", protocol="grpc", zone="zb")
+    dead = f"--server=127.0.0.1:{free_ports(1)[0]}"
+    flags = [dead, f"--server={plane.server}", "--zone=zb", f"--ca-file={authority.cert}", *theirs.flags()]
+    client = await GrpcClient.start(env, f"xds:///{env.service}", await plane.bootstrap("grpc", *flags))
+    await client.answered_by("b")
+    gone = await backends.withdraw("b")
+    await client.answered_by("a")
+    await backends.put(gone.instance)
+    await client.answered_by("b")
+    assert client.failures == []
+
+
+async def test_without_the_store_and_without_us_everything_goes_on(store, env, plane, backends):
+    for name in "ab":
+        await backends.announce(name, protocol="grpc")
+    route = await plane.route()
+    client = await GrpcClient.start(env, f"xds:///{env.service}", await plane.bootstrap("grpc"))
+    await client.answered_by("a", "b")
+    before = len(client.failures)
+    await asyncio.to_thread(store.kill)
+    late = await env.kvctl("late", "announce", "late", "--address=127.0.0.1:1", "--check=none")
+    await client.answered_by("a", "b")
+    await route.kill()
+    await client.answered_by("a", "b")
+    again = await plane.route()
+    await again.wait_line(f"the instances of {env.service} are not known yet")
+    await again.wait_line("is connected, state of the world")
+    await client.answered_by("a", "b")
+    await asyncio.to_thread(store.serve)
+    await late.wait_line("announced ")
+    await backends.withdraw("a")
+    await backends.announce("c", protocol="grpc")
+    await client.answered_by("b", "c")
+    assert client.failures[before:] == []
+
+
+async def test_used_address_is_reported(env):
+    words = ["route", "xds", "--service=web"]
+    with socket.socket() as other:
+        other.bind(("127.0.0.1", 0))
+        other.listen()
+        taken = f"127.0.0.1:{other.getsockname()[1]}"
+        first = await env.kvctl("xds", *words, f"--listen={taken}")
+        await first.wait_line(f"^Error: cannot listen on {taken}: Address already in use$")
+
+
+@pytest.fixture
+def envoy(env, tmp_path):
+    return Envoy(env, tmp_path)
+
+
+async def test_envoy_s_weights_and_requests_in_hand_of_an_instance_that_drains(envoy, backends):
+    await envoy.route()
+    a = await backends.announce("a", weight=30)
+    b = await backends.announce("b", weight=10)
+    c = await backends.announce("c", weight=0)
+    await envoy.start()
+    async with sending_requests(envoy.url) as answers:
+        await answers.answered_by("a", "b", count=24)
+    shares = await count_answers(envoy.url, 400)
+    assert set(shares) == {"a", "b"}
+    assert 290 <= shares["a"] <= 310, shares
+    assert c.answered == 0
+
+    a.is_holding = True
+    waiting = [asyncio.ensure_future(count_answers(envoy.url, 1)) for _ in range(8)]
+    await until(lambda: a.held > 0, "a has a request in hand")
+    await backends.drain("a")
+
+    async def drains():
+        found = re.findall(r"127\.0\.0\.1:(\d+)::health_flags::(.*)", await envoy.admin_page("/clusters"))
+        flags = {int(port): flags for port, flags in found}
+        return "eds" in flags.get(a.port, "") and flags.get(b.port) == "healthy"
+
+    await until(drains, "Envoy knows that a drains")
+    assert set(await count_answers(envoy.url, 20)) == {"b"}
+    a.released.set()
+    assert Counter(a=1) in await asyncio.gather(*waiting)
+
+
+def own_listener(address, service):
+    """A listener in Envoy's own configuration, which gets its routes from the control plane."""
+    host, _, port = address.partition(":")
+    extensions = "type.googleapis.com/envoy.extensions.filters"
+    router = {"@type": f"{extensions}.http.router.v3.Router"}
+    manager = {
+        "@type": f"{extensions}.network.http_connection_manager.v3.HttpConnectionManager",
+        "stat_prefix": "own",
+        "rds": {"route_config_name": service, "config_source": {"ads": {}, "resource_api_version": "V3"}},
+        "http_filters": [{"name": "router", "typed_config": router}],
+    }
+    return {
+        "name": "own",
+        "address": {"socket_address": {"address": host, "port_value": int(port)}},
+        "filter_chains": [{"filters": [{"name": "http", "typed_config": manager}]}],
+    }
+
+
+async def test_several_services_host_names_tcp_and_a_static_listener(envoy, backends):
+    web, api, raw, own = (f"127.0.0.1:{port}" for port in free_ports(4))
+    doors = [f"web={web}", f"api={api}", f"raw=tcp://{raw}"]
+    services = ["--service=web", "--service=api", "--service=raw"]
+    await envoy.route(*services, *(f"--envoy-listener={door}" for door in doors))
+    await backends.announce("w", service="web", host="localhost")
+    await backends.announce("i", service="api")
+    await backends.announce("r", service="raw")
+    await envoy.start(listener=own_listener(own, "api"))
+    for address, name in ((web, "w"), (api, "i"), (raw, "r"), (own, "i")):
+        async with sending_requests(f"http://{address}/") as answers:
+            await answers.answered_by(name)
+
+
+async def test_envoy_uses_http2_for_grpc_instances(env, envoy, backends):
+    await envoy.route()
+    await backends.announce("a", protocol="grpc")
+    await envoy.start()
+    calls = await GrpcClient.start(env, f"ipv4:{envoy.address}")
+    await calls.answered_by("a")
+
+
+async def test_rejected_resource_is_logged_and_affects_no_other(env, envoy, backends):
+    nowhere = "192.0.2.1:10000"  # of documentation: nobody has it
+    doors = [f"--envoy-listener={env.service}={each}" for each in (envoy.address, nowhere)]
+    route = await envoy.route(*doors)
+    await backends.announce("a")
+    await envoy.start("--node-id=e1")
+    await route.wait_line(
+        rf"warning: e1 rejected listener .*{env.service}@{nowhere}.*: .*cannot bind '{nowhere}'.*; it keeps"
+    )
+    async with sending_requests(envoy.url) as answers:
+        await answers.answered_by("a")
+        answers.failures.clear()
+        await backends.replace("a", "b")
+        await answers.answered_by("b")
+        assert answers.failures == []
+    name = "listener_manager.lds.update_rejected"
+    stats = json.loads(await envoy.admin_page(f"/stats?filter=^{re.escape(name)}$&format=json"))["stats"]
+    assert {each["name"]: each["value"] for each in stats if "name" in each} == {name: 1}
+    assert sum("rejected" in line for line in route.lines) == 1
+    assert await route.stop() == 0
+
+
+async def test_one_of_two_control_planes_is_enough(env, envoy, backends, tmp_path):
+    """Either tells Envoy to prefer its zone."""
+    authority = Authority(tmp_path / "ca")
+    ours, theirs = authority.issue("server"), authority.issue("envoy")
+    planes = []
+    for port in free_ports(2):
+        envoy.server = f"127.0.0.1:{port}"
+        flags = ["--prefer-zone", *ours.flags(), f"--client-ca-file={authority.cert}"]
+        planes.append((await envoy.route(*flags), envoy.server))
+    await backends.announce("a", zone="za")
+    await backends.announce("far", zone="zb")
+    servers = [f"--server={server}" for _, server in planes]
+    flags = ["--node-id=e1", "--zone=za", f"--ca-file={authority.cert}", *theirs.flags()]
+    await envoy.start("--delta", *servers, *flags)
+    async with sending_requests(envoy.url) as answers:
+        await answers.answered_by("a")
+        answers.failures.clear()
+        words = "is connected, incremental"
+        serving = next(plane for plane, _ in planes if any(words in line for line in plane.lines))
+        await serving.kill()
+        await backends.announce("b", zone="za")
+        await answers.answered_by("a", "b")
+        assert answers.failures == []

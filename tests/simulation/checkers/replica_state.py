@@ -1,0 +1,121 @@
+"""The replicated state of a member in a form that can be compared: members that applied the same entries must have
+the same state (kvstore/member/state/DESIGN.md, invariant 6).
+
+Two things may differ, and are left out: how much of the compacted history is removed already, and the links inside
+records. Of the log of changes, the newest are compared: members divide it into other pieces.
+"""
+
+import hashlib
+from itertools import islice
+
+from kvstore.member.state.encoding.checksums import CHECK_SIZE
+from kvstore.member.state.encoding.records import (
+    ALARMS,
+    CHANGES,
+    CHECKS,
+    FLAGS_AT,
+    HISTORY,
+    KEYS,
+    LEASE_KEYS,
+    LEASES,
+    MEMBERS,
+    META,
+    QUOTAS,
+    TABLES,
+    bound,
+    is_bucket,
+    records_in,
+)
+from kvstore.member.state.storage.process import open_tables
+from kvstore.member.state.storage.tables import BATCHES_PREFIX, CONF_KEY, REMOVED_PREFIX
+from tests.unit.state.harness import scan
+
+CHANGES_COMPARED = 20
+StateRecords = list[tuple[str, bytes]]
+"""(description, content) of every record, in a fixed order."""
+
+
+def memory_state(machine):
+    """Returns what a member answers requests from, memory and database together. Of each key, these are the versions
+    since the last compaction, and the one that was current then."""
+    records = [
+        ("applied", b"%d@%d" % (machine.applied_index, machine.applied_term)),
+        ("revision", b"%d %d" % (machine.revision, machine.compact_revision)),
+        ("conf", machine.cluster.conf),
+    ]
+    keyspace, point = machine.keyspace, machine.compact_revision
+    for key, record in scan(keyspace, b"", None, max(point, 1)):
+        records.append(("base " + repr(key), bytes(record[:12]) + bytes(record[FLAGS_AT:])))
+    for record in keyspace.history(point + 1):
+        records.append(("version", record[:12] + record[FLAGS_AT:]))
+    lessor = machine.lessor
+    for lease_id in lessor.leases():
+        lease = lessor.get(lease_id)
+        name = f"lease {lease_id:x} {lease.ttl_ms} {lease.remaining_ms} {lease.grant_index}"
+        records.append((name, b"\0".join(lessor.keys(lease_id))))
+    for member_id in sorted(machine.cluster.members):
+        record = machine.cluster.members[member_id].SerializeToString(deterministic=True)
+        records.append((f"member {member_id:x}", record))
+    records.append(("removed", repr(sorted(machine.cluster.removed)).encode()))
+    records.append(("alarms", repr([(each.alarm, each.memberID) for each in machine.alarms]).encode()))
+    for quota in machine.quotas.all():
+        record = quota.record().SerializeToString(deterministic=True)
+        records.append((f"quota {quota.prefix!r}", record))
+    for change in islice(_changes(machine), CHANGES_COMPARED):
+        records.append((f"change {change[:5]}", change.author.SerializeToString(deterministic=True)))
+    records.append(("batches", repr(sorted(machine._batches.items())).encode()))
+    return records
+
+
+def _changes(machine):
+    position = bound(machine.revision)
+    while (piece := machine.storage.change_log.below(position)) is not None:
+        yield from piece.changes((b"", None))
+        position = piece.first
+
+
+def database_state(machine):
+    """Returns the whole database. Comparable only between members that have flushed everything, and have removed
+    everything that was compacted."""
+    env = machine.storage.reader.env
+    records = []
+    with env.begin() as transaction:
+        for name, table in zip(TABLES, open_tables(env, create=False), strict=True):
+            number = TABLES.index(name)
+            for key, value in transaction.cursor(table).iternext():
+                line = _comparable_record(number, key, value)
+                if line is not None:
+                    records.append((name.decode(), line))
+    return records
+
+
+def _comparable_record(table, key, value):
+    if table == HISTORY:
+        return key + value[FLAGS_AT - 12 :]
+    if table == KEYS:
+        records = records_in(value) if is_bucket(key) else [value]
+        return key + b"".join(record[:12] + record[FLAGS_AT:-CHECK_SIZE] for record in records)
+    if table == META:
+        kept = (BATCHES_PREFIX, REMOVED_PREFIX, CONF_KEY)
+        return key + value if key.startswith(kept) else None
+    if table in (CHANGES, CHECKS):
+        return None
+    assert table in (LEASES, LEASE_KEYS, MEMBERS, ALARMS, QUOTAS) or not value, "a table nobody writes"
+    return key + value
+
+
+def digest(records):
+    value = hashlib.sha256()
+    for name, content in records:
+        value.update(b"%d %d " % (len(name), len(content)))
+        value.update(name.encode())
+        value.update(content)
+    return value.digest()
+
+
+def differences(one, other):
+    """Yields up to three records of each side that the other does not have."""
+    for label, left, right in (("only here", one, other), ("only there", other, one)):
+        known = set(right)
+        for name, content in [line for line in left if line not in known][:3]:
+            yield f"{label}: {name} {content[:100]!r}"

@@ -1,0 +1,94 @@
+"""Swarm testing: each seed draws its cluster, faults, limits and workloads."""
+
+from dataclasses import dataclass, replace
+
+from tests.simulation.raft.options import between, draw_all, drawn, one_of, sometimes
+
+WORKLOADS = ("put", "kubernetes", "lease", "watch", "mixed")
+
+
+@dataclass(frozen=True)
+class Options:
+    """Rates are averages for each simulated second. The first fields are drawn in their order. Later ones are derived
+    from these, so that a new option leaves the others as they are for every seed."""
+
+    members: int = one_of(1, 3, 3, 3, 3, 3, 5)
+    duration_s: float = between(2.0, 5.0)
+    # Network
+    delay_s: float = one_of(0.001, 0.005, 0.02, 0.06)
+    loss: float = sometimes(0.1)
+    duplication: float = sometimes(0.1, 0.4)
+    reorder: bool = drawn(lambda random: random.random() < 0.4)
+    cut_rate: float = sometimes(1.0)
+    one_way_rate: float = sometimes(1.0, 0.4)
+    # Members
+    crash_rate: float = sometimes(2.0, 0.6)
+    torn_write_rate: float = sometimes(1.5, 0.4)
+    blackout_rate: float = sometimes(0.5, 0.3)  # all members at once
+    stop_rate: float = sometimes(0.7, 0.3)
+    pause_rate: float = sometimes(1.0)
+    pause_s: float = one_of(0.2, 1.0, 3.0)
+    request_timeout_s: float = one_of(0.3, 0.8, 2.0)
+    disk_delay_s: float = one_of(0.001, 0.005, 0.03)
+    slow_disk_rate: float = sometimes(1.0, 0.4)
+    disk_error_rate: float = sometimes(0.5, 0.2)
+    storage_delay_s: float = one_of(0.002, 0.05, 0.4)
+    transfer_rate: float = sometimes(0.5, 0.3)
+    down_s: float = one_of(0.1, 0.5, 1.5)
+    clock_skew: float = one_of(0.0, 0.0, 0.01, 0.1)  # the share by which clocks may run faster or slower
+    # Limits of the members, much lower than in production, so that little data reaches them
+    segment_bytes: int = one_of(4 << 10, 16 << 10)
+    trim_commands: int = one_of(0, 5, 30, 10_000)
+    tail_commands: int = one_of(0, 0, 5, 30)
+    slice_steps: int = one_of(1, 1_000)
+    bulk_items: int = one_of(1, 3, 20, 1000)
+    drops_per_memtable: int = one_of(50, 20_000)
+    seal_records: int = one_of(3, 20, 20_000)
+    fragment_bytes: int = one_of(100, 400)
+    batch_bytes: int = one_of(300, 1 << 20)
+    # Clients
+    sessions: int = one_of(4, 6, 8)
+    think_s: float = one_of(0.005, 0.02, 0.05)
+    workloads: tuple[str, ...] = drawn(lambda random: tuple(random.choice(WORKLOADS) for _ in range(8)))
+    compaction_s: float = one_of(0.1, 0.15, 0.2, 0.2, 0.0)
+    value_bytes: int = one_of(0, 20, 300)
+    check_every: int = one_of(5, 20)  # entries between two comparisons of the members' states
+    report_ended: float = sometimes(0.3, 0.4)  # a lost message may tell of the end of the receiver's process
+    # Derived
+    quotas: bool = False  # one client sets and removes quotas
+    checkpoint_step_s: float = 2.0  # between lease checkpoints
+    step_items: int = 1_000  # keys, commands and records that a member handles before it lets others read
+    direct_writes: bool = False  # small writes of the log happen at once, not in the writer
+    has_operator: bool = False  # membership changes
+    strict_reconfig: bool = True  # --strict-reconfig-check
+    standstill_s: float = 0.2  # for which a log is kept for a follower that makes no progress
+    memory_bytes: int = 1 << 40  # of a member; MemoryBudget divides it
+    comes_back: bool = False  # after the faults, a member is away for a while, under load
+    leader_changes: bool = False  # while it catches up
+    slow_disk_s: float = 1.0
+    hands_over_often: bool = False  # a slow leader does at once, and not only every ten seconds
+    snapshot_bytes_per_s: float = 1e6  # at which a snapshot is sent; most have 50 to 100 kB
+
+    @classmethod
+    def draw(cls, random):
+        first = draw_all(cls, random)
+        digits = int(first.duration_s * 1e6)
+        hands_over_often = digits // 5 % 2 == 0
+        return replace(
+            first,
+            hands_over_often=hands_over_often,
+            slow_disk_rate=max(first.slow_disk_rate, 0.7 * hands_over_often),
+            slow_disk_s=3.0 if hands_over_often else 1.0,
+            quotas=digits % 4 == 0,
+            checkpoint_step_s=0.1 if digits % 3 == 0 else 2.0,
+            step_items=(1, 3, 1_000)[digits // 240 % 3],
+            direct_writes=digits // 12 % 2 == 0,
+            has_operator=digits // 24 % 5 == 0,
+            strict_reconfig=digits // 120 % 2 == 0,
+            standstill_s=(0.3, 0.5, 30.0)[digits // 240 // 3 % 3],
+            memory_bytes=(256_000, 800_000, 1 << 40)[digits // 240 // 162 % 3],
+            # Not if members apply so slowly that clients write as fast as they can.
+            comes_back=digits // 240 // 27 % 3 == 0 and first.slice_steps > 1,
+            leader_changes=digits // 240 // 81 % 2 == 0,
+            snapshot_bytes_per_s=(1e6, 1e6, 5e4)[digits // 240 // 9 % 3],
+        )

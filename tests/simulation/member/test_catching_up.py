@@ -1,0 +1,50 @@
+"""A member that was away comes back while clients write, in a store that is large for its network: it is level with the
+others in the time that the bytes need, once."""
+
+from dataclasses import replace
+
+import pytest
+
+from kvstore.member.replication import log_trimming
+from tests.simulation.member.three_members import NO_FAULTS, ThreeMembers
+
+SLOW_NETWORK = replace(NO_FAULTS, snapshot_bytes_per_s=15e3)  # a snapshot takes some 3 s
+
+
+def is_level(cluster):
+    return cluster.leader.machine.applied_index - cluster.follower.machine.applied_index < 5
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    """The follower is down, and has missed more than the others have kept of the log."""
+    monkeypatch.setattr(log_trimming, "STANDSTILL_S", 0.5)
+    cluster = ThreeMembers(tmp_path, SLOW_NETWORK)
+    cluster.follower.on_stopped = lambda member: None  # it is not started again
+    cluster.follower.stop()
+    cluster.write(1.0, 100)
+    return cluster
+
+
+def test_one_snapshot_is_enough_under_load(cluster):
+    """The log is not trimmed while a snapshot is on its way, nor until the follower has what came after it."""
+    cluster.follower.start()
+    cluster.write(6.0, 100)
+    assert cluster.schedule.recorder.snapshots_installed.total() == 1
+    assert is_level(cluster)
+
+
+def test_a_snapshot_is_used_although_another_member_leads_when_it_arrives(cluster):
+    """The new leader waits for it, and sends none of its own."""
+    cluster.follower.start()
+    cluster.write(1.0, 100)
+    assert cluster.schedule.recorder.snapshots_installed.total() == 0
+    former, members = cluster.leader, cluster.schedule.members.values()
+    cluster.leader = next(each for each in members if each not in (former, cluster.follower))
+    former.driver.transfer_leadership(cluster.leader.id)
+    cluster.run(0.5)
+    assert cluster.leader.driver.is_leader
+    cluster.write(6.0, 100)
+    recorder = cluster.schedule.recorder
+    assert (recorder.snapshots_sent, recorder.snapshots_installed.total()) == (1, 1)
+    assert is_level(cluster)

@@ -1,0 +1,56 @@
+"""Three simulated members without faults and without clients, for tests that say what happens."""
+
+from dataclasses import replace
+from random import Random
+
+from kvstore.pb.etcdserverpb_pb2 import PutRequest
+from tests.simulation.member.options import Options
+from tests.simulation.member.schedule import Schedule
+
+PUT = "/etcdserverpb.KV/Put"
+NO_FAULTS = replace(
+    Options.draw(Random(1)),
+    members=3,
+    delay_s=0.002,
+    disk_delay_s=0.001,
+    storage_delay_s=0.002,
+    loss=0.0,
+    duplication=0.0,
+    reorder=False,
+    trim_commands=5,
+    tail_commands=0,
+    slice_steps=1_000,
+    seal_records=20_000,
+    batch_bytes=1 << 20,
+)
+
+
+class ThreeMembers:
+    def __init__(self, directory, options=NO_FAULTS):
+        self.schedule = Schedule(1, str(directory), options=options)
+        self.replies = []
+        for member in self.schedule.members.values():
+            member.start()
+        self.run(2.0)
+        members = list(self.schedule.members.values())
+        self.leader = next(each for each in members if each.driver.is_leader)
+        self.follower = next(each for each in members if not each.driver.is_leader)
+
+    def run(self, seconds):
+        self.schedule.simulator.run_until(self.schedule.simulator.now + seconds)
+
+    def put(self, member, key, value):
+        data = PutRequest(key=key, value=value).SerializeToString()
+        self.schedule.servers.unary(member.id, PUT, data, self.replies.append)
+
+    def write(self, seconds, per_second):
+        """The members store it at once, so they trim their logs with every few writes."""
+        for number in range(int(seconds * per_second)):
+            self.put(self.leader, b"k", b"%d" % number)
+            for member in self.schedule.members.values():
+                if member.process is not None:
+                    member.machine.store_soon()
+            self.run(1 / per_second)
+
+    def values_written(self):
+        return [kv.value for revision in self.schedule.history.log for kv in revision.events]

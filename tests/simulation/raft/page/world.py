@@ -1,0 +1,234 @@
+"""What the page drives: a Schedule that goes on step by step, and takes what its visitor does.
+
+A visit is replayed from its seed and its acts: each act is remembered with the number of events before it.
+"""
+
+import json
+import math
+import re
+from contextlib import ExitStack
+from dataclasses import fields
+
+from raft import (
+    AppendEntries,
+    PreVoteRequest,
+    PreVoteResponse,
+    VoteRequest,
+    VoteResponse,
+    invariants,
+)
+from tests.simulation.mutants import elections, logs, reads
+from tests.simulation.mutants.patches import mutated
+from tests.simulation.raft.options import Options
+from tests.simulation.raft.schedule import Schedule, run_schedule
+
+MEMBERS = 5
+ENTRIES_SHOWN = 24
+WRITES = 0.08
+"""Of one to five entries, for each step of the schedule: about one in seven ticks."""
+SLOW_DISK_TICKS = 15.0
+"""Longer than an election timeout: such a leader acknowledges nothing by itself."""
+FAULTS_EVENTS = 1000
+CALM = Options(
+    **dict.fromkeys((each.name for each in fields(Options)), 0)
+    | {"nodes": MEMBERS, "delay_max": 0.9, "disk_delay_max": 0.4, "proposal": WRITES}
+)
+"""No faults but the visitor's."""
+BUGS = {
+    each.__name__: each
+    for each in (
+        elections.one_vote_is_enough,
+        elections.vote_forgotten_at_restart,
+        elections.vote_without_log_check,
+        elections.no_check_quorum,
+        logs.append_acknowledged_before_persist,
+        logs.older_term_committed_by_counting,
+        logs.commit_beyond_the_message,
+        reads.read_without_a_round,
+    )
+}
+_MESSAGE = re.compile(r" *[\d.]+  n\d+@\d+ -> n\d+ [A-Z]")
+_VOTES = (PreVoteRequest, PreVoteResponse, VoteRequest, VoteResponse)
+
+
+def bugs():
+    """JSON: the name of each seeded bug, and what it does."""
+    return json.dumps({name: (bug.__doc__ or "").partition(": ")[2] for name, bug in BUGS.items()})
+
+
+def search(bug, seed):
+    """Runs one schedule of random faults with the bug. Returns what the checks say, "" if they find nothing."""
+    with mutated(BUGS[bug]):
+        return run_schedule(seed, events=FAULTS_EVENTS).violation
+
+
+class World:
+    """One cluster. Close it before the next one: its bug is in the code until then."""
+
+    def __init__(self, seed, *, faults=False, bug="", acts="[]"):
+        """faults: those of the seed, as in `make sim SEED=n`, in place of a calm cluster. acts: a JSON list of what was
+        done in an earlier visit."""
+        self._code = ExitStack()
+        if bug:
+            self._code.enter_context(mutated(BUGS[bug]))
+        self._lines = []
+        self._sent = []
+        self._schedule = Schedule(
+            seed,
+            events=FAULTS_EVENTS if faults else math.inf,
+            on_trace=self._lines.append,
+            options=None if faults else CALM,
+        )
+        self._cluster = self._schedule.cluster
+        self._cluster.on_sent = self._note_sent
+        self._steps = self._schedule.steps()
+        self._acts = []
+        self._coming = json.loads(acts)
+        self._checks = 0
+        self._ended = ""  # why it does not go on
+        self._violation = ""
+
+    def close(self):
+        self._code.close()
+
+    def _note_sent(self, message, delay):
+        now = self._schedule.simulator.now
+        kind = "vote" if isinstance(message, _VOTES) else "beat"
+        if isinstance(message, AppendEntries) and message.entries:
+            kind = "entries"
+        self._sent.append((message.sender, message.to, kind, now, now + delay))
+
+    def advance(self, until):
+        """Goes on until that time, in ticks, or until an invariant is broken. Returns state()."""
+        simulator = self._schedule.simulator
+        while not self._ended and simulator.now < until:
+            while self._coming and self._coming[0][0] <= simulator.events:
+                self.act(*self._coming.pop(0)[1:])
+            self._guarded(lambda: next(self._steps))
+            self._checks += 1
+        return self.state()
+
+    def _guarded(self, step):
+        try:
+            step()
+        except StopIteration:
+            self._ended = (
+                "Every fault is over. There is a leader again, and all members have what was written."
+            )
+        except AssertionError as broken:
+            self._violation = self._ended = str(broken) or type(broken).__name__
+        except Exception as broken:  # it would end a member
+            self._violation = self._ended = repr(broken)
+
+    # What a visitor does
+
+    def act(self, name, *members):
+        """name: of one of the methods below."""
+        if self._ended:
+            return
+        self._acts.append([self._schedule.simulator.events, name, *members])
+        self._guarded(lambda: getattr(self, f"_{name}")(*members))
+
+    def _write(self):
+        self._schedule.propose(1)
+
+    def _crash(self, member):
+        node = self._cluster.nodes[member]
+        if node.raw is None:
+            self._cluster.restart(node)
+        else:
+            self._cluster.crash(node)
+
+    def _slow(self, member):
+        node = self._cluster.nodes[member]
+        node.disk_delay_min = 0.0 if node.disk_delay_min else SLOW_DISK_TICKS
+        self._tell(f"the disk of n{member} is {'slow' if node.disk_delay_min else 'fast again'}")
+
+    def _link(self, one, other):
+        """Cuts it, or joins it again."""
+        both = {(one, other), (other, one)}
+        is_cut = both <= self._cluster.cut
+        self._cluster.cut = self._cluster.cut - both if is_cut else self._cluster.cut | both
+        self._tell(f"the link of n{one} and n{other} is {'back' if is_cut else 'cut'}")
+
+    def _isolate(self, member):
+        """Cuts all its links, or joins them again."""
+        links = {
+            pair
+            for other in self._cluster.ids
+            if other != member
+            for pair in ((member, other), (other, member))
+        }
+        is_cut = links <= self._cluster.cut
+        self._cluster.cut = self._cluster.cut - links if is_cut else self._cluster.cut | links
+        self._tell(f"n{member} is {'back' if is_cut else 'cut off'}")
+
+    def _heal(self):
+        self._cluster.cut = set()
+        for node in self._cluster.nodes.values():
+            node.disk_delay_min = 0.0
+            if node.raw is None:
+                self._cluster.restart(node)
+        self._tell("everything is healed")
+
+    def _tell(self, text):
+        self._schedule.simulator.trace(text)
+
+    # What the page shows
+
+    def acts(self):
+        return json.dumps(self._acts)
+
+    def state(self):
+        """JSON: the cluster at this moment, and what was sent and told since the last call."""
+        told = [line for line in self._lines if not _MESSAGE.match(line) and "Options(" not in line]
+        sent = list(self._sent)
+        self._lines.clear()
+        self._sent.clear()
+        history = self._cluster.history
+        return json.dumps(
+            {
+                "now": self._schedule.simulator.now,
+                "members": [self._member(node) for node in self._cluster.nodes.values()],
+                "cut": [
+                    pair
+                    for pair in sorted(self._cluster.cut)
+                    if pair[0] < pair[1] or pair[::-1] not in self._cluster.cut
+                ],
+                "sent": sent,
+                "told": told,
+                "committed": history.highest,
+                "terms": len(history.leaders),
+                "checks": self._checks,
+                "ended": self._ended,
+                "violation": self._violation,
+                "rule": _rule(self._violation),
+            }
+        )
+
+    def _member(self, node):
+        state = {
+            "id": node.id,
+            "slow": bool(node.disk_delay_min),
+            "paused": node.paused_until > self._schedule.simulator.now,
+        }
+        if node.raw is None:
+            disk = node.disk
+            entries = [[entry.index, entry.term, "disk"] for entry in disk.entries[-ENTRIES_SHOWN:]]
+            return {**state, "role": "down", "term": disk.hard_state.term, "log": entries}
+        raft, log = node.raw, node.raw.log
+        first = max(log.first_index, log.last_index - ENTRIES_SHOWN + 1)
+        entries = []
+        for index in range(first, log.last_index + 1):
+            level = "committed" if index <= log.committed else "disk" if index <= log.durable else "memory"
+            entries.append([index, log.term(index) or 0, level])
+        return {**state, "role": raft.role.name.lower(), "term": raft.term, "log": entries}
+
+
+def _rule(violation):
+    """The invariant that a violation names, in the words of raft/invariants.py."""
+    found = re.match(r"I\d", violation)
+    if found is None:
+        return ""
+    text = re.search(rf"^ {found[0]}  (.*?)(?=\n I\d|\Z)", invariants.__doc__ or "", re.M | re.S)
+    return " ".join(text[1].split()).partition(". ")[0] if text else ""

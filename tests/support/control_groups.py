@@ -1,0 +1,55 @@
+"""Memory limits for test processes, as a container engine sets them. Creating control groups requires root."""
+
+import contextlib
+import os
+from pathlib import Path
+
+from tests.support.waiting import wait_for
+
+ROOT = Path("/sys/fs/cgroup")
+
+
+class MemoryGroup:
+    """A control group with a memory limit and no swap, nested in the group of this process."""
+
+    def __init__(self, name, limit_bytes):
+        """Raises OSError if the group cannot be created."""
+        own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+        self._is_v1 = "memory" in own
+        parent = ROOT / "memory" / own["memory"].lstrip("/") if self._is_v1 else ROOT / own[""].lstrip("/")
+        self.path = parent / f"kv-test-{os.getpid()}-{name}"
+        self.path.mkdir()
+        limit, swap = (
+            ("memory.limit_in_bytes", "memory.swappiness")
+            if self._is_v1
+            else ("memory.max", "memory.swap.max")
+        )
+        try:
+            (self.path / limit).write_text(str(limit_bytes))
+        except OSError:
+            self.path.rmdir()
+            raise
+        with contextlib.suppress(OSError):  # the kernel may not account for swap
+            (self.path / swap).write_text("0")
+
+    @property
+    def launcher(self):
+        """A command prefix that runs a program in the group."""
+        return ("sh", "-c", 'echo $$ >"$0" && exec "$@"', str(self.path / "cgroup.procs"))
+
+    @property
+    def oom_kills(self):
+        return self._counter("memory.oom_control" if self._is_v1 else "memory.events", "oom_kill")
+
+    @property
+    def anonymous_bytes(self):
+        """The memory in use that the kernel cannot reclaim, unlike the page cache."""
+        return self._counter("memory.stat", "rss" if self._is_v1 else "anon")
+
+    def _counter(self, file, name):
+        return int(dict(line.split() for line in (self.path / file).read_text().splitlines())[name])
+
+    def remove(self):
+        """Waits until the processes of the group have exited, and removes it."""
+        wait_for(lambda: not (self.path / "cgroup.procs").read_text(), f"{self.path.name} is empty")
+        self.path.rmdir()

@@ -1,0 +1,1 @@
+"""Real etcd servers and their files."""

@@ -1,0 +1,376 @@
+"""Generates real etcd clusters with a past: an operator performs random steps, before and during a takeover.
+
+The steps follow from a seed, but their timing does not. No step has to succeed or to take effect exactly once, because
+the reference is whatever etcd contains at the end.
+"""
+
+import contextlib
+from random import Random
+
+import grpc
+
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.authpb_pb2 import Permission
+from tests.support.calls import Calls
+from tests.support.members import QUICK_ELECTIONS, new_member
+from tests.support.programs import free_ports
+from tests.support.successors import LEVEL, started_by
+from tests.support.waiting import wait_for
+
+FLAGS = (*QUICK_ELECTIONS, "--strict-reconfig-check=false", "--bcrypt-cost=4")
+MEMBERS_MAX = 3
+LIMIT_S = 30.0
+USERS, ROLES, PASSWORDS = ("ann", "bob"), ("readers", "writers"), ("one", "two")
+TRANSIENT = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+
+
+class Session(Calls):
+    """Calls as a user, or anonymous calls if the user cannot log in."""
+
+    def __init__(self, endpoint, user="root", password="root"):
+        super().__init__(endpoint)
+        self.metadata = ()
+        try:
+            token = self("Auth/Authenticate", pb.AuthenticateRequest(name=user, password=password)).token
+            self.metadata = (("token", token),)
+        except grpc.RpcError as refusal:
+            if refusal.code() in TRANSIENT:
+                self.close()
+                raise
+
+    def __call__(self, path, request, reply=None, timeout_s=10.0):
+        return super().__call__(path, request, reply, min(timeout_s, 3.0), self.metadata)
+
+
+def retried(member, action, *login):
+    """Returns action(session), which is repeated while the member is unavailable."""
+    last = []
+
+    def attempt():
+        assert member.is_running, f"{member.name} has exited:\n{member.log_tail()}"
+        try:
+            with contextlib.closing(Session(member.endpoint, *login)) as session:
+                return [action(session)]
+        except grpc.RpcError as refusal:
+            if refusal.code() not in TRANSIENT:
+                raise
+            last[:] = [refusal.details()]
+
+    return wait_for(attempt, lambda: f"a response of {member.name}: {last}\n{member.log_tail()}", LIMIT_S)[0]
+
+
+class History:
+    """One cluster and its operator. `steps` lists what has been done."""
+
+    def __init__(self, seed, folder, server):
+        self.random, self.folder, self.server = Random(seed), folder, server
+        self.flags = (*FLAGS, f"--snapshot-count={self.random.choice((5, 20, 100_000))}")
+        self.steps, self.created = [], []
+        self.voters = [self._new_member() for _ in range(self.random.choice((1, 1, 2, 3)))]
+        self.learners = []
+        self.successors = {}  # etcd member -> the kvstore with the same flags
+        self.compacted = 1
+
+    @property
+    def members(self):
+        return [*self.voters, *self.learners]
+
+    def begin(self):
+        peers = ",".join(f"{member.name}={member.peer_url}" for member in self.voters)
+        for member in self.voters:
+            member.set_flag("initial-cluster", peers)
+            member.start()
+        self._wait_ready()
+        self.request("Auth/UserAdd", pb.AuthUserAddRequest(name="root", password="root"))
+        self.request("Auth/RoleAdd", pb.AuthRoleAddRequest(name="root"))
+        self.request("Auth/UserGrantRole", pb.AuthUserGrantRoleRequest(user="root", role="root"))
+        self.write()
+
+    def end(self):
+        for member in (*self.created, *self.successors.values()):
+            member.end()
+
+    def run(self, count):
+        """Performs random steps, each followed by some writes."""
+        steps = (
+            *(self.add_member, self.add_member, self.add_learner, self.promote, self.remove_member),
+            *(self.replace_member, self.rejected_change, self.rejected_change, self.update_member),
+            *(self.defragment, self.compact, self.restart, self.fall_behind),
+            *(self.change_users, self.change_users, self.toggle_auth, self.toggle_auth),
+        )
+        for _ in range(count):
+            step = self.random.choice(steps)
+            self.steps.append(step.__name__)
+            step()
+            self.write()
+
+    def request(self, path, request, *login, member=None):
+        """Returns the response, or None if etcd rejects the request."""
+        try:
+            return retried(member or self.voters[0], lambda calls: calls(path, request), *login)
+        except grpc.RpcError:
+            return None
+
+    # Data and users
+
+    def write(self):
+        random = self.random
+        for _ in range(random.randint(2, 8)):
+            key, lease = b"k%d" % random.randrange(8), random.randint(1, 3)
+            put = pb.PutRequest(key=key, value=random.randbytes(8), lease=random.choice((0, 0, lease)))
+            delete = pb.DeleteRangeRequest(key=key, range_end=random.choice((b"", b"k5")))
+            txn = pb.TxnRequest(
+                compare=[pb.Compare(key=key, target=pb.Compare.VERSION, version=0)],
+                success=[pb.RequestOp(request_put=put)],
+                failure=[pb.RequestOp(request_delete_range=delete)],
+            )
+            requests = (
+                *[("KV/Put", put)] * 4,
+                *(("KV/DeleteRange", delete), ("KV/Txn", txn), ("KV/Txn", txn)),
+                *[("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=random.randint(900, 999)))] * 2,
+                ("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=lease)),
+            )
+            login = random.choice(((), (), (random.choice(USERS), random.choice(PASSWORDS))))
+            self.request(*random.choice(requests), *login)
+
+    def change_users(self):
+        random = self.random
+        for _ in range(8):
+            user, role, password = map(random.choice, (USERS, ROLES, PASSWORDS))
+            key = b"k%d" % random.randrange(4)
+            permission = Permission(permType=random.randrange(3), key=key, range_end=b"k7")
+            grants = (
+                ("UserAdd", {"name": user, "password": password}),
+                ("RoleAdd", {"name": role}),
+                ("UserGrantRole", {"user": user, "role": role}),
+                ("RoleGrantPermission", {"name": role, "perm": permission}),
+            )
+            others = (
+                ("UserChangePassword", {"name": user, "password": password}),
+                ("UserRevokeRole", {"name": user, "role": role}),
+                ("RoleRevokePermission", {"role": role, "key": key, "range_end": b"k7"}),
+                ("UserDelete", {"name": user}),
+                ("RoleDelete", {"role": role}),
+            )
+            name, fields = random.choice(grants * 3 + others)
+            self.request(f"Auth/{name}", getattr(pb, f"Auth{name}Request")(**fields))
+
+    def toggle_auth(self):
+        if self.request("Auth/AuthStatus", pb.AuthStatusRequest()).enabled:
+            self.request("Auth/AuthDisable", pb.AuthDisableRequest())
+        else:
+            self.request("Auth/AuthEnable", pb.AuthEnableRequest())
+
+    # Maintenance
+
+    def compact(self):
+        revision = self.request("KV/Range", pb.RangeRequest(key=b"k")).header.revision
+        self.compacted = self.random.randint(self.compacted, revision)
+        self.request("KV/Compact", pb.CompactionRequest(revision=self.compacted, physical=True))
+
+    def defragment(self):
+        for member in self.voters:
+            self.request("Maintenance/Defragment", pb.DefragmentRequest(), member=member)
+
+    def restart(self):
+        member = self.random.choice(self.members)
+        self._stop(member)
+        member.start()
+        self._wait_ready()
+
+    def fall_behind(self):
+        """A member misses entries that the others no longer have in memory, so it may receive a snapshot."""
+        if len(self.voters) < 3:
+            return self.restart()
+        *others, behind = self.voters
+        self._stop(behind)
+        for _ in range(4):
+            self.write()
+        for member in others:
+            self._stop(member)
+        for member in self.voters:
+            member.start()
+        return self._wait_ready()
+
+    def _stop(self, member):
+        """Stops an etcd. If kvstore follows it, this aborts the takeover, before or after kvstore has noticed."""
+        successor, late, gently = self.successors.get(member), *(self.random.random() < 0.5 for _ in "12")
+        follows = successor is not None and successor.is_running
+        if follows and late and self.voters != [member]:
+            self.steps.append("abort while electing")
+            count = _logged(successor, "took over the data of etcd")
+            member.kill()
+            wait_for(
+                lambda: _logged(successor, "took over the data of etcd") > count or not successor.is_running,
+                successor.log_tail,
+            )
+        if follows:
+            successor.end()
+        if member.is_running:
+            member.stop() if gently and len(self.members) == 1 else member.kill()
+
+    # Membership
+
+    def add_member(self, *, learner=False):
+        if len(self.members) >= MEMBERS_MAX:
+            return
+        if len(self.voters) == 1 and not learner:
+            self.promote()  # added as a voter, the second member would wait five seconds for a quorum
+            return
+        new = self._new_member()
+        request = pb.MemberAddRequest(peerURLs=[new.peer_url], isLearner=learner)
+        if self.request("Cluster/MemberAdd", request) is None:
+            assert learner  # a second one
+            return
+        if len(self.voters) > 1:  # the new member asks any of them
+            wait_for(lambda: all(self._id_of(new, asked) for asked in self.voters), "all know the new member")
+        new.join(",".join(f"{each.name}={each.peer_url}" for each in (*self.members, new)))
+        new.start()
+        (self.learners if learner else self.voters).append(new)
+        self._wait_ready()
+
+    def add_learner(self):
+        self.add_member(learner=True)
+
+    def promote(self):
+        if not self.learners:
+            self.add_learner()
+        for member in self.learners[:1]:
+            request = pb.MemberPromoteRequest(ID=self._id_of(member))
+
+            def is_promoted(request=request):
+                self.request("Cluster/MemberPromote", request)
+                return not any(each.isLearner for each in self._listed())
+
+            wait_for(is_promoted, "a promotion")
+            self.voters.append(self.learners.pop())
+            self._wait_ready()
+
+    def remove_member(self):
+        candidates = self.members if len(self.voters) > 1 else self.learners
+        if not candidates:
+            return
+        member = self.random.choice(candidates)
+        request = pb.MemberRemoveRequest(ID=self._id_of(member))
+        (self.voters if member in self.voters else self.learners).remove(member)
+        if member in self.successors:
+            self.successors[member].end()
+        self.request("Cluster/MemberRemove", request)
+        assert self._id_of(member) is None
+        member.end()
+        self._wait_ready()
+
+    def replace_member(self):
+        self.remove_member()
+        self.add_member()
+
+    def update_member(self):
+        """Adds a learner that is never started, changes its peer URL, and removes it. If the second round is within the
+        same second, the URL yields the same ID, which etcd rejects as removed."""
+        first, second = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+        for _ in range(2):
+            if added := self.request(
+                "Cluster/MemberAdd", pb.MemberAddRequest(peerURLs=[first], isLearner=True)
+            ):
+                own = added.member.ID
+                self.request("Cluster/MemberUpdate", pb.MemberUpdateRequest(ID=own, peerURLs=[second]))
+                self.request("Cluster/MemberAdd", pb.MemberAddRequest(peerURLs=[second]))  # rejected
+                self.request("Cluster/MemberRemove", pb.MemberRemoveRequest(ID=own))
+
+    def rejected_change(self):
+        """Requests changes that etcd commits to its log and then rejects."""
+        one, other = self.members[0], self.members[-1]
+        changes = [
+            ("MemberAdd", pb.MemberAddRequest(peerURLs=[other.peer_url])),
+            ("MemberAdd", pb.MemberAddRequest(peerURLs=[one.peer_url], isLearner=True)),
+            ("MemberRemove", pb.MemberRemoveRequest(ID=12345)),
+            ("MemberUpdate", pb.MemberUpdateRequest(ID=12345, peerURLs=["http://127.0.0.1:1"])),
+            ("MemberUpdate", pb.MemberUpdateRequest(ID=self._id_of(one), peerURLs=[other.peer_url])),
+        ]
+        for name, request in self.random.sample(changes, 3):
+            self.request(f"Cluster/{name}", request)
+
+    def _new_member(self):
+        self.created.append(
+            new_member(f"m{len(self.created) + 1}", self.folder, self.flags, server=self.server)
+        )
+        return self.created[-1]
+
+    def _listed(self, asked=None):
+        return retried(asked or self.voters[0], Calls.members)
+
+    def _id_of(self, member, asked=None):
+        return next((each.ID for each in self._listed(asked) if member.peer_url in each.peerURLs), None)
+
+    def _wait_ready(self):
+        """Returns when every member serves, and the voters have applied all that the cluster has committed."""
+        for member in self.members:
+            wait_for(lambda member=member: _serves(member), member.log_tail, LIMIT_S)
+        for member in self.voters:
+            if self.request("KV/Range", pb.RangeRequest(key=b"k"), member=member) is None:
+                # After a snapshot that enables authentication, etcd 3.5.1 accepts no token until it restarts.
+                member.kill()
+                member.start()
+                retried(member, lambda calls: calls.range(b"k"))
+
+    # The takeover
+
+    def successor(self, member):
+        return self.successors.setdefault(member, started_by("kvstore", member))
+
+    def follow(self):
+        """Starts kvstore alongside each voter where it does not run, and waits until it has caught up. Saves a new
+        snapshot if kvstore asks for one, as an operator would."""
+        self.steps.append("follow")
+        for _ in range(3):
+            waiting = {}
+            for member in self.voters:
+                successor = self.successor(member)
+                if not successor.is_running:
+                    if successor.process is not None and successor.process.returncode > 0:
+                        assert "snapshot save" in successor.log_tail(400), successor.log_tail()
+                    if not (member.data_dir / "kvstore").exists():
+                        (member.data_dir / "snapshot.db").write_bytes(retried(member, _snapshot))
+                    waiting[successor] = _logged(successor, LEVEL)
+                    successor.start()
+            for each, count in waiting.items():
+                wait_for(
+                    lambda e=each, c=count: _logged(e, LEVEL) > c or not e.is_running, each.log_tail, LIMIT_S
+                )
+            if all(each.is_running for each in waiting):
+                return
+        raise AssertionError("kvstore does not follow etcd")
+
+    def take_over(self):
+        """Stops every etcd, and returns when kvstore runs in the place of each."""
+        self.steps.append("take over")
+        for member in self.random.sample(self.members, len(self.members)):
+            member.kill()
+        for member in self.members:
+            if not self.successor(member).is_running:
+                self.successor(member).start()
+        return [self.successor(member) for member in self.members]
+
+
+def _serves(member):
+    """An etcd that receives its own publish request inside a snapshot waits five seconds before it tries again. A
+    restart is faster."""
+    assert member.is_running, member.log_tail()
+    try:
+        member.calls.range(b"k", timeout_s=0.7, serializable=True)
+    except grpc.RpcError as refusal:
+        since_start = member.log_path.read_text().rpartition("starting an etcd server")[2]
+        if refusal.code() == grpc.StatusCode.DEADLINE_EXCEEDED and "applied snapshot" in since_start:
+            member.kill()
+            member.start()
+        return refusal.code() not in TRANSIENT
+    return True
+
+
+def _logged(member, message):
+    return member.log_path.read_text().count(message) if member.log_path.exists() else 0
+
+
+def _snapshot(session):
+    save = session.method("unary_stream", "Maintenance/Snapshot")
+    return b"".join(part.blob for part in save(pb.SnapshotRequest(), timeout=10, metadata=session.metadata))

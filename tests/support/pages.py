@@ -1,0 +1,228 @@
+"""Runs the commands of README.md and of the pages under docs/. All blocks of a page run in one shell, as readers
+paste them.
+
+    ```sh               is run. A ```text or ```json block after it must equal the output.
+    ```sh LABEL         is not run. LABEL is a key of NOT_RUN, which has the reasons.
+    ```python           is run by Python.
+    ```LANGUAGE FILE    is written to FILE before the first block is run.
+
+An indented block that begins with kvstore or kvctl is run, too. If a block has no output on the page, all its
+commands must succeed. The ports on the page are replaced by free ones, and replaced back in the output. If a page
+does not start kvstore, the test does.
+"""
+
+import contextlib
+import os
+import re
+import select
+import signal
+import subprocess
+import sys
+import textwrap
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support.programs import free_ports
+
+ROOT = Path(__file__).parents[2]
+NOT_RUN = {
+    "docker": "needs a Docker engine; tests/system/containers runs it",
+    "machines": "needs machines of those addresses",
+    "etcd": "needs etcd's own tools; tests/compat/conformance/migration/test_snapshots.py does the same",
+    "grpcurl": "needs grpcurl; tests/compat/conformance/test_reflection.py asks the same",
+    "long": "takes minutes to hours",
+    "root": "needs root",
+}
+INSTALL = "python3 -m venv .venv && . .venv/bin/activate && pip install --quiet .\n"
+_BLOCK = re.compile(
+    r"^```(\w+)(?: (\S+))?\n(.*?)^```\n(?:\n?```(?:text|json)\n(.*?)^```\n)?", re.DOTALL | re.MULTILINE
+)
+_INDENTED = re.compile(r"^\n((?:    )(?:kvstore|kvctl) .*\n(?:    .*\n|\n(?=    ))*)", re.MULTILINE)
+_PORT = re.compile(r"(?:127\.0\.0\.[\w$]+|localhost|\[::1?\]|0\.0\.0\.0|--address |--listen )[:@](\d{4,5})\b")
+_END_OF_BLOCK = "=== next block ==="
+# Of a proxy in the background, at any time; and the ids of containers and networks.
+_NOT_SHOWN = re.compile(r"^(listening on .*|[0-9a-f]{64})\n", re.MULTILINE)
+_QUERY = re.compile(r"curl|dig")
+TIMEOUT_S = 100.0
+RETRY_S = 10.0
+ENDS_S = 10.0
+
+
+@dataclass(frozen=True)
+class Block:
+    """prints: the output on the page; None if the page shows none."""
+
+    language: str
+    label: str
+    text: str
+    prints: str | None
+
+    @property
+    def is_run(self):
+        return self.language in ("sh", "python") and not self.label
+
+
+def blocks(text):
+    """Returns the blocks of a page in their order."""
+    text = _INDENTED.sub(lambda found: f"\n```sh\n{textwrap.dedent(found[1])}```\n", text)
+    return [
+        Block(language, label, body, shown or None)
+        for language, label, body, shown in _BLOCK.findall(text)
+        if label or language not in ("text", "json")
+    ]
+
+
+def run(page, folder, *, replaced=None, varying=(), more="", only="", endpoints=(), variables=None):
+    """Runs the blocks of a page, and returns the output of each. Fails if an output is not the one on the page, or if
+    a command fails in a block without one. folder: the working directory, also searched first for programs. replaced:
+    text of the page -> other text, such as a folder that the test may write. varying: patterns of output that differs
+    in each run. more: further blocks, added to the page. only: blocks that are run in place of the page's. endpoints:
+    of running members, for pages that start none. variables: further ones of the environment."""
+    text = (ROOT / page).read_text() + more
+    for old, new in (replaced or {}).items():
+        assert old in text, f"{page} does not mention {old}"
+        text = text.replace(old, new)
+    named = sorted({"2379", "2380", *_PORT.findall(text)})
+    ports = dict(zip(named, map(str, free_ports(len(named))), strict=True))
+    if endpoints:
+        ports["2379"] = endpoints[0].rpartition(":")[2]
+    found = blocks(_renamed(text, ports))
+    for each in found:
+        if each.language != "sh" and each.label:
+            (folder / each.label).write_text(each.text)
+        assert each.language != "sh" or not each.label or each.label in NOT_RUN, each
+    ran = [each for each in (blocks(_renamed(only, ports)) if only else found) if each.is_run]
+    with _session(folder, ports, varying, ",".join(endpoints), variables or {}) as session:
+        if not endpoints and not starts_kvstore(page):
+            session.run(Block("sh", "", "kvstore --data-dir store.etcd &\nkvctl get started\n", None))
+        to_page_ports = {here: there for there, here in ports.items()}
+        return [_renamed(session.run(each), to_page_ports) for each in ran]
+
+
+def run_readme(folder, variables=None):
+    """Runs the README's example, without the installation. Fails if it does not print what a reader expects."""
+    printed, *_ = run("README.md", folder, replaced={INSTALL: ""}, variables=variables)
+    assert printed.splitlines() == ["OK", "greeting", "hello", "hello-from-web"], printed
+
+
+def starts_kvstore(page):
+    ran = filter(lambda each: each.is_run, blocks((ROOT / page).read_text()))
+    return any(re.search(r"^\s*kvstore\b", each.text, re.MULTILINE) for each in ran)
+
+
+def _renamed(text, ports):
+    return re.sub(rf"(?<!\d)(?:{'|'.join(ports)})(?!\d)", lambda found: ports[found[0]], text)
+
+
+class _Session:
+    """A running shell."""
+
+    def __init__(self, shell, folder, varying):
+        self._shell = shell
+        self._varying = varying
+        self._failed, self._log = folder / "failed.txt", folder / "log.txt"
+        self._until = time.monotonic() + TIMEOUT_S
+        self._read = b""
+
+    def run(self, block):
+        """Runs a block, and returns its output. Queries (curl, dig) are repeated until they return the output on the
+        page, because a change reaches a proxy after some milliseconds."""
+        printed, asked_until = self._run_once(block), time.monotonic() + RETRY_S
+        if block.prints is None:
+            return printed
+        only_asks = all(_QUERY.match(line) for line in block.text.splitlines())
+        while self._without_varying(printed) != self._without_varying(block.prints):
+            assert only_asks and time.monotonic() < asked_until, (
+                f"{block.text}prints {printed!r}, not {block.prints!r}"
+            )
+            printed = self._run_once(block)
+        return printed
+
+    def _without_varying(self, text):
+        for pattern in self._varying:
+            text = re.sub(pattern, "*", text)
+        return text.rstrip("\n")
+
+    def _run_once(self, block):
+        text = block.text
+        if block.language == "python":
+            text = f"python - <<'END_OF_PYTHON'\n{text}END_OF_PYTHON\n"
+        shows_errors = block.prints is not None and not re.search(r"&$", text, re.MULTILINE)
+        errors = "&1" if shows_errors else f">{self._log}"
+        noted = "-" if block.prints is not None else f"'echo \"$BASH_COMMAND\" >>{self._failed}'"
+        self._shell.stdin.write(
+            f"exec 2>{errors}; trap {noted} ERR\n{{\n{text}\n}} </dev/null; echo '{_END_OF_BLOCK}'\n"
+        )
+        self._shell.stdin.flush()
+        printed = self._read_output()
+        assert not self._failed.exists(), f"{self._failed.read_text()}{self.error_output}"
+        return printed
+
+    def _read_output(self):
+        while (end := self._read.find(f"{_END_OF_BLOCK}\n".encode())) < 0:
+            left_s = self._until - time.monotonic()
+            ready, _, _ = select.select([self._shell.stdout], [], [], max(left_s, 0.0))
+            data = os.read(self._shell.stdout.fileno(), 1 << 16) if ready else b""
+            assert data, (
+                f"{'the shell ended' if ready else 'too slow'}: {self._read.decode()}{self.error_output}"
+            )
+            self._read += data
+        printed, self._read = self._read[:end], self._read[end + len(_END_OF_BLOCK) + 1 :]
+        return _NOT_SHOWN.sub("", printed.decode())
+
+    @property
+    def error_output(self):
+        return self._log.read_text()[-4000:] if self._log.exists() else ""
+
+
+@contextlib.contextmanager
+def _session(folder, ports, varying, endpoints, variables):
+    """Starts a shell in folder. Environment variables give kvstore and kvctl the ports of this run as defaults."""
+    here = Path(sys.executable).parent
+    # The last one would make every kvctl compile its modules again.
+    dropped = ("ETCD", "KV", "PYTHONDONTWRITEBYTECODE")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
+    client, peer = f"http://127.0.0.1:{ports['2379']}", f"http://127.0.0.1:{ports['2380']}"
+    environment |= {
+        "PATH": f"{folder}:{here}:{os.environ['PATH']}:/usr/sbin",
+        "HOME": str(folder),
+        "GRPC_VERBOSITY": "NONE",  # otherwise grpcio reports every retry on stderr
+        "XDG_DATA_HOME": str(folder),
+        "KVCTL_ENDPOINTS": endpoints or client.removeprefix("http://"),
+        "ETCD_LISTEN_CLIENT_URLS": client,
+        "ETCD_ADVERTISE_CLIENT_URLS": client,
+        "ETCD_LISTEN_PEER_URLS": peer,
+        "ETCD_INITIAL_ADVERTISE_PEER_URLS": peer,
+        "ETCD_INITIAL_CLUSTER": f"default={peer}",
+        **variables,
+    }
+    shell = subprocess.Popen(
+        ["bash"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        cwd=folder,
+        start_new_session=True,
+        env=environment,
+    )
+    try:
+        yield _Session(shell, folder, varying)
+    finally:
+        _stop(shell)
+
+
+def _stop(shell):
+    """Ends the shell and its background programs: first with SIGTERM, so that announcers can end their commands, and
+    after ENDS_S with SIGKILL."""
+    os.killpg(shell.pid, signal.SIGTERM)
+    until = time.monotonic() + ENDS_S
+    while select.select([shell.stdout], [], [], max(until - time.monotonic(), 0.0))[0]:
+        if not os.read(shell.stdout.fileno(), 1 << 16):
+            break  # all programs have ended
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(shell.pid, signal.SIGKILL)
+    shell.wait()
+    shell.stdout.close()
+    with contextlib.suppress(BrokenPipeError):
+        shell.stdin.close()

@@ -1,0 +1,36 @@
+"""`kvstore grpc-proxy` and `kvstore gateway` as processes. Both run at once."""
+
+from tests.support.http import ask, metric
+from tests.support.programs import KVSTORE, Process, free_ports
+
+
+class Relay(Process):
+    def __init__(self, folder, endpoints, *flags):
+        (port,) = free_ports(1)
+        endpoint = f"127.0.0.1:{port}"
+        words = [f"--listen-addr={endpoint}", f"--advertise-client-url={endpoint}"]
+        command = [*KVSTORE, "grpc-proxy", "start", f"--endpoints={','.join(endpoints)}", *words, *flags]
+        super().__init__("relay", endpoint, command, folder / f"relay-{port}.log")
+        self.start()
+        self.wait_said("ready to serve")
+
+    def page(self, path):
+        return ask(f"http://{self.endpoint}{path}")[1]
+
+    def metric(self, name):
+        return metric(self.endpoint, f"kvstore_relay_{name}")
+
+    def end(self):
+        assert self.stop() == 0
+        assert "Traceback" not in self.log_tail()
+
+
+class Gateway(Process):
+    def __init__(self, folder, *endpoints):
+        (port,) = free_ports(1)
+        endpoint = f"127.0.0.1:{port}"
+        words = [f"--endpoints={','.join(endpoints)}", f"--listen-addr={endpoint}"]
+        command = [*KVSTORE, "gateway", "start", *words]
+        super().__init__("gateway", endpoint, command, folder / f"gateway-{port}.log")
+        self.start()
+        self.wait_said("ready to forward")

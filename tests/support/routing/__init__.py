@@ -1,0 +1,1 @@
+"""Real proxies and instances, for tests and benchmarks of routing."""

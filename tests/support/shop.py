@@ -1,0 +1,134 @@
+"""A store that looks like a real one: the services, settings and users of a shop, and an hour of figures.
+
+python -m tests.support.shop MEMBER_FLAGS… runs a member whose charts show made-up figures, because nobody waits an hour
+for a picture. Everything else is the member as it is.
+"""
+
+import json
+import math
+import sys
+import time
+from random import Random
+
+from kvstore.member.console.history import INTERVAL_S, KEPT, History
+from kvstore.shared.instance import Instance, State, drain_key, drain_value, encode
+from kvstore.shared.shares import Share, encode_share, share_key
+
+SERVICES = {
+    "api-gateway": 6,
+    "cart": 8,
+    "catalog": 12,
+    "checkout": 6,
+    "images": 5,
+    "inventory": 4,
+    "mailer": 2,
+    "payments": 6,
+    "recommendations": 9,
+    "search": 10,
+    "shipping": 3,
+    "storefront": 16,
+}
+ROLES = {
+    "deploy": {"/kvstore/services/": "readwrite", "/shop/config/": "read"},
+    "search": {"/shop/config/search/": "readwrite", "/kvstore/services/search/": "readwrite"},
+    "storefront": {"/shop/config/storefront/": "read", "/shop/features/": "read"},
+}
+USERS = {"ada": ("deploy",), "ci": ("deploy",), "search": ("search",), "storefront": ("storefront", "search")}
+ZONES = ("eu-1a", "eu-1b", "eu-1c")
+
+
+def instances(random, services=None):
+    """Key and value of each, some of them not ready."""
+    now_ms = time.time_ns() // 1_000_000
+    for at, (service, count) in enumerate((services or SERVICES).items()):
+        version = f"v{random.randrange(1, 9)}.{random.randrange(20)}.{random.randrange(5)}"
+        for number in range(count):
+            address = f"10.{at % 200 + 1}.{number // 200}.{number % 200 + 10}:8080"
+            state, answer, held_until_ms = State.READY, f"passed in {random.uniform(0.6, 4):.1f} ms", 0
+            age_ms = int(random.lognormvariate(15 if number % 5 else 10, 1.4))
+            if (service, number) in (("search", 4), ("mailer", 1)):
+                age_ms = 20_000
+            if (service, number) == ("search", 4):
+                state, answer, held_until_ms = State.FAILED, "HTTP status 503", now_ms + 280_000
+            elif (service, number) == ("mailer", 1):
+                state, answer = State.STARTING, "connection refused: nothing listens there yet"
+            instance = Instance(
+                service=service,
+                id=address,
+                address=address,
+                zone=ZONES[number % len(ZONES)],
+                tags=("v9.0.0" if service == "search" and number in (4, 8) else version,),  # see shares()
+                weight=100 if number % 7 else 50,
+                state=state,
+                check="/healthz",
+                answer=answer,
+                held_until_ms=held_until_ms,
+                since_ms=now_ms - age_ms,
+                host=f"node-{(at * 7 + number) % 24 + 1:02}",
+            )
+            yield instance.key, encode(instance)
+
+
+def shares():
+    yield share_key("search"), encode_share(Share("v9.0.0", 10), time.time_ns() // 1_000_000)
+
+
+def drains(random):
+    now_ms = time.time_ns() // 1_000_000
+    for service, number in (("catalog", 3), ("storefront", 9)):
+        key = f"/kvstore/services/{service}/10.{list(SERVICES).index(service) + 1}.0.{number + 10}:8080"
+        yield drain_key(key.encode()), drain_value(now_ms - random.randrange(60_000, 900_000))
+
+
+def settings():
+    """The keys of an example shop, apart from its services."""
+    documents = {
+        "config/checkout/currency": "EUR",
+        "config/checkout/payment-methods": ["card", "transfer", "invoice"],
+        "config/checkout/timeout-ms": 2500,
+        "config/storefront/banner": {"text": "Free shipping until Sunday", "until": "2026-12-24T00:00:00Z"},
+        "config/storefront/page-size": 48,
+        "config/search/synonyms": {"sofa": ["couch", "settee"], "lamp": ["light"]},
+        "features/new-cart": {"enabled": True, "share": 0.25},
+        "features/gift-cards": {"enabled": False},
+        "jobs/invoices/leader": "node-07",
+        "jobs/reindex/last-run": "2026-12-20T03:00:12Z",
+    }
+    for key, value in documents.items():
+        yield f"/shop/{key}".encode(), (value if isinstance(value, str) else json.dumps(value)).encode()
+
+
+def figures(random, at):
+    """Made up: as in a quiet hour with a rush in it. at: Unix time in seconds."""
+    hour = at % 3600 / 3600
+    rush = math.exp(-(((hour - 0.35) / 0.09) ** 2))
+    wave = 1 + 0.12 * math.sin(hour * 6 * math.pi) + 0.9 * rush
+    call_ms = 0.62 * (1 + 0.5 * rush) * random.uniform(0.92, 1.1)
+    sync_ms = 0.48 * (1 + 0.3 * rush) * random.lognormvariate(0, 0.06)
+    writes, reads = 130 * wave * random.uniform(0.93, 1.07), 900 * wave * random.uniform(0.95, 1.05)
+    return writes, reads, call_ms, call_ms * 3.1, sync_ms, sync_ms * 2.6
+
+
+def main():
+    from kvstore.__main__ import main as run_member
+
+    random = Random(" ".join(sys.argv))
+    level = random.uniform(0.8, 1.2)
+    made, add = History.__init__, History.add
+
+    def made_up(self, at, revision, measured=()):
+        writes, reads, *others = figures(random, at)
+        add(self, at, revision, (writes, reads * level, *others))
+
+    def filled(self):
+        made(self)
+        now = int(time.time())
+        for step in range(KEPT, 0, -1):
+            made_up(self, now - int(step * INTERVAL_S), 1)
+
+    History.__init__, History.add = filled, made_up
+    return run_member()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

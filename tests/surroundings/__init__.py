@@ -1,5 +1,0 @@
-"""What happens to running programs when something around them changes: the network, names, passwords, certificates,
-clocks, disks, members. Everything runs on machines of its own (tests/machines.py).
-
-    python -m tests.surroundings [--only WORDS] [--limit SECONDS] [--record]
-"""

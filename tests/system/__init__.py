@@ -1,0 +1,1 @@
+"""Tests that need root, a container engine, systemd or a package index."""

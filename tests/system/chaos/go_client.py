@@ -1,0 +1,108 @@
+"""Makes the calls of a client as etcd's Go client does, with its deadlines and its rules for repeating calls.
+
+The rules are those of client/v3/retry_interceptor.go and retry.go of etcd, and of grpc-go:
+
+  - The members take turns, and those without a connection are left out.
+  - A call that ends with DEADLINE_EXCEEDED or CANCELLED while the client's own deadline has not passed is made again,
+    a write too: the client believes that only this attempt had ended.
+  - After UNAVAILABLE, reads, lease grants and revocations are made again. Other calls are not.
+  - A call that no member has looked at is made again.
+  - grpc-timeout is the exact time that is left, and 0 if there is none.
+
+So it is up to the members that no write takes effect twice.
+"""
+
+import asyncio
+import math
+from functools import partial
+
+from kvstore.client.errors import ClientError, Unreachable, from_ending, from_status
+from kvstore.client.rpc.methods import LEASE_GRANT, LEASE_REVOKE, LEASE_TIME_TO_LIVE, RANGE
+from kvstore.client.transport.channel import _Answer
+from kvstore.client.transport.replies import Delivery, Ending
+from kvstore.rpc import Status
+
+REPEATABLE = (RANGE, LEASE_GRANT, LEASE_REVOKE, LEASE_TIME_TO_LIVE)
+ATTEMPTS_MAX = 100
+PAUSE_S = 0.025
+TIMEOUTS_S = (0.02, 0.1, 0.4, 1.0)
+TIMEOUT_UNIT_MAX = 10**8
+"""grpc-timeout has at most 8 digits."""
+
+
+def call_as_go_does(client, random):
+    """Replaces how this client makes unary calls. Each gets one of TIMEOUTS_S."""
+    go = _GoClient(client, random)
+    caller = client.caller
+    caller.read, caller.write = partial(go.call, write=False), partial(go.call, write=True)
+
+
+class _GoClient:
+    def __init__(self, client, random):
+        self._caller = client.caller
+        self._random = random
+        self._clock = asyncio.get_running_loop().time
+        self._endpoints = client.caller.choice.endpoints
+        self._turn = random.randrange(len(self._endpoints))
+
+    async def call(self, method, request, *, write, **settings):
+        deadline = self._clock() + self._random.choice(TIMEOUTS_S)
+        quorum = len(self._endpoints) // 2 + 1
+        ending = Ending(Status.UNAVAILABLE)
+        for attempt in range(ATTEMPTS_MAX):
+            if attempt and not attempt % quorum:
+                await asyncio.sleep(min(PAUSE_S * self._random.uniform(0.9, 1.1), deadline - self._clock()))
+                if self._clock() >= deadline:
+                    break
+            endpoint = await self._next_endpoint(deadline)
+            ending, answer = await self._attempt(endpoint, method, request, deadline)
+            if ending.status is Status.OK:
+                return method.response.FromString(answer)
+            if ending.status in (Status.DEADLINE_EXCEEDED, Status.CANCELLED):
+                if self._clock() >= deadline:
+                    break
+            elif ending.delivery is Delivery.SENT:
+                error = from_status(ending.status, ending.text, write=False)
+                if method not in REPEATABLE or error.code is not Status.UNAVAILABLE:
+                    break
+        raise from_ending(ending, write=write)
+
+    async def _next_endpoint(self, deadline):
+        """The next one that has a connection. The others are dialled meanwhile. Raises Unreachable."""
+        while self._clock() < deadline:
+            for _ in self._endpoints:
+                self._turn = (self._turn + 1) % len(self._endpoints)
+                try:
+                    await self._caller.connect(self._endpoints[self._turn], 0)
+                except Unreachable:
+                    continue
+                return self._endpoints[self._turn]
+            await asyncio.sleep(0.005)
+        raise Unreachable("no member accepts connections")
+
+    async def _attempt(self, endpoint, method, request, deadline):
+        """How the call ended, for the client: it ends the call itself when the deadline has passed."""
+        answer = _Answer(asyncio.get_running_loop().create_future())
+        metadata = (("grpc-timeout", _timeout(deadline - self._clock())),)
+        try:
+            connection, call = self._caller._channel(endpoint).open(
+                method.path, metadata, answer, request.SerializeToString()
+            )
+        except ClientError as error:
+            return Ending(error.code, error.message, Delivery.UNSENT), b""
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await answer.done, answer.data or b""
+        except TimeoutError:
+            return Ending(Status.DEADLINE_EXCEEDED, "context deadline exceeded"), b""
+        finally:
+            connection.cancel(call)
+
+
+def _timeout(left_s):
+    """As grpc-go encodes it: the finest unit that fits, rounded up."""
+    for unit, per_s in (("n", 10**9), ("u", 10**6)):
+        value = math.ceil(max(left_s, 0.0) * per_s)
+        if value < TIMEOUT_UNIT_MAX:
+            return f"{value}{unit}"
+    return f"{math.ceil(left_s * 1000)}m"

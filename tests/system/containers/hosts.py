@@ -1,0 +1,97 @@
+"""Two hosts as network namespaces, each with its own host name and Docker engine, connected by a veth pair.
+
+Their containers run this checkout with this machine's Python, through read-only mounts, so no image has to be built.
+"""
+
+import asyncio
+import contextlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support.machines import run_shell
+from tests.support.waiting import wait_for
+from tests.system.containers.engine import Engine, running_engine
+from tests.system.containers.image import ROOT
+
+IMAGE = "mounted"
+MOUNTS = sorted({f"{path}:{path}:ro" for path in ("/usr", ROOT, sys.prefix, sys.base_prefix)})
+
+
+@dataclass
+class Host:
+    name: str
+    address: str
+    enter: list[str]  # the command prefix that runs a program on this host
+    engine: Engine
+
+    async def run(self, *command, check=True):
+        """Runs a command on this host and returns its output."""
+        done = await asyncio.to_thread(
+            subprocess.run,
+            [*self.enter, *command],
+            env=self.engine.environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=120,
+        )
+        assert not check or done.returncode == 0, f"{command}: {done.stderr}"
+        return done.stdout.strip()
+
+    async def start_container(self, name, *options, command, image=IMAGE):
+        mounts = [f"--volume={mount}" for mount in MOUNTS]
+        words = ["run", "--detach", f"--name={name}", f"--env=PYTHONPATH={ROOT}", *mounts, *options]
+        await self.run("docker", *words, image, *command)
+
+
+@contextlib.contextmanager
+def two_hosts():
+    with _namespaces() as first, _namespaces() as second, contextlib.ExitStack() as engines:
+        run_shell(f"ip link add eth0 netns {first} type veth peer name eth0 netns {second}")
+        hosts = []
+        for name, address, pid in (("alpha", "10.77.0.1", first), ("beta", "10.77.0.2", second)):
+            enter = ["nsenter", f"--target={pid}", "--net", "--uts"]
+            setup = (
+                f"hostname {name}; ip addr add {address}/24 dev eth0; ip link set eth0 up; ip link set lo up"
+            )
+            run_shell(setup, enter=enter)
+            flags = ["--tls=false", f"--host=tcp://{address}:2375"]  # only the other namespace can reach it
+            hosts.append(Host(name, address, enter, engines.enter_context(running_engine(enter, flags))))
+            _import_image(hosts[-1].engine)
+        yield hosts
+
+
+@contextlib.contextmanager
+def _namespaces():
+    """Yields the ID of a process in new network and UTS namespaces."""
+    with subprocess.Popen(["unshare", "--net", "--uts", "sleep", "infinity"]) as holder:
+        try:
+            for kind in ("net", "uts"):
+                own, other = (f"/proc/{pid}/ns/{kind}" for pid in ("self", holder.pid))
+                wait_for(
+                    lambda own=own, other=other: os.readlink(own) != os.readlink(other), "new namespaces"
+                )
+            yield holder.pid
+        finally:
+            holder.kill()
+
+
+def _import_image(engine):
+    """Creates IMAGE. It contains only `sleep`, for build steps, which cannot have mounts."""
+    sleep = shutil.which("sleep")
+    libraries = re.findall(r"/\S+", subprocess.check_output(["ldd", sleep], text=True))
+    with tempfile.TemporaryDirectory() as directory:
+        root = Path(directory) / "root"
+        for name in ("bin", "lib", "lib64"):
+            (root / "usr" / name).mkdir(parents=True)
+            (root / name).symlink_to(f"usr/{name}")
+        for path in (sleep, *libraries):
+            (root / path[1:]).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(path, root / path[1:])
+        engine.docker("import", shutil.make_archive(f"{directory}/image", "tar", root), IMAGE)

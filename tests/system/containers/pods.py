@@ -1,0 +1,138 @@
+"""The manifests in deploy/kubernetes, as containers: what a kubelet would start, with the same image, command,
+variables, user, rights, volumes, names and probes. There is no API server and no scheduler.
+
+A service's name leads to all of its pods, also to those that are not ready."""
+
+import re
+from types import MappingProxyType
+
+import yaml
+
+from tests.support.http import ask
+from tests.support.waiting import wait_for
+
+NETWORK = "pods"
+READY_S = 120.0
+
+
+def objects(*paths):
+    for path in paths:
+        yield from yaml.safe_load_all(path.read_text())
+
+
+class Pod:
+    """name: as Kubernetes gives it. spec: of its template. secrets: a folder for each. Its containers share an
+    address."""
+
+    def __init__(self, engine, name, spec, aliases, secrets=MappingProxyType({})):
+        self.name, self._engine, self._spec = name, engine, spec
+        self._secrets = {
+            each["name"]: secrets[each["secret"]["secretName"]]
+            for each in spec.get("volumes", ())
+            if "secret" in each
+        }
+        network = [f"--network={NETWORK}", *(f"--network-alias={alias}" for alias in aliases)]
+        engine.docker(
+            "run", "--detach", f"--name={name}", f"--hostname={name}", *network, "kvstore", "sleep", "9999"
+        )
+        address = engine.docker(
+            "inspect", "--format", f"{{{{.NetworkSettings.Networks.{NETWORK}.IPAddress}}}}", name
+        )
+        self.address = address
+        for container in spec["containers"]:
+            self._start(container)
+
+    def container(self, name):
+        return f"{self.name}-{name}"
+
+    def _start(self, container):
+        fields = {"metadata.name": self.name, "metadata.namespace": "default", "status.podIP": self.address}
+        variables = {}
+
+        def filled(text):
+            return re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], text)
+
+        for each in container.get("env", ()):
+            given = each.get("value")
+            variables[each["name"]] = filled(given or fields[each["valueFrom"]["fieldRef"]["fieldPath"]])
+        options = [f"--env={name}={value}" for name, value in variables.items()]
+        claims = {
+            each["name"]: each["persistentVolumeClaim"]["claimName"]
+            for each in self._spec.get("volumes", ())
+            if "persistentVolumeClaim" in each
+        }
+        for mount in container.get("volumeMounts", ()):
+            if folder := self._secrets.get(mount["name"]):
+                options.append(f"--volume={folder}:{mount['mountPath']}:ro")
+                continue
+            claim = claims.get(mount["name"], f"{mount['name']}-{self.name}")
+            self._give_to_group(claim)
+            options.append(f"--volume={claim}:{mount['mountPath']}:nocopy")
+        rights = container.get("securityContext", {})
+        if rights.get("readOnlyRootFilesystem"):
+            options.append("--read-only")
+        options += [f"--cap-drop={each}" for each in rights.get("capabilities", {}).get("drop", ())]
+        if not rights.get("allowPrivilegeEscalation", True):
+            options.append("--security-opt=no-new-privileges")
+        if user := self._spec.get("securityContext", {}).get("runAsUser"):
+            options.append(f"--user={user}:{self._spec['securityContext']['runAsGroup']}")
+        name = self.container(container["name"])
+        words = [filled(word) for word in container.get("args", ())]
+        where = [f"--network=container:{self.name}", "--no-healthcheck", "--restart=on-failure"]
+        self._engine.docker("run", "--detach", f"--name={name}", *where, *options, container["image"], *words)
+
+    def _give_to_group(self, claim):
+        """What fsGroup does to a volume."""
+        group = self._spec["securityContext"]["fsGroup"]
+        script = f"chown root:{group} /volume && chmod 2775 /volume"
+        self._engine.docker(
+            "run", "--rm", "--user=0", f"--volume={claim}:/volume", "kvstore", "sh", "-c", script
+        )
+
+    def passes(self, probe):
+        """Whether its first container does: livenessProbe, readinessProbe."""
+        container = self._spec["containers"][0]
+        asked = container[probe]["httpGet"]
+        port = next(each["containerPort"] for each in container["ports"] if each["name"] == asked["port"])
+        return ask(f"http://{self.address}:{port}{asked['path']}", timeout_s=5)[0] == 200
+
+    def delete(self):
+        """SIGTERM to all containers, and time to end. Those with a preStop hook get it when the hook has ended."""
+        containers = self._spec["containers"]
+        for each in sorted(containers, key=lambda each: "lifecycle" in each):
+            name = self.container(each["name"])
+            if "lifecycle" in each:
+                self._engine.docker("exec", name, *each["lifecycle"]["preStop"]["exec"]["command"])
+            self._engine.docker("stop", "--time=30", name)
+        self._engine.docker(
+            "rm", "--force", *(self.container(each["name"]) for each in containers), self.name
+        )
+
+
+class StatefulSet:
+    def __init__(self, engine, manifest, service, secrets=MappingProxyType({})):
+        self._engine, self._manifest, self._service, self._secrets = engine, manifest, service, secrets
+        assert manifest["spec"]["podManagementPolicy"] == "Parallel"
+        self.pods = [self._pod(number) for number in range(manifest["spec"]["replicas"])]
+
+    def _pod(self, number):
+        name = f"{self._manifest['metadata']['name']}-{number}"
+        aliases = [f"{name}.{self._manifest['spec']['serviceName']}.default.svc", self._service]
+        return Pod(self._engine, name, self._manifest["spec"]["template"]["spec"], aliases, self._secrets)
+
+    def replace(self, number, *, keeps_volume=True):
+        name = self.pods[number].name
+        self.pods[number].delete()
+        if not keeps_volume:
+            self._engine.docker("volume", "rm", f"data-{name}")
+        self.pods[number] = self._pod(number)
+
+    def wait_ready(self):
+        for pod in self.pods:
+            wait_for(lambda: pod.passes("readinessProbe"), f"{pod.name} is ready", READY_S)  # noqa: B023
+
+    def rolling_restart(self):
+        """Replaces the pods one after another, from the highest number down. Waits for each until it is ready."""
+        for number in reversed(range(len(self.pods))):
+            self.replace(number)
+            self.wait_ready()

@@ -1,0 +1,150 @@
+"""Debian machines, started with systemd-nspawn: systemd is process 1 there. One alone has no network but loopback;
+those of network() reach each other and nobody else. Needs root; `make verify-packages`."""
+
+import contextlib
+import ctypes
+import os
+import signal
+import subprocess
+import tempfile
+from pathlib import Path
+
+from tests.support.machines import make_bridge, run_shell
+from tests.support.programs import need
+from tests.support.waiting import wait_for
+from tests.system.containers.image import base_archive
+
+PACKAGES = "systemd,systemd-sysv,dbus,python3,python3-venv,python3-pip,ca-certificates"
+BOOT_S = 120.0
+NEW_NETWORK = 0x40000000  # CLONE_NEWNET
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+class Booted:
+    """name: also the host's. address: in the network() that the calling thread is in."""
+
+    def __init__(self, root, name="alone", address=""):
+        self.root, self.name, self.address = root, name, address
+        command = [need("systemd-nspawn"), "--quiet", "--boot", f"--directory={root}", f"--machine={name}"]
+        command += ["--register=no", "--keep-unit", "--console=pipe"]
+        command += ["--network-bridge=br0"] if address else ["--private-network"]
+        self._container = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+        )
+        self._first = ""
+        try:
+            self._first = str(wait_for(self._find_first, "systemd starts", BOOT_S))
+            self._wait_until_up()
+        except BaseException:
+            self.cut_power()
+            raise
+
+    def _wait_until_up(self):
+        if self.address:
+            inside = ["nsenter", "-t", self._first, "--net"]
+            run_shell(f"ip address add {self.address}/16 dev host0; ip link set host0 up", enter=inside)
+        # Its first answer may be that there is no bus yet.
+        wait_for(
+            lambda: self.run("sleep 0.5; systemctl is-system-running --wait").stdout,
+            "systemd answers",
+            BOOT_S,
+        )
+        assert (failed := self.done("systemctl list-units --failed --plain --no-legend")) == "", failed
+
+    def _find_first(self):
+        """The process that is number 1 there. Before it there is another one for a moment."""
+        if self._container.poll() is not None:
+            raise AssertionError(f"systemd-nspawn ended: {self._container.communicate()[1]}")
+        pid = self._container.pid
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it ends before or while it is read
+            for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+                if Path(f"/proc/{child}/comm").read_text() == "systemd\n":
+                    return child
+        return None
+
+    def run(self, script, timeout_s=120.0):
+        command = ["nsenter", "-t", self._first, "--all", "bash", "-ec", script]
+        return subprocess.run(command, capture_output=True, text=True, timeout=timeout_s)
+
+    def done(self, script, timeout_s=120.0):
+        """What it printed; it must succeed."""
+        result = self.run(script, timeout_s)
+        log = "" if result.returncode == 0 else self.run("journalctl --no-pager -n 30").stdout
+        assert result.returncode == 0, f"{script}: {result.stdout}{result.stderr}{log}"
+        return result.stdout
+
+    def cut_power(self):
+        """May be called again."""
+        if self._container.returncode is not None:
+            return
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(int(self._first or self._container.pid), signal.SIGKILL)
+        self._container.communicate(timeout=30)
+
+
+@contextlib.contextmanager
+def system():
+    """A root file system, for as long as the block."""
+    with tempfile.TemporaryDirectory(prefix="kvm-") as name:
+        run_shell(f"tar -C {name} -xf {base_archive(PACKAGES)}")
+        (Path(name) / "etc/hosts").write_text("127.0.0.1 localhost\n")
+        yield Path(name)
+
+
+@contextlib.contextmanager
+def booted():
+    with system() as root:
+        machine = Booted(root)
+        try:
+            yield machine
+        finally:
+            machine.cut_power()
+
+
+class Network:
+    """Machines that all start from one system; what one writes is its own."""
+
+    def __init__(self, system, folder, hosts):
+        """hosts: name to address, which all know."""
+        self._system, self._folder = system, folder
+        self.addresses = dict(hosts)
+        lines = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in hosts.items())]
+        (system / "etc/hosts").write_text("\n".join(lines) + "\n")
+        self._machines = []
+
+    def start(self, name):
+        root, changes, work = (self._folder / f"{name}-{part}" for part in ("root", "changes", "work"))
+        for each in (root, changes, work):
+            each.mkdir()
+        layers = f"lowerdir={self._system},upperdir={changes},workdir={work}"
+        run_shell(f"mount -t overlay overlay -o {layers} {root}")
+        (root / "etc/hostname").write_text(f"{name}\n")
+        machine = Booted(root, name, self.addresses[name])
+        self._machines.append(machine)
+        return machine
+
+    def end(self):
+        for machine in self._machines:
+            machine.cut_power()
+        for root in self._folder.glob("*-root"):
+            subprocess.run(["umount", "--lazy", str(root)], check=False, timeout=30)
+
+
+@contextlib.contextmanager
+def network(system, hosts):
+    """The calling thread joins the network, at CLIENTS of tests/support/machines.py, with the programs that it
+    starts."""
+    before = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+    if _libc.unshare(NEW_NETWORK):
+        raise OSError(ctypes.get_errno(), "a network of its own needs root")
+    try:
+        make_bridge()
+        with tempfile.TemporaryDirectory(prefix="kvn-") as folder:
+            made = Network(system, Path(folder), hosts)
+            try:
+                yield made
+            finally:
+                made.end()
+    finally:
+        _libc.setns(before, NEW_NETWORK)
+        os.close(before)

@@ -1,0 +1,30 @@
+"""python -m tests.system.deploy.chart > deploy/kubernetes/kvstore.yaml: the Helm chart with its defaults, for
+kubectl."""
+
+import re
+import sys
+from pathlib import Path
+
+DEPLOY = Path(__file__).parents[3] / "deploy"
+CHART = DEPLOY / "helm" / "kvstore"
+HEAD = "# The Helm chart in deploy/helm/kvstore with its defaults: python -m tests.system.deploy.chart\n"
+
+
+def rendered(values=None, name="kvstore"):
+    """Template to text, by Helm's own engine, once the values have passed the chart's schema."""
+    import helm_python
+
+    with helm_python.Chart.load(str(CHART)) as chart:
+        chart.validate_schema(values or {})
+        files = chart.render(values or {}, name=name, namespace="default")
+    return {Path(path).name: text for path, text in files.items()}
+
+
+def manifests():
+    files = rendered()
+    texts = [files[name].strip() for name in ("services.yaml", "members.yaml", "backup.yaml")]
+    return HEAD + re.sub(r"\n\s*\n", "\n", "\n---\n".join(texts)) + "\n"
+
+
+if __name__ == "__main__":
+    sys.stdout.write(manifests())

@@ -1,0 +1,78 @@
+"""The chart and the manifests, rendered by Helm's engine and read with Kubernetes' published schemas. pods.py, with
+tests/system/containers/test_pods.py, starts them."""
+
+import os
+import re
+
+import pytest
+import yaml
+
+from kvstore.member.settings.config import load
+from tests.system.deploy.chart import CHART, DEPLOY, manifests, rendered
+
+if not os.environ.get("CI"):
+    pytest.importorskip("helm_python", reason="`make venv` installs it")
+    pytest.importorskip("kubernetes_validate")
+
+OLDEST, NEWEST = "1.25", "1.37"
+EVERYTHING = {
+    "replicas": 5,
+    "storage": {"className": "fast"},
+    "tls": {"secretName": "kvstore-tls"},
+    "nodeSelector": {"disk": "ssd"},
+    "tolerations": [{"key": "stores", "operator": "Exists"}],
+}
+
+
+def objects(text):
+    return [each for each in yaml.safe_load_all(text) if each]
+
+
+def test_kubernetes_accepts_every_object():
+    import kubernetes_validate
+
+    texts = [path.read_text() for path in (DEPLOY / "kubernetes").glob("*.yaml")]
+    texts += [text for name, text in rendered(EVERYTHING, name="other").items() if name.endswith(".yaml")]
+    found = [each for text in texts for each in objects(text)]
+    for each in found:
+        for version in (OLDEST, NEWEST):
+            kubernetes_validate.validate(each, version, strict=True)
+    kinds = {each["kind"] for each in found}
+    assert kinds >= {"StatefulSet", "Service", "PodDisruptionBudget", "CronJob", "PersistentVolumeClaim"}
+
+
+def test_manifests_are_generated_from_the_chart():
+    same = (DEPLOY / "kubernetes" / "kvstore.yaml").read_text() == manifests()
+    assert same, "python -m tests.system.deploy.chart > deploy/kubernetes/kvstore.yaml"
+
+
+def test_helm_lint_passes():
+    import helm_python
+
+    found = helm_python.lint(str(CHART))["messages"]
+    assert [each["error"] for each in found] == ["icon is recommended"]
+
+
+@pytest.mark.parametrize(
+    "values", [{"replicas": "three"}, {"replica": 3}, {"settings": {"AUTO_COMPACTION_RETENTION": "1h"}}]
+)
+def test_chart_refuses_unknown_values(values):
+    import helm_python
+
+    with pytest.raises(helm_python.HelmValuesError):
+        rendered(values)
+
+
+@pytest.mark.parametrize("values", [{}, EVERYTHING])
+def test_member_accepts_the_variables_of_its_pod(values):
+    (members,) = (each for each in objects(rendered(values)["members.yaml"]) if each["kind"] == "StatefulSet")
+    fields = {"metadata.name": "kvstore-1", "metadata.namespace": "default"}
+    found = {}
+    for each in members["spec"]["template"]["spec"]["containers"][0]["env"]:
+        value = each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+        found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], value)
+    config = load([], {name: value for name, value in found.items() if name.startswith("KVSTORE")})
+    assert [notice.setting for notice in config.notices] == []
+    own = tuple(str(url) for url in config.initial_advertise_peer_urls)
+    assert own == tuple(config.initial_cluster["kvstore-1"])
+    assert len(config.initial_cluster) == members["spec"]["replicas"]

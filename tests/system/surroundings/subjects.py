@@ -1,0 +1,249 @@
+"""Everything that stays connected to the store, and how one sees from outside whether it works.
+
+A probe is a number: the checker writes it to the key `probe`, and announces an instance `probe-N` of the service
+`web`. A subject works when it shows the newest number.
+"""
+
+import contextlib
+import json
+import socket
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from kvstore.client import ClientError
+from kvstore.client.sync import Client
+from tests.support.http import ask
+from tests.support.machines import address
+from tests.support.programs import KVSTORE, need
+from tests.support.waiting import wait_for
+from tests.system.surroundings.world import APP, ENDPOINTS, PASSWORD, USER
+
+HELD_S = 0.5
+"""What a program last held so long ago, it does not hold."""
+TEMPLATE = "{% for one in instances %}{{ one.id }}\n{% endfor %}"
+HAPROXY = """
+global
+    stats socket {} level admin
+defaults
+    mode http
+    timeout connect 1s
+    timeout client 9s
+    timeout server 9s
+backend web
+    balance roundrobin
+"""
+CADDY_ADMIN = 2019
+CADDY = {
+    "admin": {"listen": f":{CADDY_ADMIN}", "config": {"persist": False}},
+    "apps": {
+        "http": {
+            "servers": {
+                "web": {
+                    "listen": [":8002"],
+                    "automatic_https": {"disable": True},
+                    "routes": [{"handle": [{"@id": "web", "handler": "reverse_proxy", "upstreams": []}]}],
+                }
+            }
+        }
+    },
+}
+IN_PYTHON = """
+import os, signal
+from kvstore.client import Tls
+from kvstore.client.sync import Client
+from kvstore.discovery import announce
+from tests.system.surroundings.program import settings
+with Client(**settings()) as client, announce("app", id="python", port=9003, endpoints=client, ttl_s=2):
+    signal.pause()
+"""
+
+
+DOCKER = """
+from aiohttp import web
+from tests.support.fixtures.docker import document
+from tests.support.fixtures.docker_engine import SilentEngine
+
+found = document(labels={"kvstore.service": "app", "kvstore.id": "docker"})
+engine = web.Application()
+engine.router.add_get("/{path:.*}", SilentEngine(found).answer)
+web.run_app(engine, host="127.0.0.1", port=2375)
+"""
+
+
+@dataclass(frozen=True)
+class Subject:
+    """shows(number): whether it works, as of the probe with this number. announces: the id of its instance. begin():
+    called before a change that it is to be under way for."""
+
+    group: str  # what they have in common
+    name: str
+    shows: Callable[[int], bool]
+    announces: str = ""
+    begin: Callable[[], None] = lambda: None
+
+
+def start(world):
+    """Starts all of them on one machine."""
+    folder, app = world.folder, address(APP)
+    (folder / "services").mkdir()
+    (folder / "services" / "folder.yaml").write_text(
+        "service: app\nid: folder\naddress: :9002\ncheck: none\n"
+    )
+    (folder / "template").write_text(TEMPLATE)
+    announce = ("announce", "app", "--ttl=2s", "--check=none")
+    server = (sys.executable, "-m", "kvstore.demo.webserver", "app", "9001")
+    world.kvctl("announce", *announce, "--id=announcer", "--address=:9000")
+    world.kvctl("command", *announce, "--id=command", "--address=:9001", "--", *server)
+    world.kvctl("folder", "announce", "folder", str(folder / "services"), "--ttl=2s")
+    world.run("python", sys.executable, "-c", IN_PYTHON)
+    world.run("engine", sys.executable, "-c", DOCKER)
+    world.kvctl("docker", "announce", "docker", "--engine=tcp://127.0.0.1:2375", "--ttl=2s")
+    route = ("--service=web",)
+    world.kvctl("builtin", "route", "builtin", *route, "--listen=:8000", "--status-listen=0.0.0.0:8001")
+    world.kvctl(
+        "template", "route", "template", str(folder / "template"), *route, f"--output={folder}/written"
+    )
+    world.kvctl("dns", "route", "dns", *route, "--zone=test", f"--listen={app}:5353")
+    tls = ("cacert", "ca.pem"), ("cert", "app.pem"), ("key", "app.key")
+    stats, mirror, target = folder / "haproxy.sock", f"{app}:2379", f"{app}:2381"
+    (folder / "haproxy.cfg").write_text(HAPROXY.format(stats))
+    world.run("haproxy", need("haproxy"), "-f", str(folder / "haproxy.cfg"))
+    world.kvctl("to-haproxy", "route", "haproxy", *route, f"--socket={stats}", "--backend=web")
+    world.kvctl("xds", "route", "xds", *route, f"--listen={app}:18000")
+    (folder / "caddy.json").write_text(json.dumps(CADDY))
+    world.run("caddy", need("caddy"), "run", f"--config={folder}/caddy.json")
+    world.kvctl("to-caddy", "route", "caddy", *route, f"--admin=http://127.0.0.1:{CADDY_ADMIN}", "--id=web")
+    for number, endpoint in enumerate((mirror, target), 2380):
+        urls = [f"--{kind}-client-urls=http://{endpoint}" for kind in ("listen", "advertise")]
+        peers = f"--listen-peer-urls=http://127.0.0.1:{number}"
+        copy = world.run(f"copy-{number}", *KVSTORE, f"--data-dir={folder}/copy-{number}", *urls, peers)
+        copy.wait_said("ready to serve client requests")
+    world.kvctl("make-mirror", "make-mirror", mirror, "--dest-insecure-transport")
+    from_store = [f"--from-{name}={folder / file}" for name, file in tls]
+    from_store += [f"--from-user={USER}:{PASSWORD}", f"--from={ENDPOINTS}"]
+    to = (f"--endpoints=http://{target}", f"--state={folder}/migration")
+    world.kvctl("migrate", "migrate", "--follow", *from_store, *to)
+    world.kvctl("watch", "watch", "probe", "--rev=1")
+    world.kvctl("services-watch", "services", "watch", "web")
+    relay = [f"--{name}={folder / file}" for name, file in tls]
+    relay += [f"--endpoints={ENDPOINTS}", "--listen-addr=0.0.0.0:2390"]
+    world.run("relay", *KVSTORE, "grpc-proxy", "start", *relay)
+    plain = ENDPOINTS.replace("https://", "").replace("2379", "2378")
+    world.run("gateway", *KVSTORE, "gateway", "start", f"--endpoints={plain}", "--listen-addr=0.0.0.0:2391")
+
+    saving = Saving(world)
+    found = [
+        Subject("announced", name, lambda number: True, name)
+        for name in ("announcer", "command", "folder", "python", "docker")
+    ]
+    found += [
+        Subject("routers", "route builtin", lambda number: f'"probe-{number}"' in _http(app, 8001)),
+        Subject("routers", "route template", lambda number: f"probe-{number}\n" in _file(world, "written")),
+        Subject("routers", "route dns", lambda number: _dns(app, 5353, number)),
+        Subject("routers", "route haproxy", lambda number: f" {1000 + number} " in _servers(stats)),
+        Subject("routers", "route xds", lambda number: f"+probe-{number} " in _file(world, "xds.log")),
+        Subject(
+            "routers",
+            "route caddy",
+            lambda number: f":{1000 + number}" in _http(app, CADDY_ADMIN, "/id/web/upstreams"),
+        ),
+        Subject("relay, copies", "make-mirror", Value(mirror, "", "")),
+        Subject("relay, copies", "migrate", Value(target, "", "")),
+        Subject("relay, copies", "snapshot save", saving, begin=saving.begin),
+        Subject("relay, copies", "relay", Value(f"{app}:2390", USER, PASSWORD)),
+        Subject("gateway", "gateway", Value(f"{app}:2391", USER, PASSWORD)),
+        Subject("kvctl", "watch", lambda number: f"probe\n{number}\n" in _file(world, "watch.log")),
+        Subject(
+            "kvctl", "services watch", lambda number: f"probe-{number} " in _file(world, "services-watch.log")
+        ),
+    ]
+    world.run(
+        "client", sys.executable, "-m", "tests.system.surroundings.program", str(folder / "client.json")
+    )
+    for what in ("call", "watch", "view", "lock", "lease"):
+        group = "locks, leases" if what in ("lock", "lease") else "Python client"
+        found.append(Subject(group, f"client's {what}", _program(world, what)))
+    found += [Subject("members", name, Value(f"{name}:2378", "root", "root")) for name in world.named]
+    return found
+
+
+def _program(world, what):
+    def shows(number):
+        value = json.loads(_file(world, "client.json") or "{}").get(what, 0)
+        return bool(time.time() - value < HELD_S if what in ("lock", "lease") else value == number)
+
+    return shows
+
+
+def _file(world, name):
+    path = world.folder / name
+    return path.read_text() if path.exists() else ""
+
+
+def _servers(stats):
+    """The servers' addresses and ports, as HAProxy tells them."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        try:
+            connection.connect(str(stats))
+            connection.sendall(b"show servers state web\n")
+            return connection.makefile().read()
+        except OSError:
+            return ""
+
+
+def _http(host, port, path="/"):
+    return ask(f"http://{host}:{port}{path}", timeout_s=0.5)[1]
+
+
+def _dns(host, port, number):
+    import dns.message
+    import dns.query
+
+    question = dns.message.make_query("_web._tcp.test", "SRV")
+    try:
+        return f" {1000 + number} " in str(dns.query.udp(question, host, 0.5, port))
+    except (OSError, dns.exception.Timeout):
+        return False
+
+
+class Saving:
+    """A snapshot that is larger than what is on its way, so that a change can happen in the midst of it."""
+
+    def __init__(self, world):
+        self._folder = world.folder
+        self._program = world.kvctl("snapshot", "snapshot", "save", str(self._folder / "saved"))
+        self._interrupted = set()
+
+    def begin(self):
+        assert self._program.wait_exit() == 0, self._program.log_tail()
+        self._program.start()
+        self._interrupted = wait_for(self._parts)
+        self._program.pause()
+
+    def __call__(self, number):
+        """Whether it is complete, or has begun again."""
+        if self._program.is_running:
+            self._program.resume()
+            return not self._parts() <= self._interrupted
+        return self._program.wait_exit() == 0
+
+    def _parts(self):
+        """With the first bytes of a snapshot."""
+        with contextlib.suppress(FileNotFoundError):
+            return {part for part in self._folder.glob("saved.*.part") if part.stat().st_size}
+        return set()
+
+
+class Value:
+    """Reads the probe with a client of its own, from a member or through something in front of it."""
+
+    def __init__(self, endpoint, user, password):
+        self._client = Client(endpoint, user=user, password=password, timeout_s=1.0)
+
+    def __call__(self, number):
+        try:
+            return int(self._client.value("probe") or 0) == number
+        except ClientError:
+            return False

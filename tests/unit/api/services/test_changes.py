@@ -1,0 +1,107 @@
+"""kvstore.v1.Changes: filters, pages, and the versions of a key."""
+
+import pytest
+
+from kvstore import errors
+from kvstore.errors import status_of
+from kvstore.member.api.services import changes
+from kvstore.member.api.services.changes import ChangesService
+from kvstore.member.commands import COMMAND_SIZE, Kind, authors_command
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.changes_pb2 import (
+    ChangesListRequest,
+    ChangesListResponse,
+    ChangesVersionsRequest,
+    ChangesVersionsResponse,
+)
+from kvstore.pb.internal_pb2 import Authors
+from kvstore.shared.author import author
+from tests.unit.api.harness import ask
+
+EVERYTHING = {"key": b"\0", "range_end": b"\0"}
+ANN, BOB = (author(f"10.0.0.{n}", user, "", "/etcdserverpb.KV/Put") for n, user in enumerate(("ann", "bob")))
+
+
+@pytest.fixture
+def api(api):
+    """Revisions 3 to 12 are puts by ann and bob in turns, a second apart."""
+    assert api.replica.machine.revision == 2
+    for number in range(10):
+        put(api, b"k%d" % (number % 3), [ANN, BOB][number % 2], 1_000 * (number + 1))
+    return api
+
+
+def put(api, key, who, at_ms):
+    named = Authors.FromString(authors_command([who], at_ms)[COMMAND_SIZE:])
+    api.replica.apply((Kind.PUT, pb.PutRequest(key=key, value=b"%d" % at_ms)), (Kind.AUTHORS, named))
+
+
+def call(api, name, request):
+    made = ask(ChangesService(api.context), f"/kvstore.v1.Changes/{name}", request)
+    while not made.ended:
+        _, go_on = api.timers.pop(0)
+        go_on()
+    return made
+
+
+def listed(api, **fields):
+    made = call(api, "List", ChangesListRequest(**EVERYTHING, **fields))
+    return ChangesListResponse.FromString(made.sent[0])
+
+
+def revisions(response):
+    return [each.revision for each in response.changes]
+
+
+@pytest.mark.parametrize("stored", [False, True])
+def test_filters(api, stored):
+    if stored:
+        api.replica.machine.flush()
+    assert revisions(listed(api)) == [12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2]
+    assert revisions(listed(api, user="bob")) == [12, 10, 8, 6, 4]
+    assert revisions(listed(api, address="10.0.0.0", since_ms=5_000)) == [11, 9, 7]
+    assert revisions(listed(api, since_ms=3_000, until_ms=4_000, max_revision=-1)) == [6, 5]
+    assert revisions(listed(api, min_revision=4, max_revision=6)) == [6, 5, 4]
+    one_key = call(api, "List", ChangesListRequest(key=b"k1", until_ms=7_000))
+    assert revisions(ChangesListResponse.FromString(one_key.sent[0])) == [7, 4]
+    assert call(api, "List", ChangesListRequest()).ended == status_of(errors.EmptyKey())
+    pages = [listed(api, limit=2, user="bob")]
+    while pages[-1].next:
+        pages.append(listed(api, limit=2, user="bob", next=pages[-1].next))
+    assert [revisions(page) for page in pages] == [[12, 10], [8, 6], [4]]
+
+
+def test_long_search_is_cut(api, monkeypatch):
+    """So that a rare key in a long log takes no member's time for long."""
+    monkeypatch.setattr(changes, "SEARCHED_PIECES_MAX", 2)
+    for number in range(5):
+        api.replica.machine.flush()
+        put(api, b"other", ANN, 20_000 + number)
+    first = listed(api, user="bob")
+    assert revisions(first) == [] and first.next
+    second = listed(api, user="bob", next=first.next)
+    assert revisions(second) == [] and second.next
+    assert revisions(listed(api, user="bob", next=second.next)) == [12, 10, 8, 6, 4]
+
+
+def versions(api, key, **fields):
+    made = call(api, "Versions", ChangesVersionsRequest(key=key, **fields))
+    return ChangesVersionsResponse.FromString(made.sent[0])
+
+
+def test_versions_of_a_key(api):
+    api.replica.delete(b"k1")
+    api.replica.put(b"k1", b"again")
+    found = versions(api, b"k1")
+    assert [(each.change.revision, each.change.user, each.kv.value) for each in found.versions] == [
+        *((14, "", b"again"), (13, "", b"")),
+        *((10, "bob", b"8000"), (7, "ann", b"5000"), (4, "bob", b"2000")),
+    ]
+    assert [each.change.deleted for each in found.versions] == [False, True, False, False, False]
+    assert not found.more and not found.compacted
+    page = versions(api, b"k1", max_revision=12, limit=1)
+    assert ([each.change.revision for each in page.versions], page.more) == ([10], True)
+    api.replica.compact(8)
+    assert [each.change.revision for each in versions(api, b"k1").versions] == [14, 13, 10, 7]
+    assert versions(api, b"k1").compacted
+    assert not versions(api, b"never there").versions

@@ -1,0 +1,123 @@
+"""Long ranges are counted and read over several turns of the event loop, so that others are not delayed."""
+
+import pytest
+
+from kvstore.member.api.services.kv import KvService
+from kvstore.member.state.mvcc.key_counts import PastCounts
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.shared.scheduler import STEP_BULK_ITEMS
+from tests.support.fakes import FakeCall
+from tests.unit.api.harness import Serving
+from tests.unit.state.harness import Replica
+
+KEYS = 3 * STEP_BULK_ITEMS
+WHOLE = {"key": b"k", "range_end": b"l"}
+PAGE = WHOLE | {"limit": 10}
+
+
+class Store(Serving):
+    """A replica with many keys, and the service."""
+
+    def __init__(self, folder):
+        super().__init__(Replica(folder))
+        for number in range(KEYS):
+            self.replica.put(b"k%06d" % number, b"")
+        self.replica.machine.flush()
+        self.service = KvService(self.context)
+
+    def ask(self, client="", **fields):
+        call = FakeCall({})
+        call.client = client
+        self.service.range(call, pb.RangeRequest(**fields).SerializeToString())
+        return call
+
+    def transact(self, request):
+        call = FakeCall({})
+        self.service.txn(call, request.SerializeToString())
+        return call
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    made = Store(str(tmp_path_factory.mktemp("kv")))
+    yield made
+    made.replica.machine.abandon()
+
+
+def test_first_page_takes_several_turns_and_the_next_one_is_immediate(store):
+    then = store.replica.machine.revision
+    first = store.ask(**PAGE)
+    assert not first.sent
+    store.replica.put(b"k000000x", b"")  # others have their turn, and are seen
+    assert store.run() >= 2
+    answer = pb.RangeResponse.FromString(first.sent[0])
+    assert (len(answer.kvs), answer.count, answer.more) == (10, KEYS + 1, True)
+    second = store.ask(**PAGE | {"key": answer.kvs[-1].key + b"\0", "revision": then})
+    store.run()
+    assert pb.RangeResponse.FromString(second.sent[0]).count == KEYS - 9
+    third = store.ask(**PAGE | {"key": b"k000100", "revision": then})
+    assert pb.RangeResponse.FromString(third.sent[0]).count == KEYS - 100, (
+        "what the second has looked at is known"
+    )
+
+
+def test_count_at_a_revision_that_is_compacted_meanwhile(store):
+    store.run()  # so that the call begins at once
+    before = store.replica.range(b"k", b"l", count_only=True).count
+    keyspace = store.replica.machine.keyspace
+    keyspace._counts = None
+    keyspace._past_counts = PastCounts()
+    store.replica.put(b"k", b"")
+    then = store.replica.put(b"k", b"")
+    store.replica.put(b"k", b"")
+    call = store.ask(**PAGE | {"revision": then})
+    assert not call.sent
+    store.replica.compact(store.replica.machine.revision)
+    store.run()
+    assert pb.RangeResponse.FromString(call.sent[0]).count == before + 1
+
+
+def test_a_long_range_is_complete_though_its_revision_is_compacted_meanwhile(store):
+    machine = store.replica.machine
+    store.replica.put(b"k000001", b"then")
+    then = machine.revision
+    calls = [store.ask("one", **WHOLE), store.ask("another", **WHOLE, revision=then)]
+    for _ in range(len(store.due)):  # the other client has its turn
+        store.due.popleft()()
+    store.replica.put(b"k000001", b"later")
+    store.replica.compact(store.replica.put(b"k000001", b"last"))
+    machine.flush()
+    store.replica.turns()
+    store.run()
+    for call in calls:
+        answer = pb.RangeResponse.FromString(call.sent[0])
+        assert answer.header.revision == then
+        assert [kv.value for kv in answer.kvs if kv.key == b"k000001"] == [b"then"]
+    assert machine.physical_compact_revision < machine.compact_revision
+    store.replica.turns()
+    assert machine.physical_compact_revision == machine.compact_revision, "nobody reads it any more"
+
+
+def test_a_transaction_of_long_ranges_is_read_at_one_revision_while_others_write(store):
+    machine = store.replica.machine
+    then, before = machine.revision, store.replica.range(**WHOLE)
+    there = pb.Compare(target=pb.Compare.VERSION, result=pb.Compare.GREATER, version=0, **WHOLE)
+    asked = [WHOLE, {"key": b"k000001"}, WHOLE | {"limit": 3}, WHOLE | {"count_only": True}]
+    ranges = [pb.RequestOp(request_range=pb.RangeRequest(**fields)) for fields in asked]
+    store.run()
+    call = store.transact(pb.TxnRequest(compare=[there], success=ranges))
+    turns = 0
+    while store.due:
+        turns += 1
+        store.replica.put(b"k000001", b"in turn %d" % turns)
+        store.replica.put(b"kz%d" % turns, b"")
+        store.due.popleft()()
+    assert turns >= 2 * (before.count // STEP_BULK_ITEMS) - 1
+    answer = pb.TxnResponse.FromString(call.sent[0])
+    assert (answer.header.revision, answer.succeeded) == (then, True)
+    whole, single, few, count = (each.response_range for each in answer.responses)
+    assert (list(whole.kvs), whole.count) == (list(before.kvs), before.count)
+    assert [single.kvs[0]] == [kv for kv in before.kvs if kv.key == b"k000001"]
+    assert single.header.revision == then
+    assert (list(few.kvs), few.count, few.more) == (list(before.kvs[:3]), before.count, True)
+    assert (list(count.kvs), count.count) == ([], before.count)

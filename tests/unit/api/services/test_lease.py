@@ -1,0 +1,100 @@
+"""etcdserverpb.Lease, as far as it can be tested without a cluster."""
+
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.member.api.services.lease import KeepAliveStream, LeaseService
+from kvstore.member.commands import Kind
+from kvstore.member.replication.lease_manager import WAITING
+from kvstore.member.state.lessor import NO_LEASE
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.fakes import FakeCall
+from tests.unit.api.harness import ask, renewing
+
+
+@pytest.mark.parametrize(("ttl_ms", "ttl_s"), [(NO_LEASE, 0), (500, 1), (999, 1), (1999, 1), (60_000, 60)])
+def test_renewed_ttl_is_at_least_one_second(api, ttl_ms, ttl_s):
+    """0 means that the lease does not exist. Instances have TTLs in milliseconds, and any client may renew them."""
+    call = FakeCall({})
+    stream = KeepAliveStream(api.context, SimpleNamespace(renew_all=renewing(ttl_ms)), call)
+    stream.message(pb.LeaseKeepAliveRequest(ID=7).SerializeToString())
+    (answer,) = (pb.LeaseKeepAliveResponse.FromString(each) for each in call.sent)
+    assert (answer.ID, answer.TTL) == (7, ttl_s)
+
+
+def test_replies_keep_the_order_of_the_requests(api):
+    """Some renewals take longer: those of leases that have a checkpoint, or have expired."""
+    asked, call = [], FakeCall({})
+    stream = KeepAliveStream(api.context, SimpleNamespace(renew_all=asked.append), call)
+    requests = [pb.LeaseKeepAliveRequest(ID=each).SerializeToString() for each in (1, 2, 3, 4)]
+    stream.messages(requests[:3])
+    stream.message(requests[3])
+    stream.half_closed()
+    first, second = asked
+
+    def answered(renewals, *ttls_ms):
+        renewals.ttls_ms[:] = ttls_ms
+        renewals.progressed(renewals, None)
+        return [pb.LeaseKeepAliveResponse.FromString(each).ID for each in call.sent]
+
+    assert answered(second, 2000) == []
+    assert answered(first, 2000, WAITING, 2000) == [1]
+    assert call.ended is None
+    assert answered(first, 2000, 2000, 2000) == [1, 2, 3, 4]
+    assert call.ended == (0, "")
+
+
+def test_leases_are_listed_by_expiry(api):
+    lessor = api.context.machine.lessor
+    for lease_id in lessor.leases():
+        lessor.revoke(lease_id)
+    for lease_id, ttl_ms in ((1, 3000), (2, 1000), (3, 2000)):
+        lessor.grant(lease_id, ttl_ms)
+
+    def listed():
+        service = LeaseService(api.context, None, Random(1))
+        call = ask(service, "/etcdserverpb.Lease/LeaseLeases", pb.LeaseLeasesRequest())
+        while api.timers:
+            api.timers.pop(0)[1]()
+        return [each.ID for each in pb.LeaseLeasesResponse.FromString(call.sent[0]).leases]
+
+    assert listed() == [1, 2, 3], "a follower keeps no time"
+    lessor.promote(0.0)
+    lessor.grant(4, 1500)
+    assert listed() == [2, 4, 3, 1]
+    api.replica.machine.scheduler.budget.items = 1
+    assert listed() == [2, 4, 3, 1]
+
+
+def test_a_new_lease_has_less_than_its_ttl_left(api):
+    """Some time has passed, even if it is no whole millisecond of the clock."""
+    api.lease_manager.remaining = lambda lease_id, done: done(60_000, None)
+    service = LeaseService(api.context, api.lease_manager, Random(1))
+    call = ask(service, "/etcdserverpb.Lease/LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=5, keys=True))
+    answer = pb.LeaseTimeToLiveResponse.FromString(call.sent[0])
+    assert (answer.TTL, answer.grantedTTL, list(answer.keys)) == (59, 60, [b"a"])
+
+
+def test_a_lease_has_all_its_keys_or_has_ended(api):
+    api.replica.machine.scheduler.budget.items = 1
+    api.replica.grant(9)
+    for key in (b"x", b"y", b"z"):
+        api.replica.put(key, lease=9)
+    api.lease_manager.remaining = lambda lease_id, done: done(60_000, None)
+    service, calls = LeaseService(api.context, api.lease_manager, Random(1)), []
+
+    def look():
+        request = pb.LeaseTimeToLiveRequest(ID=9, keys=True)
+        calls.append(ask(service, "/etcdserverpb.Lease/LeaseTimeToLive", request))
+
+    look()
+    api.replica.apply_only((Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=9)), between=look)
+    look()
+    while api.timers:
+        api.timers.pop(0)[1]()
+    *earlier, last = [pb.LeaseTimeToLiveResponse.FromString(call.sent[0]) for call in calls]
+    assert len(earlier) > 2
+    assert {(each.TTL, *each.keys) for each in earlier} == {(59, b"x", b"y", b"z")}
+    assert (last.TTL, len(last.keys)) == (-1, 0)

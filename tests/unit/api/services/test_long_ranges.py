@@ -1,0 +1,147 @@
+"""What is done with the ranges of a write before it is proposed."""
+
+from random import Random
+
+import pytest
+
+from kvstore.member.api.services import long_ranges
+from kvstore.member.api.services.kv import KvService
+from kvstore.member.api.services.lease import LeaseService
+from kvstore.member.state.apply.deletions import Selection
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.internal_pb2 import ComparedRange
+from kvstore.rpc import Status
+from kvstore.shared.scheduler import Budget
+from tests.unit.api.harness import Serving, ask
+from tests.unit.state.harness import Replica, delete, nested, put
+
+TXN, DELETE = "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/DeleteRange"
+REVOKE = "/etcdserverpb.Lease/LeaseRevoke"
+RANGE = {"key": b"k", "range_end": b"l"}
+ALL_ARE_V = pb.Compare(**RANGE, target="VALUE", value=b"v")
+
+
+@pytest.fixture
+def member(tmp_path):
+    """Has 30 keys, which take ten steps."""
+    member = Serving(Replica(str(tmp_path), budget=Budget(3, 10)))
+    member.replica.txn(pb.TxnRequest(success=[put(b"k%02d" % number, b"v") for number in range(30)]))
+    member.replica.machine.flush()
+    return member
+
+
+def leases(context):
+    return LeaseService(context, None, Random(1))
+
+
+def answered(member, path, request):
+    call = ask(KvService(member.context), path, request)
+    member.run()
+    return call
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("last", [b"v", b"other"])
+def test_others_do_not_wait_for_a_long_compare(member, is_nested, last):
+    replica, steps = member.replica, []
+    replica.put(b"k29", last)
+    request = pb.TxnRequest(compare=[ALL_ARE_V], success=[put(b"done")])
+    if is_nested:
+        request = pb.TxnRequest(success=[pb.RequestOp(request_txn=request)])
+    member.context.driver.enqueue = lambda kind, payload, *_: replica.apply(
+        (kind, pb.TxnRequest.FromString(payload)), between=lambda: steps.append(1)
+    )
+    answered(member, TXN, request)
+    assert replica.range(b"done").count == (last == b"v")
+    assert len(steps) <= is_nested
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_mark_never_changes_the_result(member, seed):
+    """Whatever is written or compacted during the compare, and between it and the log entry."""
+    replica, random = member.replica, Random(seed)
+
+    def change():
+        key, kind = b"%c%02d" % (random.choice(b"jkkkl"), random.randrange(32)), random.random()
+        if kind < 0.6:
+            replica.put(key, b"v" if random.random() < 0.85 else b"other")
+        elif kind < 0.8:
+            replica.delete(key, random.choice((b"", b"", b"", key + b"1", b"k9")))
+        elif replica.machine.revision > replica.machine.compact_revision:
+            replica.compact(replica.machine.revision)
+            replica.machine.flush()
+            replica.turns()
+            replica.machine.flush()
+
+    for _ in range(10):
+        compare = random.choice((ALL_ARE_V, pb.Compare(**RANGE, target="VERSION", result="LESS", version=3)))
+        request = pb.TxnRequest(compare=[compare])
+        for _ in long_ranges.prepare(replica.machine, request, 1 << 20):
+            if random.random() < 0.2:
+                change()
+        for _ in range(random.randrange(4)):
+            change()
+        assert replica.txn(request).succeeded == replica.txn(pb.TxnRequest(compare=[compare])).succeeded
+
+
+def test_a_client_cannot_bring_a_mark(member):
+    forged = pb.Compare(**RANGE, target="VALUE", value=b"other")
+    forged.MergeFromString(ComparedRange(revision=member.replica.machine.revision).SerializeToString())
+    for success in ([], [put(b"done")]):
+        request = pb.TxnRequest(compare=[forged], success=success)
+        assert not pb.TxnResponse.FromString(answered(member, TXN, request).sent[0]).succeeded
+    assert member.replica.txn(request).succeeded, "in the log it would have counted"
+
+
+@pytest.mark.parametrize(
+    ("path", "request_of"),
+    [
+        (DELETE, lambda end: pb.DeleteRangeRequest(key=b"k", range_end=end)),
+        (TXN, lambda end: pb.TxnRequest(success=[nested(delete(b"k", end))])),
+    ],
+)
+def test_a_deletion_that_does_not_fit_into_memory_is_refused(member, monkeypatch, path, request_of):
+    monkeypatch.setattr(long_ranges, "KEY_COST", 4 << 20)
+    member.replica.machine.memory_bytes = 128 << 20
+    status, text = answered(member, path, request_of(b"l")).ended
+    assert status == Status.INVALID_ARGUMENT
+    assert "128 MiB of memory; delete them in parts" in text
+    assert member.replica.range(**RANGE).count == 30
+    assert answered(member, path, request_of(b"k1")).ended == (0, "")
+    assert member.replica.range(**RANGE).count == 20
+
+
+@pytest.mark.parametrize(
+    ("service", "path", "asked", "large"),
+    [
+        (KvService, DELETE, pb.DeleteRangeRequest(**RANGE), [Selection(b"k", b"l")]),
+        (KvService, DELETE, pb.DeleteRangeRequest(key=b"k", range_end=b"k1"), []),
+        (KvService, TXN, pb.TxnRequest(success=[nested(delete(b"k", b"\0"))]), [Selection(b"k")]),
+        (KvService, TXN, pb.TxnRequest(failure=[delete(b"k", b"l")]), []),
+        (leases, REVOKE, pb.LeaseRevokeRequest(ID=7), [Selection(lease=7)]),
+        (leases, REVOKE, pb.LeaseRevokeRequest(ID=0), []),
+    ],
+)
+def test_a_large_deletion_is_proposed_when_it_is_prepared(member, service, path, asked, large):
+    member.replica.grant(7)
+    member.replica.txn(pb.TxnRequest(success=[put(b"m%02d" % number, lease=7) for number in range(11)]))
+    preparing = []
+    member.context.writes._prepare_deletions = lambda *arguments: preparing.append(arguments)
+    call = ask(service(member.context), path, asked)
+    member.run()
+    assert [selection for selections, _ in preparing for selection in selections] == large
+    for _, propose in preparing:
+        assert call.ended is None
+        propose()
+    member.run()
+    assert call.ended is not None
+
+
+def test_a_deletion_that_is_given_up_while_it_is_prepared_deletes_nothing(member):
+    preparing = []
+    member.context.writes._prepare_deletions = lambda _, propose: preparing.append(propose)
+    call = answered(member, DELETE, pb.DeleteRangeRequest(**RANGE))
+    call.cancelled = True
+    (propose,) = preparing
+    propose()
+    assert member.replica.range(**RANGE).count == 30

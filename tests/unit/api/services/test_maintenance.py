@@ -1,0 +1,94 @@
+"""etcdserverpb.Maintenance, as far as it can be tested without a member."""
+
+import pytest
+
+from kvstore.member.api.services.maintenance import DEFRAGMENT_WAIT_S, MaintenanceService
+from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, DefragmentRequest, MoveLeaderRequest
+from kvstore.rpc import Status
+from raft import ConfState
+from tests.unit.api.harness import ask
+
+
+class Leader:
+    """The service on member 1, which leads voters 1 to 3 and learner 4."""
+
+    def __init__(self, api):
+        self.api = api
+        self.handed_to = []
+        self.driver = self.api.context.driver
+        self.driver.is_leader, self.driver.member_id = True, 1
+        self.driver.node.conf = ConfState((1, 2, 3), learners=(4,))
+        self.driver.transfer_leadership = self.handed_to.append
+        self.service = MaintenanceService(self.api.context)
+
+    def ask(self, method, request):
+        return ask(self.service, f"/etcdserverpb.Maintenance/{method}", request)
+
+    def move(self, target):
+        return self.ask("MoveLeader", MoveLeaderRequest(targetID=target))
+
+    def look(self):
+        timers, self.api.timers = self.api.timers[:], []
+        for _, call in timers:
+            call()
+
+
+@pytest.fixture
+def leader(api):
+    return Leader(api)
+
+
+@pytest.mark.parametrize(
+    ("target", "leads", "ended"),
+    [
+        (1, True, (0, "")),
+        (4, True, (Status.FAILED_PRECONDITION, "etcdserver: bad leader transferee")),  # a learner
+        (5, True, (Status.FAILED_PRECONDITION, "etcdserver: bad leader transferee")),
+        (2, False, (Status.FAILED_PRECONDITION, "etcdserver: not leader")),
+    ],
+)
+def test_move_leader_is_answered_at_once(leader, target, leads, ended):
+    leader.driver.is_leader = leads
+    assert leader.move(target).ended == ended
+    assert not leader.handed_to
+
+
+def test_move_leader_waits_until_the_target_leads(leader):
+    moved, late = leader.move(2), leader.move(3)
+    leader.look()
+    assert leader.handed_to == [2, 3] and moved.ended is late.ended is None
+    leader.driver.leader_id, leader.api.now = 2, 1.0
+    leader.look()
+    text = "etcdserver: request timed out, leader transfer took too long"
+    assert (moved.ended, late.ended) == ((0, ""), (Status.UNAVAILABLE, text))
+    assert not leader.api.timers
+
+
+def test_unknown_alarm_is_refused(leader):
+    """It would make Status and /health of every member fail until it was disarmed."""
+    call = leader.ask("Alarm", AlarmRequest.FromString(b"\x08\x01\x18\x09"))  # ACTIVATE, 9
+    assert call.ended == (Status.INVALID_ARGUMENT, "kvstore: there is no alarm 9")
+
+
+def test_defragment_waits_until_space_is_free(leader):
+    """The way out of a full quota is to compact, defragment and disarm. The next write must then succeed."""
+    replica = leader.api.replica
+    for _ in range(3):
+        revision = replica.put(b"key", bytes(1000))
+    replica.compact(revision)
+    call = leader.ask("Defragment", DefragmentRequest())
+    assert call.ended is None
+    for _ in range(50):
+        replica.machine.turn()
+        leader.look()
+    assert call.ended == (0, "")
+    assert replica.machine.freed_revision == revision
+    assert replica.machine.durable_index == replica.machine.applied_index
+
+
+def test_defragment_ends_before_its_client_does(leader):
+    leader.api.replica.put(b"key")
+    call = leader.ask("Defragment", DefragmentRequest())
+    leader.api.now = DEFRAGMENT_WAIT_S
+    leader.look()
+    assert call.ended == (0, "")

@@ -1,0 +1,227 @@
+"""kvstore.v1.Readiness: routers are told of announcements before these are in the log; what a member proposes for
+announced instances, and the TTL that it can afford."""
+
+import pytest
+
+from kvstore import errors
+from kvstore.member.api.services.hints import DELAY_S, UNREAD_MAX_BYTES
+from kvstore.member.api.services.readiness import KILLED_BEFORE_S, RETRY_S, AnnouncementLoad
+from kvstore.member.commands import Kind
+from kvstore.pb.internal_pb2 import Announce, AnnounceEnd
+from kvstore.pb.readiness_pb2 import (
+    Announcement,
+    AnnounceRequest,
+    AnnounceResponse,
+    Hint,
+    HintsRequest,
+    KeepAlive,
+    Withdraw,
+)
+from tests.support.fakes import FakeCall
+
+ANNOUNCE = "/kvstore.v1.Readiness/Announce"
+
+
+def listening(api, key, range_end=b""):
+    call = FakeCall({})
+    stream = api.readiness.hints.open(call)
+    stream.message(HintsRequest(key=key, range_end=range_end).SerializeToString())
+    return call, stream
+
+
+def announce(api, key, **times):
+    request = AnnounceRequest(announce=Announcement(key=key, value=b"v", lease_id=9, **times))
+    api.begin({}, ANNOUNCE, request)
+    return api.handler
+
+
+def passed(api):
+    """Lets the head start of the listeners pass."""
+    while api.timers:
+        delay_s, call = api.timers.pop(0)
+        assert delay_s == DELAY_S
+        call()
+
+
+def applied(api):
+    """Applies the last proposal, as if a majority had it."""
+    passed(api)
+    kind, payload = api.proposed[-1]
+    api.replica.do(Kind(kind), Announce.FromString(payload))
+
+
+def heard(call):
+    hints = map(Hint.FromString, call.sent)
+    return [(Hint.Kind.Name(hint.kind), hint.key, hint.value) for hint in hints]
+
+
+def test_hint_comes_before_the_proposal(api):
+    call, _ = listening(api, b"s/", b"s0")
+    other, _ = listening(api, b"t/", b"t0")
+    stream = announce(api, b"s/one")
+    assert heard(call) == [("ANNOUNCING", b"s/one", b"v")] and not api.proposed
+    assert Hint.FromString(call.sent[0]).revision == api.replica.machine.revision
+    applied(api)
+    stream.message(AnnounceRequest(withdraw=Withdraw()).SerializeToString())
+    assert heard(call)[1:] == [("WITHDRAWING", b"s/one", b"")] and len(api.proposed) == 1
+    passed(api)
+    assert len(api.proposed) == 2
+    assert not other.sent
+
+
+def test_proposals_keep_the_order_of_requests(api):
+    """Requests without a listener do not overtake those that wait for one."""
+    announce(api, b"t/first")
+    assert len(api.proposed) == 1 and not api.timers
+    listening(api, b"s/", b"s0")
+    stream = announce(api, b"s/second")
+    stream.cancelled()
+    announce(api, b"t/third")
+    assert len(api.proposed) == 1
+    passed(api)
+    kinds = [Kind(kind) for kind, _ in api.proposed]
+    assert kinds == [Kind.ANNOUNCE, Kind.ANNOUNCE, Kind.ANNOUNCE_END, Kind.ANNOUNCE]
+    assert Announce.FromString(api.proposed[-1][1]).key == b"t/third"
+
+
+def test_refused_announcement_is_withdrawn(api):
+    call, _ = listening(api, b"s/one")
+    announce(api, b"s/one")
+    passed(api)
+    api.waiting[-1](errors.InstanceTaken())
+    assert [kind for kind, _, _ in heard(call)] == ["ANNOUNCING", "REFUSED"]
+
+
+@pytest.mark.parametrize("grace_ms, kinds", [(0, ["ANNOUNCING", "WITHDRAWING"]), (500, ["ANNOUNCING"])])
+def test_broken_stream_without_a_grace_period_withdraws_the_instance(api, grace_ms, kinds):
+    call, _ = listening(api, b"s/one")
+    stream = announce(api, b"s/one", grace_ms=grace_ms)
+    applied(api)
+    stream.cancelled()
+    assert [kind for kind, _, _ in heard(call)] == kinds
+
+
+@pytest.mark.parametrize("is_back", [False, True])
+def test_expired_instance_is_withdrawn_unless_it_has_returned(api, is_back):
+    announce(api, b"s/one")
+    applied(api)
+    call, _ = listening(api, b"s/", b"s0")
+    outcomes = []
+    api.lease_manager.expiry.end_instance(9, b"its end", outcomes.append)
+    assert heard(call) == [("WITHDRAWING", b"s/one", b"")] and len(api.proposed) == 1
+    passed(api)
+    assert api.proposed[1:] == [(Kind.LEASE_EXPIRE, b"its end")]
+    if not is_back:
+        api.replica.revoke(9)
+    api.waiting.pop()((4, b""))
+    assert [kind for kind, _, _ in heard(call)[1:]] == ["REFUSED"] * is_back and outcomes == [(4, b"")]
+
+
+def test_earlier_stream_does_not_withdraw_the_instance_of_a_later_one(api):
+    """The instance returned on another stream before this member noticed that the first one broke."""
+    call, _ = listening(api, b"s/one")
+    old = announce(api, b"s/one", grace_ms=0)
+    applied(api)
+    announce(api, b"s/one", grace_ms=0)
+    applied(api)
+    old.cancelled()
+    assert {kind for kind, _, _ in heard(call)} == {"ANNOUNCING"}
+
+
+def test_who_gets_no_hint(api):
+    """Whoever reads too slowly or has gone, and nobody of a key that somebody else holds."""
+    slow, _ = listening(api, b"s/one")
+    slow.buffered_bytes = UNREAD_MAX_BYTES
+    gone, stream = listening(api, b"s/one")
+    stream.cancelled()
+    held, _ = listening(api, b"a")  # which is there, under lease 5
+    announce(api, b"s/one")
+    announce(api, b"a")
+    assert not slow.sent and not gone.sent and not held.sent
+
+
+def test_expiry_is_proposed_at_once_without_listeners(api):
+    announce(api, b"s/one")
+    applied(api)
+    api.lease_manager.expiry.end_instance(9, b"its end", lambda outcome: None)
+    assert api.proposed[1:] == [(Kind.LEASE_EXPIRE, b"its end")]
+
+
+# Grace periods and TTLs
+
+
+def broken(api):
+    """Announces an instance, breaks its stream at 10 s, and returns the proposed command."""
+    announce(api, b"s/one", ttl_ms=2_000)
+    api.waiting.pop()((2, b""))
+    api.now = 10.0
+    api.handler.cancelled()
+    kind, payload = api.proposed[-1]
+    assert kind == Kind.ANNOUNCE_END
+    return AnnounceEnd.FromString(payload)
+
+
+def test_grace_period_counts_from_the_end_of_the_process(api):
+    end = broken(api)
+    assert end.grace_ms == 500 and not api.graces
+    api.now = 10.1  # the log took its time
+    api.waiting.pop()((3, b""))
+    assert api.graces == [(9, end.session, 10.0 - KILLED_BEFORE_S)]
+
+
+def test_failed_proposal_is_repeated_while_the_lease_may_exist(api):
+    broken(api)
+    for now, timers in ((10.1, 1), (12.0, 0)):
+        api.now = now
+        api.waiting.pop()(errors.RequestTimeout())
+        assert [delay_s for delay_s, _ in api.timers] == [RETRY_S] * timers
+        while api.timers:
+            api.timers.pop()[1]()
+    assert not api.graces and not api.waiting
+
+
+def test_ttl_grows_with_the_number_of_instances_and_shrinks_again(api):
+    lessor = api.replica.machine.lessor
+    announcement = Announcement(key=b"s/one", value=b"v", lease_id=9, ttl_ms=2_000)
+    call = api.begin({}, ANNOUNCE, AnnounceRequest(announce=announcement))
+    api.replica.do(Kind.ANNOUNCE, Announce.FromString(api.proposed[-1][1]))
+    api.waiting.pop()((2, b""))
+    keep_alive = AnnounceRequest(keep_alive=KeepAlive()).SerializeToString()
+    for count, ttl_ms in ((10_000, 15_000), (0, 2_000)):
+        api.now += 60.0
+        for lease_id in range(100, 100 + count):
+            lessor.grant(lease_id, 60_000)
+        api.handler.message(keep_alive)
+        kind, payload = api.proposed[-1]
+        command = Announce.FromString(payload)
+        assert (kind, command.value, command.ttl_ms) == (Kind.ANNOUNCE, b"v", pytest.approx(ttl_ms, rel=0.01))
+        api.replica.do(kind, command)
+        api.waiting.pop()((2, b""))
+        answer = AnnounceResponse.FromString(call.sent[-1])
+        assert (answer.kind, answer.ttl_ms) == (AnnounceResponse.RENEWED, command.ttl_ms)
+        for lease_id in range(100, 100 + count):
+            lessor.revoke(lease_id)
+
+
+@pytest.mark.parametrize(
+    ("began", "late", "count", "now", "ttl_ms"),
+    [
+        (0, [], 2_000, 0.0, 3_000),
+        (0, [], 20_000, 0.0, 30_000),
+        (0, [(0.0, 2.0)], 400, 2.0, 0),  # so few may have any
+        (0, [(0.0, 1.0), (0.9, 1.0)], 1_000, 1.0, 20_000),  # a quick one changes nothing
+        (0, [(0.0, 1.0), (0.9, 1.0)], 1_000, 61.0, 1_500),
+        (100, [], 0, 1.0, 10_000),  # hosts that are just starting
+        (100, [], 0, 10.0, 0),
+        (2_000, [], 2_000, 1.0, pytest.approx(22_000, rel=0.1)),  # for all that are coming
+        (2_000, [], 2_000, 20.0, 3_000),
+    ],
+)
+def test_shortest_ttl_that_a_member_can_afford(began, late, count, now, ttl_ms):
+    """began: announcements in the first second. late: when others began and ended."""
+    load = AnnouncementLoad()
+    for number in range(began):
+        load.began(number / began)
+    for times in late:
+        load.ended(*times)
+    assert load.ttl_ms(count, now) == ttl_ms

@@ -1,0 +1,45 @@
+"""grpc.reflection: what is refused, and what ends a stream. tests/compat/conformance has a client that uses it."""
+
+import pytest
+
+from kvstore.member.api.services.health import HealthService
+from kvstore.member.api.services.reflection import ReflectionService
+from kvstore.pb import internal_pb2
+from kvstore.pb.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
+from kvstore.rpc import Status, UnaryMethod
+from tests.support.fakes import FakeCall
+
+SERVICE = ReflectionService(
+    {"/etcdserverpb.KV/Put": UnaryMethod(lambda call, data: None), **HealthService().methods()}
+)
+
+
+@pytest.mark.parametrize(
+    ("asked", "status"),
+    [
+        ({"file_by_filename": internal_pb2.DESCRIPTOR.name}, Status.NOT_FOUND),  # of no service
+        ({"file_by_filename": "nothing.proto"}, Status.NOT_FOUND),
+        ({"file_containing_symbol": internal_pb2.MemberRecord.DESCRIPTOR.full_name}, Status.NOT_FOUND),
+        ({"file_containing_symbol": "etcdserverpb.KV.Nothing"}, Status.NOT_FOUND),
+        ({"all_extension_numbers_of_type": "nothing.At.All"}, Status.NOT_FOUND),
+        ({"file_containing_extension": {"containing_type": "etcdserverpb.PutRequest"}}, Status.NOT_FOUND),
+        ({}, Status.INVALID_ARGUMENT),
+    ],
+)
+def test_refusals(asked, status):
+    reply = SERVICE.answer(ServerReflectionRequest(host="h", **asked))
+    assert reply.error_response.error_code == status and reply.error_response.error_message
+    assert reply.valid_host == reply.original_request.host == "h"
+
+
+def test_a_stream_ends_with_its_client_or_if_that_does_not_read():
+    for method in SERVICE.methods().values():
+        reading, deaf = FakeCall(), FakeCall()
+        deaf.buffered_bytes = 1 << 30
+        for call in (reading, deaf):
+            stream = method.opener(call)
+            stream.message(ServerReflectionRequest(list_services="").SerializeToString())
+            stream.half_closed()
+        (reply,) = map(ServerReflectionResponse.FromString, reading.sent)
+        assert reply.HasField("list_services_response") and reading.ended == (Status.OK, "")
+        assert deaf.ended[0] == Status.RESOURCE_EXHAUSTED and not deaf.sent

@@ -1,0 +1,161 @@
+"""Transactions that are decoded without protobuf have the same replies, errors and effects as through protobuf.
+
+An unknown field in front of a request changes nothing of its meaning, and leaves it to protobuf.
+"""
+
+from random import Random
+
+import pytest
+from google.protobuf.message import Message
+
+from kvstore.member.api.services.kv import KvService
+from kvstore.member.state.apply.checks import plain_write_cost
+from kvstore.member.state.encoding.protobuf import varint
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.fakes import FakeCall
+from tests.unit.api.harness import Serving
+from tests.unit.state.harness import Replica, delete, get, nested, put
+
+UNKNOWN_FIELD = b"\x78\x00"
+KEYS = (*(b"a", b"b", b"c") * 20, b"k" * 127, b"k" * 128, b"")
+VALUES = (*(b"1", b"2", b"v" * 125, b"v" * 300) * 3, b"")
+LEASES = (*(0,) * 8, 7, 1 << 62, 99, -7)
+UNIONS = ("version", "create_revision", "mod_revision", "value", "lease")
+
+
+class Member(Serving):
+    def __init__(self, folder):
+        super().__init__(Replica(folder), ["--max-txn-ops=4"])
+        self._txn = self.context.guard.wrap(KvService(self.context).methods())["/etcdserverpb.KV/Txn"]
+
+    def txn(self, payload):
+        """(the reply, status and message)."""
+        call = FakeCall()
+        self._txn.handler(call, payload)
+        self.run()
+        return call.sent, call.ended
+
+    def state(self):
+        machine, everything = self.replica.machine, self.replica.range(b"\0", b"\0")
+        meter = machine.meter
+        counts = meter.puts, meter.put_bytes, meter.deletes, meter.ranges, meter.txns
+        leases = [sorted(machine.lessor.keys(lease)) for lease in (7, 1 << 62)]
+        return everything.SerializeToString(), leases, machine.keyspace.key_count, counts
+
+
+@pytest.fixture
+def members(tmp_path):
+    both = Member(tmp_path / "plain"), Member(tmp_path / "protobuf")
+    for member in both:
+        member.replica.grant(7)
+        member.replica.grant(1 << 62)
+        member.replica.put(b"a", b"1", lease=7)
+        member.replica.put(b"b", b"2")
+        member.replica.put(b"c")
+        member.replica.delete(b"c")
+    yield both
+    for member in both:
+        member.replica.machine.abandon()
+
+
+def some_compare(random, revision):
+    target = random.choice((*tuple(range(5)) * 6, 5))
+    union = UNIONS[target] if target < 5 and random.random() < 0.97 else random.choice(UNIONS)
+    numbers = (0, 0, 1, 1, 2, 2, 7, 7, revision, revision, revision - 1, 1 << 62, -1)
+    fields = {union: random.choice(VALUES if union == "value" else numbers)}
+    if random.random() < 0.05:
+        fields["range_end"] = b"d"
+    result = random.choice((*tuple(range(4)) * 6, 4))
+    return pb.Compare(key=random.choice(KEYS), target=target, result=result, **fields)
+
+
+def some_operation(random):
+    key, rare = random.choice(KEYS), random.random() < 0.05
+
+    def option(*names):
+        return {random.choice(names): 1} if rare else {}
+
+    match random.choice(("put", "put", "put", "get", "delete", "other" if rare else "put")):
+        case "put":
+            options = option("prev_kv", "ignore_value", "ignore_lease")
+            return put(key, random.choice(VALUES), lease=random.choice(LEASES), **options)
+        case "get":
+            options = option("revision", "limit", "keys_only", "serializable")
+            return get(key, b"d" if rare else b"", **options)
+        case "delete":
+            return delete(key, prev_kv=rare)
+    return random.choice((pb.RequestOp(), nested(some_operation(random))))
+
+
+def some_txn(random, revision):
+    sizes = (0, 1, 1, 1, 1, 1, 1, 2, 2, 3, 5)
+    return pb.TxnRequest(
+        compare=[some_compare(random, revision) for _ in range(random.choice(sizes))],
+        success=[some_operation(random) for _ in range(random.choice(sizes))],
+        failure=[some_operation(random) for _ in range(random.choice(sizes))],
+    )
+
+
+def encoded(message, random, oddness):
+    """A valid encoding. The larger `oddness`, the less it is the usual one."""
+
+    def number(value):
+        least = varint(value)
+        if len(least) > 9 or random.random() >= oddness:
+            return least
+        return least[:-1] + bytes((least[-1] | 0x80, 0))
+
+    parts = []
+    for field, value in message.ListFields():
+        for each in value if field.is_repeated else [value]:
+            if isinstance(each, int):
+                parts.append(number(field.number << 3) + number(int(each)))
+                continue
+            content = encoded(each, random, oddness) if isinstance(each, Message) else each
+            parts.append(number(field.number << 3 | 2) + number(len(content)) + content)
+    # A field twice, which sometimes overrides and sometimes is merged.
+    if parts and random.random() < oddness:
+        parts.append(random.choice(parts))
+    if random.random() < oddness:  # a known field that is empty or zero, or an unknown one
+        empty = bytes((random.randrange(1, 12) << 3 | random.choice((0, 2)), 0))
+        parts.insert(random.randint(0, len(parts)), empty)
+    if random.random() < oddness:
+        random.shuffle(parts)
+    return b"".join(parts)
+
+
+def damaged(payload, random):
+    """The payload with another byte somewhere, or cut off."""
+    at = random.randrange(len(payload) + 1)
+    return (
+        payload[:at] + bytes((random.randrange(256),)) + payload[at + 1 :]
+        if random.random() < 0.7
+        else payload[:at]
+    )
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("oddness", "damage"), [(0.0, 0.0), (0.01, 0.0), (0.0, 0.5)])
+def test_both_ways_agree(members, seed, oddness, damage):
+    random, (plain, general) = Random(seed), members
+    decoded = written = 0
+    for _ in range(300):
+        revision = plain.replica.machine.revision
+        payload = encoded(some_txn(random, revision), random, oddness)
+        if random.random() < damage:
+            payload = damaged(payload, random)
+        answer = plain.txn(payload)
+        assert answer == general.txn(UNKNOWN_FIELD + payload), payload
+        decoded += plain_write_cost(payload, 4) is not None
+        written += plain.replica.machine.revision > revision
+        assert plain.state() == general.state(), payload
+    assert decoded > 40 and written > 40, (decoded, written)
+
+
+def test_a_compare_behind_the_operations_counts(members):
+    """The lease is missing, but the put does not run."""
+    written = pb.TxnRequest(success=[put(b"a", b"1", lease=99)])
+    never = pb.TxnRequest(compare=[pb.Compare(key=b"a", target=pb.Compare.VERSION, version=5)])
+    for member in members:
+        sent, ended = member.txn(written.SerializeToString() + never.SerializeToString())
+        assert ended == (0, "") and not pb.TxnResponse.FromString(sent[0]).succeeded

@@ -1,0 +1,118 @@
+"""kvstore/member/api/services/watch.py: progress notifications, responses that many watches share.
+tests/compat/conformance compares the rest with etcd."""
+
+import sys
+from random import Random
+
+import pytest
+
+from kvstore.member.commands import Kind
+from kvstore.pb.etcdserverpb_pb2 import (
+    AuthUserRevokeRoleRequest,
+    PutRequest,
+    WatchCreateRequest,
+    WatchRequest,
+    WatchResponse,
+)
+from kvstore.pb.internal_pb2 import AuthorizedCommand
+from kvstore.shared.scheduler import STEP_ITEMS
+from tests.unit.api.harness import ApiHarness
+
+WATCH = "/etcdserverpb.Watch/Watch"
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_progress_interval_of_an_idle_watch(tmp_path, seed):
+    api = ApiHarness(str(tmp_path), Random(seed), enabled=False)
+    interval = api.context.config.watch_progress_notify_interval_s
+    create = WatchCreateRequest(key=b"a", progress_notify=True)
+    call = api.begin({}, WATCH, WatchRequest(create_request=create))
+    told = []
+    while api.now < 4 * interval:
+        api.now += 0.1
+        before = len(call.sent)
+        api.watches.tick()
+        told += [api.now] * (len(call.sent) - before)
+    assert len(told) == 3
+    assert not WatchResponse.FromString(call.sent[-1]).events
+    for earlier, timers in zip([0.0, *told], told):
+        assert interval <= timers - earlier <= 1.1 * interval + 0.2
+
+
+def test_idle_streams_are_not_checked_at_every_tick(api):
+    """Checking ten thousand streams took 2 ms, ten times a second. This counts function calls."""
+    streams, ticks = 500, 400
+    for _ in range(streams):
+        api.begin({}, WATCH, WatchRequest(create_request=WatchCreateRequest(key=b"a")))
+    calls = 0
+
+    def count(frame, event, argument):
+        nonlocal calls
+        calls += event == "call"
+
+    sys.setprofile(count)
+    try:
+        for _ in range(ticks):
+            api.now += 0.1
+            api.watches.tick()
+    finally:
+        sys.setprofile(None)
+    assert calls < streams * ticks / 10
+
+
+def test_watches_share_a_response_only_if_it_is_equal(api):
+    create = WatchRequest(create_request=WatchCreateRequest(key=b"a"))
+    calls = []
+    for _ in range(2):
+        calls.append(api.begin({}, WATCH, create))
+        api.handler.message(create.SerializeToString())
+    wanted = []
+    for term in (1, 2):
+        api.context.driver.node.term = term
+        revision = api.replica.put(b"a")
+        api.replica.machine.turn()
+        wanted += [(0, revision, term), (1, revision, term)]
+    for call in calls:
+        responses = [WatchResponse.FromString(sent) for sent in call.sent[2:]]
+        assert [(each.watch_id, each.header.revision, each.header.raft_term) for each in responses] == wanted
+        assert [each.events[0].kv.mod_revision for each in responses] == [each[1] for each in wanted]
+    one, other = (
+        api.begin({}, WATCH, WatchRequest(create_request=WatchCreateRequest(key=b"b"))) for _ in "12"
+    )
+    api.replica.put(b"b")
+    api.replica.machine.turn()
+    assert one.sent[1] is other.sent[1], "encoded once"
+
+
+@pytest.mark.parametrize("fragment", [False, True])
+def test_a_large_revision_is_sent_whole(api, fragment):
+    create = WatchCreateRequest(key=b"k", range_end=b"l", prev_kv=True, fragment=fragment)
+    keys = [b"k%03d" % number for number in range(600)]
+    for key in keys:
+        api.replica.put(key, b"v" * 5_000)
+    call = api.begin({}, WATCH, WatchRequest(create_request=create))
+    api.replica.delete(b"k", b"l")
+    api.replica.turns()
+    responses = [WatchResponse.FromString(message) for message in call.sent[1:]]
+    assert [each.fragment for each in responses] == [True] * fragment + [False]
+    assert [event.prev_kv.key for each in responses for event in each.events] == keys
+
+
+def test_a_stream_that_is_not_checked_yet_gets_no_forbidden_event(tmp_path):
+    """After a change of permissions only some streams are checked at once."""
+    api = ApiHarness(str(tmp_path), Random(1))
+    create = WatchRequest(create_request=WatchCreateRequest(key=b"a"))
+    calls = [api.begin(api.metadata("reader"), WATCH, create) for _ in range(3 * STEP_ITEMS)]
+    revoke = AuthUserRevokeRoleRequest(name="reader", role="reads")
+    as_member = [(Kind.USER_REVOKE_ROLE, revoke), (Kind.PUT, PutRequest(key=b"a"))]
+    api.replica.apply(
+        *[
+            (Kind.AUTHORIZED, AuthorizedCommand(member=True, kind=kind, payload=each.SerializeToString()))
+            for kind, each in as_member
+        ]
+    )
+    api.replica.turns()
+    assert api.replica.range(b"a").count == 1
+    for call in calls:
+        (last,) = map(WatchResponse.FromString, call.sent[1:])
+        assert last.canceled and not last.events

@@ -1,0 +1,80 @@
+"""Files give the same result however an editor has saved them."""
+
+import codecs
+from random import Random
+
+import pytest
+import yaml
+
+from kvstore.member.archive.format import read_keys
+from kvstore.member.settings.sources import read_file
+from kvstore.services.readiness.files.service_file import InvalidServiceFile, read_services
+from kvstore.services.routing.template import TemplateFailed, load
+from kvstore.shared.yaml_loader import TextLoader
+from tests.support.depth import scaled
+
+MARKS = {
+    "utf-8": codecs.BOM_UTF8,
+    "utf-16-le": codecs.BOM_UTF16_LE,
+    "utf-16-be": codecs.BOM_UTF16_BE,
+    "utf-32-le": codecs.BOM_UTF32_LE,
+}
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+@pytest.mark.parametrize("encoding", MARKS)
+def test_every_reader_accepts_byte_order_marks_and_windows_line_endings(tmp_path, encoding, newline):
+    def saved(name, text):
+        path = tmp_path / name
+        path.write_bytes(MARKS[encoding] + text.replace("\n", newline).encode(encoding))
+        return path
+
+    saved("part", "zürich\n")
+    assert load(str(saved("main", "a\n{% include 'part' %}"))).render() == "a\nzürich\n"
+    assert read_file(str(saved("conf", "name:\t\tzürich\t# here\n"))) == ({"name": "zürich"}, [])
+    assert read_file(str(saved("json", '{\n\t"name":\t"n1"\n}\n'))) == ({"name": "n1"}, [])
+    assert read_keys([str(saved("key", "ab" * 32 + "\n"))]) == (b"\xab" * 32,)
+    (found,) = read_services(saved("web", "service:\tweb\nzone:\tzürich\n").read_bytes())
+    assert (found.service, found.settings["zone"].values, found.settings["zone"].line) == (
+        "web",
+        ("zürich",),
+        2,
+    )
+
+
+@pytest.mark.parametrize(("encoding", "line"), [("cp1252", 2), ("utf-16-le", 2)])
+def test_an_encoding_that_would_have_to_be_guessed_is_rejected(tmp_path, encoding, line):
+    path = tmp_path / "file"
+    path.write_bytes("name: a\nzone: zürich\n".encode(encoding))
+    for read, error in ((load, TemplateFailed), (read_file, ValueError)):
+        with pytest.raises(error, match=f"line {line}: .*save the file as UTF-8"):
+            read(str(path))
+    with pytest.raises(InvalidServiceFile, match=f"{line}: .*save the file as UTF-8"):
+        read_services(path.read_bytes())
+
+
+def test_tabs_separate_yaml_tokens_and_are_kept_inside_values():
+    document = (
+        "~\n~# comment\nplain~:_a\tb~\nsingle:_'a\t b'_# comment\ndouble:_\"a\tb\\\tc\"~\n~\n"
+        "flow:_[~x,~{k:_v}~,\n~y]~\nlist:~\n  -_x~\n  -_y\nblock:_|~\n  a\tb\t\n  \tc\nlast:_z~"
+    )
+    expected = {
+        "plain": "a\tb",
+        "single": "a\t b",
+        "double": "a\tb\tc",
+        "flow": ["x", {"k": "v"}, "y"],
+        "list": ["x", "y"],
+        "block": "a\tb\t\n\tc\n",
+        "last": "z",
+    }
+    gaps = {"_": [" ", "\t", "\t\t", " \t "], "~": ["", " ", "\t", " \t"]}
+    for seed in range(scaled(100)):
+        random = Random(seed)
+        text = "".join(random.choice(gaps.get(each, each)) for each in document)
+        assert yaml.load(text, TextLoader) == expected, text
+
+
+@pytest.mark.parametrize("indentation", ["\t", "  \t"])
+def test_indentation_with_tabs_is_rejected_with_its_line(indentation):
+    with pytest.raises(InvalidServiceFile, match=r"2: .*indent with spaces"):
+        read_services(f"services:\n{indentation}- service: web\n".encode())

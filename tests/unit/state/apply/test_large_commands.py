@@ -1,0 +1,238 @@
+"""Commands that touch many keys run in steps, and take effect atomically: for readers, for watchers, after a crash."""
+
+import pytest
+
+from kvstore import errors
+from kvstore.member.commands import Kind
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, LeaseExpire
+from kvstore.pb.mvccpb_pb2 import Event
+from kvstore.pb.quota_pb2 import QuotaSetRequest
+from kvstore.shared.scheduler import Budget
+from tests.support.fixtures.change_log import ANN, BOB, Log, everywhere
+from tests.unit.state.harness import (
+    RecordingSink,
+    Replica,
+    delete,
+    get,
+    hash_kv,
+    nested,
+    open_machine,
+    put,
+    tiny,
+)
+
+ALL = (b"\0", b"\0")
+DELETE_ALL = pb.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True)
+TXN = pb.TxnRequest(
+    compare=[pb.Compare(key=b"k", range_end=b"l", target=pb.Compare.VERSION, result=pb.Compare.GREATER)],
+    success=[
+        put(b"new"),
+        get(*ALL),
+        nested(delete(b"k", b"l", prev_kv=True)),
+        get(*ALL, count_only=True),
+    ],
+)
+LARGE = {
+    "range delete": [(Kind.DELETE_RANGE, DELETE_ALL)],
+    "transaction": [(Kind.TXN, TXN)],
+    "many operations": [(Kind.TXN, pb.TxnRequest(success=[put(b"m%d" % number) for number in range(9)]))],
+    "lease": [(Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=7))],
+    "quota": [
+        (Kind.QUOTA_SET, QuotaSetRequest(prefix=b"k", keys_max=100)),
+        (Kind.PUT, pb.PutRequest(key=b"k")),
+    ],
+}
+
+
+@pytest.fixture
+def filled(tmp_path):
+    """Makes a member's state with 20 keys, some of them stored and some not, half of them on lease 7."""
+
+    def make(name, items=3):
+        replica = Replica(str(tmp_path / name), budget=tiny(items))
+        replica.grant(7)
+        for number in range(20):
+            replica.put(b"k%02d" % number, b"%d" % number, lease=7 * (number % 2))
+            if number == 12:
+                replica.machine.flush()
+        return replica
+
+    return make
+
+
+@pytest.mark.parametrize("commands", LARGE.values(), ids=LARGE)
+def test_nothing_is_seen_before_all_is(filled, commands):
+    replica, before, seen = filled("in-pieces"), filled("before"), list[int]()
+    machine, revision = replica.machine, replica.machine.revision
+    early, late = RecordingSink(), RecordingSink()
+    machine.hub.watch(*ALL, 0, sink=early)
+
+    def others():
+        if machine.revision > revision:
+            return  # the next command of the entry
+        if not seen:
+            machine.hub.watch(*ALL, 0, sink=late)
+        seen.append(machine.revision)
+        machine.turn()
+        assert machine.backlog_bytes == 0, "the driver would wait for what is not stored before the end"
+        for asked in (0, revision):
+            assert replica.range(*ALL, revision=asked) == before.range(*ALL)
+            assert replica.range(*ALL, revision=asked, limit=2) == before.range(*ALL, limit=2)
+            assert replica.range(*ALL, revision=asked, count_only=True).count == 20
+            assert replica.range(b"k11", revision=asked) == before.range(b"k11")
+        with pytest.raises(errors.FutureRevision):
+            replica.range(*ALL, revision=revision + 1)
+        assert hash_kv(machine) == hash_kv(before.machine)
+        assert early.received == late.received == []
+
+    outcomes = replica.apply(*commands, between=others)
+    assert len(seen) > 2, "in one piece"
+    machine.turn()
+    replica.turns()
+    assert early.received == late.received
+    assert [revision for revision, _ in early.batches] == sorted(
+        {each.kv.mod_revision for each in early.received}
+    )
+
+    at_once, sink = filled("at-once", 1_000), RecordingSink()
+    at_once.machine.hub.watch(*ALL, 0, sink=sink)
+    assert at_once.apply(*commands) == outcomes
+    at_once.turns()
+    assert at_once.range(*ALL) == replica.range(*ALL)
+    assert hash_kv(at_once.machine) == hash_kv(machine)
+    assert sink.received == early.received
+
+
+@pytest.mark.parametrize("commands", LARGE.values(), ids=LARGE)
+def test_a_crash_within_a_large_command_leaves_nothing_of_it(filled, commands):
+    replica, crashes = filled("crashing"), 0
+    expected = filled("expected")
+    expected.apply(*commands)
+
+    def crash():
+        nonlocal crashes
+        if crashes < 3:
+            crashes += 1
+            replica.machine.turn()
+            if crashes == 1:
+                replica.machine.flush_and_close()
+            else:
+                replica.machine.abandon()
+            replica.machine = open_machine(replica.directory, **replica.options)
+            replica.log, log = replica.log[:-1], replica.log
+            assert replica.machine.applied_index <= len(replica.log)
+            replica.replay()
+            assert replica.range(*ALL).count == 20
+            replica.log = log
+
+    replica.apply(*commands, between=crash)
+    assert crashes == 3
+    replica.reopen(crash=False)
+    assert replica.range(*ALL) == expected.range(*ALL)
+    assert hash_kv(replica.machine) == hash_kv(expected.machine)
+
+
+@pytest.mark.parametrize(
+    ("command", "left"),
+    [
+        ((Kind.ANNOUNCE_END, AnnounceEnd(lease_id=8, session=1)), 0),
+        ((Kind.ANNOUNCE, Announce(lease_id=9, ttl_ms=1, session=2, key=b"i", take_over=True)), 1),
+    ],
+    ids=["ends", "is taken over"],
+)
+def test_the_keys_of_an_instance_go_in_pieces(filled, command, left):
+    replica, seen = filled("instance"), []
+    replica.do(Kind.ANNOUNCE, Announce(lease_id=8, ttl_ms=1, session=1, key=b"i"))
+    for number in range(9):
+        replica.put(b"i%d" % number, lease=8)
+    replica.apply(command, between=lambda: seen.append(replica.range(b"i", b"j").count))
+    assert set(seen) == {10}
+    assert replica.range(b"i", b"j").count == left
+
+
+def test_what_a_transaction_frees_of_a_quota_is_counted_in_pieces(filled):
+    replica, steps = filled("quota"), []
+    replica.do(Kind.QUOTA_SET, QuotaSetRequest(prefix=b"k", keys_max=5))
+    overlapping = [
+        *(put(b"kk%d" % number) for number in range(16)),
+        delete(b"k05", b"k15"),
+        delete(b"k00", b"k10"),
+        delete(b"k03"),
+    ]
+    (refusal,) = replica.apply(
+        (Kind.TXN, pb.TxnRequest(success=overlapping)), between=lambda: steps.append(1)
+    )
+    assert len(steps) > 4
+    assert refusal.text.endswith("20 in use, 1 more asked for")
+
+
+def test_an_entry_of_many_commands_is_applied_in_pieces(filled):
+    replica, revisions = filled("batch"), list[int]()
+    first = replica.machine.revision
+    puts = [(Kind.PUT, pb.PutRequest(key=b"p%d" % number)) for number in range(8)]
+    refused = (Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=404))
+    outcomes = replica.apply(
+        *puts, refused, *puts, between=lambda: revisions.append(replica.machine.revision - first)
+    )
+    assert revisions == [3, 6, 8, 11, 14], "others see complete commands"
+    assert isinstance(outcomes.pop(8), errors.LeaseNotFound)
+    assert [revision for revision, _ in outcomes if isinstance(revision, int)] == list(
+        range(first + 1, first + 17)
+    )
+
+
+def test_leases_that_expire_together_end_one_by_one(filled):
+    replica, revisions = filled("leases"), list[int]()
+    for lease_id in range(10, 20):
+        replica.grant(lease_id)
+        replica.put(b"l%d" % lease_id, lease=lease_id)
+    first = replica.machine.revision
+    expire = LeaseExpire(leader=1, term=1, IDs=range(10, 20))
+    replica.apply(
+        (Kind.LEASE_EXPIRE, expire), between=lambda: revisions.append(replica.machine.revision - first)
+    )
+    assert revisions == [2, 4, 6, 8, 10]
+    assert replica.machine.revision == first + 10
+    assert replica.range(b"l", b"m").count == 0
+
+
+def test_a_revision_with_many_events_is_read_in_pieces_and_delivered_whole(filled):
+    replica = filled("history")
+    deleted_at = replica.delete(b"k", b"l")
+    replica.put(b"k1")
+    sinks = [RecordingSink(), RecordingSink(), RecordingSink()]
+    hub, turns = replica.machine.hub, 0
+    first = hub.watch(*ALL, deleted_at, sink=sinks[0])
+    while replica.machine.turn():
+        turns += 1
+        if turns == 2:
+            hub.watch(*ALL, deleted_at, sink=sinks[1])  # begins in the middle of the first one's slice
+        if turns == 4:
+            replica.put(b"k2")
+    assert turns > 7
+    hub.cancel(first)
+    for sink in sinks[:2]:
+        assert [each.type for each in sink.received] == [Event.DELETE] * 20 + [Event.PUT] * 2
+        assert len(next(events for revision, events in sink.batches if revision >= deleted_at)) >= 20
+
+
+def test_history_that_is_compacted_while_it_is_read(filled):
+    replica, sink = filled("compacted"), RecordingSink()
+    replica.machine.hub.watch(*ALL, 2, sink=sink)
+    replica.machine.turn()
+    replica.compact(15)
+    replica.turns()
+    assert sink.compacted_at == 15
+
+
+def test_an_entry_that_fills_several_memtables_is_logged_whole(tmp_path):
+    log = Log(str(tmp_path), budget=Budget(2, 1))
+    keys = [b"k%02d" % number for number in range(17)]
+    log.apply(*[(ANN, Kind.PUT, pb.PutRequest(key=key)) for key in keys])
+    log.apply((BOB, Kind.DELETE_RANGE, pb.DeleteRangeRequest(key=b"k", range_end=b"l")))
+    assert len(log.machine.storage.write_buffer.memtables) > 2
+    assert everywhere(log) == [
+        *[(revision, key, "", "ann") for revision, key in enumerate(keys, 2)],
+        *[(19, key, "-", "bob") for key in keys],
+    ]

@@ -1,0 +1,137 @@
+"""Physical compaction: what is removed, in slices, and across restarts."""
+
+import pytest
+
+from kvstore.member.commands import Kind
+from kvstore.member.state.encoding.records import REVISION
+from kvstore.member.state.mvcc.compaction import RATE_FACTOR_MAX, SLICE_EVERY_S, CompactionRate
+from kvstore.pb.etcdserverpb_pb2 import PutRequest
+from kvstore.shared.scheduler import STEP_ITEMS, run_to_end
+from tests.unit.state.harness import Replica, hash_kv
+
+
+def stored(replica):
+    """The revisions in LMDB's history table."""
+    replica.machine.flush()
+    return [REVISION.unpack(own)[0] for own, _ in replica.machine.storage.reader.history(bytes(12))]
+
+
+def test_current_versions_and_a_tombstone_at_the_compaction_revision_stay(replica):
+    replica.put(b"a")  # 2
+    replica.put(b"a")  # 3
+    replica.put(b"b")  # 4
+    replica.delete(b"b")  # 5
+    replica.put(b"c")  # 6
+    replica.delete(b"c")  # 7
+    replica.put(b"a")  # 8
+    replica.compact(7)
+    replica.turns()
+    assert stored(replica) == [3, 7, 8]
+    assert replica.machine.storage.reader.latest(b"b") is None, "the key goes with its tombstone"
+    assert replica.machine.storage.reader.latest(b"c") is not None
+    replica.compact(8)
+    replica.turns()
+    assert stored(replica) == [8]
+    assert replica.machine.storage.reader.latest(b"c") is None
+    assert replica.machine.physical_compact_revision == replica.machine.compact_revision == 8
+
+
+def test_compaction_in_slices_continues_after_a_crash(replica):
+    count = STEP_ITEMS * 5
+    for number in range(count):
+        replica.put(b"k%d" % (number % 3), b"%d" % number)
+    replica.machine.flush()
+    replica.compact(count)
+    wanted = replica.values(count)
+    assert replica.machine.turn(), "there is more to do"
+    replica.machine.turn()
+    assert replica.machine.physical_compact_revision < replica.machine.compact_revision
+    before = hash_kv(replica.machine)
+    replica.reopen(crash=True)
+    assert hash_kv(replica.machine) == before, "a hash does not depend on how far the removal is"
+    assert replica.values(count) == wanted
+    replica.turns()
+    assert replica.machine.physical_compact_revision == count
+    assert stored(replica) == [count - 2, count - 1, count, count + 1]
+    assert (hash_kv(replica.machine), replica.values(count)) == (before, wanted)
+
+
+def test_rate_limit():
+    rate = CompactionRate(STEP_ITEMS)
+    assert rate.due(100.0, 1000, 0) == STEP_ITEMS, "the first slice"
+    assert rate.due(100.0 + SLICE_EVERY_S / 2, 1000, 0) == 0, "a turn that came for something else"
+    assert rate.due(100.0 + 0.95 * SLICE_EVERY_S, 1000, 0) == STEP_ITEMS
+    assert rate.due(100.1, 1000, 0) == STEP_ITEMS, "a late slice is no larger"
+    assert rate.due(100.2, 1000, 70) == STEP_ITEMS + 70, "it gains on the writes"
+    assert rate.due(100.3, 1000, 70) == STEP_ITEMS
+    assert rate.due(100.3 + SLICE_EVERY_S, 1_000_000, 70) > 1.5 * STEP_ITEMS, "a long one has a higher rate"
+    assert rate.due(100.5, 1_000_000, 70) == STEP_ITEMS * RATE_FACTOR_MAX
+    assert rate.due(400.0, 1_000_000, 90_000) == STEP_ITEMS, "the first of the next compaction"
+
+
+def test_compaction_is_spread_over_time(tmp_path):
+    """However often writes cause a turn. There is only one timer at a time."""
+    now, timers, woken = [0.0], [], []
+    replica = Replica(
+        tmp_path,
+        now=lambda: now[0],
+        wake=lambda: woken.append(1),
+        call_later=lambda delay, call: timers.append(call),
+    )
+    machine, count, steps = replica.machine, STEP_ITEMS * 10, 0
+    replica.apply(*((Kind.PUT, PutRequest(key=b"k%d" % (number % 3))) for number in range(count)))
+    machine.flush()
+    replica.compact(count)
+    while machine.physical_compact_revision < count:
+        machine.turn()
+        reached = machine.physical_compact_revision
+        assert not machine.turn(), "another turn would do nothing, and is not asked for"
+        assert machine.physical_compact_revision == reached
+        assert len(timers) <= 1
+        now[0] += SLICE_EVERY_S
+        woken.clear()
+        while timers:
+            timers.pop()()
+        assert woken or reached == count
+        steps += 1
+    assert 5 <= steps < 100
+    assert stored(replica) == [count - 2, count - 1, count, count + 1]
+    assert not machine.turn()
+    assert not timers, "an idle member is left alone"
+
+
+def test_space_counts_as_freed_even_if_the_last_slice_removes_nothing(replica):
+    """A physical compaction is answered then. It must not wait for the next write."""
+    replica.put(b"k")
+    replica.put(b"k")
+    for number in range(2 * STEP_ITEMS):
+        replica.put(b"new%d" % number)
+    replica.machine.flush()
+    replica.compact(replica.machine.revision)
+    replica.turns()
+    assert replica.machine.freed_revision == replica.machine.compact_revision
+
+
+@pytest.mark.parametrize("last", [b"k", b"other"])
+def test_a_client_gets_the_same_hash_before_and_after_a_compaction(replica, last):
+    """Also while versions are being removed, and when the last one compacted to is a deletion."""
+    machine = replica.machine
+    points = []
+    for number in range(3 * STEP_ITEMS):
+        replica.put(b"k%d" % (number % 3), b"%d" % number)
+        if number % STEP_ITEMS == STEP_ITEMS - 1:
+            replica.put(last)
+            replica.delete(last)
+            points.append(machine.revision)
+    replica.put(b"later")
+    machine.flush()
+    hashes = {}
+    for point in points:
+        before = hashes[point] = run_to_end(machine.hash_for_client(point))
+        replica.compact(point)
+        assert run_to_end(machine.hash_for_client(point)) == before
+        machine.turn()
+        assert {each: run_to_end(machine.hash_for_client(each)) for each in hashes} == hashes
+    replica.turns()
+    assert machine.physical_compact_revision == points[-1]
+    assert {each: run_to_end(machine.hash_for_client(each)) for each in points} == hashes

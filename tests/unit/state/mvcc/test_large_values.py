@@ -1,0 +1,141 @@
+"""A step of a long work reads a few large values, and not as many as it would read of small ones."""
+
+import itertools
+import tracemalloc
+
+import pytest
+
+from kvstore.member.commands import Kind
+from kvstore.member.state.apply.deletions import Selection
+from kvstore.member.state.apply.txn import LateReply
+from kvstore.member.state.mvcc import ranges
+from kvstore.member.state.mvcc.kv_hash import hash_versions
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.internal_pb2 import LeaseExpire
+from kvstore.shared.scheduler import run_to_end
+from tests.unit.state.harness import Replica, delete, get, hash_kv, put, read_page, whole
+
+COUNT, VALUE_BYTES = 40, 300_000
+KEYS = [b"k%02d" % number for number in range(COUNT)]
+ALL = {"key": b"k", "range_end": b"l"}
+STEPS_MIN = COUNT // 4
+
+
+def value_of(key):
+    return key[::-1] * (VALUE_BYTES // len(key))
+
+
+def filled(folder, lease_of=lambda number: 1):
+    replica = Replica(folder)
+    replica.put(b"k")  # a small one says nothing of those that follow
+    for number, key in enumerate(KEYS, 1):
+        replica.grant(number)
+        replica.put(key, value_of(key), lease=lease_of(number))
+    replica.machine.flush()
+    return replica
+
+
+@pytest.fixture
+def replica(tmp_path):
+    made = filled(tmp_path)
+    yield made
+    made.machine.abandon()
+
+
+def applied(replica, *commands):
+    """The outcomes, after at least STEPS_MIN steps."""
+    steps = itertools.count()
+    outcomes = replica.apply(*commands, between=steps.__next__)
+    assert next(steps) >= STEPS_MIN
+    return outcomes
+
+
+def with_peak(work):
+    """What it returns, and the most memory that it has taken, in values."""
+    tracemalloc.start()
+    try:
+        return work(), tracemalloc.get_traced_memory()[1] / VALUE_BYTES
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_piece_of_a_range_copies_little_more_than_it_returns(replica):
+    keyspace = replica.machine.keyspace
+    keyspace.budget.bytes_max = 128 << 10
+    page, peak = with_peak(lambda: read_page(keyspace, b"k", b"l", bulk=False))
+    assert page.count == 2
+    assert peak < 8
+
+
+@pytest.mark.parametrize("order", ["ASCEND", "DESCEND"])
+def test_a_sorted_reply_is_made_in_parts(replica, order):
+    replica.machine.scheduler.budget.bytes_max = 128 << 10
+    request = pb.RangeRequest(**ALL, sort_order=order, sort_target="VALUE")
+    parts = run_to_end(ranges.read(replica.machine.keyspace, request))
+    assert max(map(len, parts)) < 2 * VALUE_BYTES
+    values = [kv.value for kv in pb.RangeResponse.FromString(b"".join(parts)).kvs]
+    assert values == sorted([b"", *map(value_of, KEYS)], reverse=order == "DESCEND")
+
+
+def test_hash(replica):
+    assert len(list(hash_versions(replica.machine.keyspace))) >= STEPS_MIN
+
+
+def test_compaction(replica):
+    replica.compact(replica.machine.revision)
+    assert len(list(itertools.takewhile(bool, iter(replica.machine.turn, None)))) >= STEPS_MIN
+
+
+def test_a_count_at_an_earlier_revision_does_not_undo_all_that_followed(replica):
+    response, peak = with_peak(lambda: replica.range(**ALL, count_only=True, revision=3))
+    assert response.count == 2
+    assert peak < COUNT / 2
+
+
+def test_small_commands_that_replace_them(replica):
+    applied(replica, *[(Kind.PUT, pb.PutRequest(key=key, value=b"small")) for key in KEYS])
+    assert set(replica.values().values()) == {b"", b"small"}
+
+
+@pytest.mark.parametrize("options", [{}, {"prev_kv": True}])
+def test_a_transaction_that_replaces_and_deletes_them(replica, options):
+    before = replica.machine.revision
+    ops = [put(key, b"small", **options) for key in KEYS[::2]] + [delete(key) for key in KEYS[1::2]]
+    [(revision, body)] = applied(replica, (Kind.TXN, pb.TxnRequest(success=ops)))
+    assert (revision, len(pb.TxnResponse.FromString(body).responses)) == (before + 1, COUNT)
+    assert replica.values() == {b"k": b"", **dict.fromkeys(KEYS[::2], b"small")}
+
+
+def test_gets_of_a_transaction_are_left_to_the_member_that_answers(replica):
+    ops = [get(KEYS[0]), put(KEYS[0], b"new"), *map(get, KEYS), delete(KEYS[1]), get(KEYS[1])]
+    [outcome] = replica.apply_only((Kind.TXN, pb.TxnRequest(success=ops)))
+    assert isinstance(outcome[1], LateReply)
+    replica.put(KEYS[2], b"later")
+    responses = pb.TxnResponse.FromString(whole(replica.machine, outcome)[1]).responses
+    got = [[kv.value for kv in each.response_range.kvs] for each in responses]
+    assert got == [[value_of(KEYS[0])], [], [b"new"], *[[value_of(key)] for key in KEYS[1:]], [], []]
+
+
+def test_a_transaction_that_compares_them(replica):
+    compares = [pb.Compare(key=key, target="VERSION", version=1) for key in KEYS]
+    [(_, body)] = applied(replica, (Kind.TXN, pb.TxnRequest(compare=compares, success=[put(b"a")])))
+    assert pb.TxnResponse.FromString(body).succeeded
+
+
+def test_the_end_of_their_lease(replica, tmp_path):
+    """A member that has not stored them yet deletes them at once, with the same result."""
+    assert replica.machine.deletions.is_large(Selection(lease=1))
+    applied(replica, (Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=1)))
+    assert replica.values() == {b"k": b""}
+    other = Replica(tmp_path / "other")
+    other.log = replica.log
+    other.replay()
+    assert hash_kv(other.machine) == hash_kv(replica.machine)
+    other.machine.abandon()
+
+
+def test_the_expiry_of_a_lease_for_each(tmp_path):
+    replica = filled(tmp_path, lambda number: number)
+    applied(replica, (Kind.LEASE_EXPIRE, LeaseExpire(term=1, IDs=range(1, COUNT + 1))))
+    assert replica.values() == {b"k": b""}
+    replica.machine.abandon()

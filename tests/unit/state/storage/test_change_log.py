@@ -1,0 +1,179 @@
+"""kvstore/member/state/storage/change_log.py: who made each revision, wherever it is kept."""
+
+import random
+
+import pytest
+
+from kvstore.member.commands import Kind
+from kvstore.member.state.encoding.key_ranges import key_range
+from kvstore.member.state.encoding.records import bound
+from kvstore.member.state.storage import change_log
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.internal_pb2 import Authors, ChangedKeys, LeaseExpire
+from kvstore.shared.author import author, by_itself, expired
+from tests.support.depth import scaled
+from tests.support.fixtures.change_log import ANN, BOB, Log, everywhere
+
+
+@pytest.fixture
+def log(tmp_path):
+    return Log(str(tmp_path))
+
+
+def delete(key, range_end=b""):
+    return Kind.DELETE_RANGE, pb.DeleteRangeRequest(key=key, range_end=range_end)
+
+
+def put(key):
+    return Kind.PUT, pb.PutRequest(key=key)
+
+
+def test_every_change_has_its_author(log):
+    log.apply((ANN, *put(b"a")), (ANN, *put(b"b")), (BOB, *put(b"a")))
+    log.apply((BOB, *delete(b"a", b"c")))
+    log.put(b"c")
+    assert everywhere(log) == [
+        *((2, b"a", "", "ann"), (3, b"b", "", "ann"), (4, b"a", "", "bob")),
+        *((5, b"a", "-", "bob"), (5, b"b", "-", "bob")),
+        (6, b"c", "", "ann"),
+    ]
+    assert log.changes(key_range(b"a", b"")) == [
+        *((2, b"a", "", "ann"), (4, b"a", "", "bob"), (5, b"a", "-", "bob")),
+    ]
+    assert log.changes(key_range(b"b", b"\0")) == [
+        *((3, b"b", "", "ann"), (5, b"b", "-", "bob"), (6, b"c", "", "ann")),
+    ]
+
+
+def test_one_client_goes_on(log):
+    """Equal authors of entries in a row are kept once; those of several clients are not the same."""
+    for number in range(3):
+        log.put(b"%d" % number)
+    for _ in range(2):
+        log.apply((ANN, *put(b"x")), (BOB, *put(b"y")))
+    log.put(b"z", named=False)
+    log.put(b"z")
+    assert len(log.machine.storage.write_buffer.filling.authors) == 5
+    names = [who for *_, who in everywhere(log)]
+    assert names == ["ann", "ann", "ann", "ann", "bob", "ann", "bob", "", "ann"]
+
+
+def test_commands_without_a_revision_move_no_names(log):
+    """A deletion of nothing and a refused put have none, and the end of two leases has two."""
+    for lease in (7, 8):
+        log.apply((ANN, Kind.LEASE_GRANT, pb.LeaseGrantRequest(ID=lease, TTL=9)))
+        log.apply((ANN, Kind.PUT, pb.PutRequest(key=b"%d" % lease, lease=lease)))
+    log.apply(
+        (BOB, *delete(b"nothing")),
+        (ANN, Kind.PUT, pb.PutRequest(key=b"refused", lease=99)),
+        (by_itself("expired"), Kind.LEASE_EXPIRE, LeaseExpire(term=1, IDs=[7, 8])),
+        (BOB, *delete(b"nothing")),
+        (BOB, *put(b"x")),
+        (ANN, *put(b"y")),
+    )
+    assert everywhere(log)[2:] == [
+        *((4, b"7", "-", ""), (5, b"8", "-", "")),
+        *((6, b"x", "", "bob"), (7, b"y", "", "ann")),
+    ]
+
+
+def test_names_outlive_a_compaction(log):
+    for _ in range(3):
+        log.put(b"a")
+    log.apply((BOB, *delete(b"a")))
+    log.put(b"b")
+    log.machine.flush()
+    log.apply((ANN, Kind.COMPACT, pb.CompactionRequest(revision=6)))
+    while log.machine.turn():
+        log.machine.flush()
+    assert log.machine.physical_compact_revision == 6
+    assert everywhere(log)[3] == (5, b"a", "-", "bob")
+
+
+def test_pieces_are_bounded(log, monkeypatch):
+    monkeypatch.setattr(change_log, "PIECE_KEYS", 10)
+    monkeypatch.setattr(change_log, "PIECE_BYTES", 40)
+    keys = [b"k%02d" % number for number in range(25)]
+    log.apply(*((ANN, *put(key)) for key in keys))
+    log.put(b"long" * 100)
+    log.apply((BOB, *delete(b"k", b"l")))  # a revision in several pieces
+    found = everywhere(log)
+    assert [key for _, key, deleted, _ in found if not deleted] == [*keys, b"long" * 100]
+    assert [each for each in found if each[2]] == [(28, key, "-", "bob") for key in keys]
+
+
+def test_changes_beyond_the_limits_are_removed(tmp_path):
+    log = Log(str(tmp_path), retention_ms=1_000, bytes_max=1_000)
+    for number in range(10):
+        log.put(b"%d" % number, at_ms=5_000 + 200 * number)
+        log.machine.flush()
+    assert [key for _, key, _, _ in log.changes()] == [b"4", b"5", b"6", b"7", b"8", b"9"]
+    for number in range(20):
+        log.put(b"long %15d" % number, at_ms=7_000)  # 68 bytes
+        log.machine.flush()
+    assert [revision for revision, *_ in log.changes()] == list(range(16, 32))
+
+
+def test_excluded_keys_are_not_stored(tmp_path):
+    log = Log(str(tmp_path), excluded=(b"secret/",))
+    log.apply((ANN, *put(b"a")), (BOB, *put(b"secret/key")), (BOB, *put(b"b")))
+    assert everywhere(log) == [(2, b"a", "", "ann"), (4, b"b", "", "bob")]
+    stored = b"".join(value for _, value in log.machine.storage.reader.table(change_log.CHANGES))
+    assert b"secret" not in stored
+
+
+@pytest.mark.parametrize("seed", range(scaled(6)))
+def test_generated_changes_have_their_own_author_and_time(tmp_path, monkeypatch, seed):
+    """Each change that is not excluded is logged with its author and time, and nothing else is stored or charged."""
+    monkeypatch.setattr(change_log, "PIECE_KEYS", 9)
+    monkeypatch.setattr(change_log, "EXCLUDED_RUN", 4)
+    generator, log, made = random.Random(seed), Log(str(tmp_path), excluded=(b"x",)), []
+    for step in range(1, 120):
+        named, commands = generator.random() < 0.9, []
+        for _ in range(generator.choice([1, 1, 3, 12])):
+            key = generator.choice([b"a", b"b", b"x", b"x", b"x", b"x"]) + b"%d" % generator.randrange(3)
+            name, who = generator.choice([("ann", ANN), ("bob", BOB)])
+            commands.append((who, *put(key)))
+            made.append((len(made) + 2, key, name * named, step * named))
+        log.apply(*commands, at_ms=step, named=named)
+        if generator.random() < 0.1:
+            log.machine.flush()
+    logged = [each for each in made if not each[1].startswith(b"x")]
+    assert everywhere(log) == [(revision, key, "", name) for revision, key, name, _ in logged]
+    for revision, key, name, at_ms in made:
+        found_ms, found = log.machine.storage.change_log.author_of(key, revision, 0)
+        expected = (0, "") if key.startswith(b"x") else (at_ms, name)
+        assert (found_ms, found.user or found.certificate) == expected
+    stored = [
+        ChangedKeys.FromString(each) for _, each in log.machine.storage.reader.table(change_log.CHANGES)
+    ]
+    assert stored[-1].logged_bytes == len(logged) * (2 + change_log.CHANGE_BYTES)
+    times = {}
+    for each in stored:
+        for first, last, at_ms in change_log.Piece(each, bound(len(made) + 1)).times():
+            times |= dict.fromkeys(range(first, last + 1), at_ms)
+    assert times.items() <= {(revision, at_ms) for revision, _, _, at_ms in made}
+    assert set(times.values()) == {at_ms for *_, at_ms in logged if at_ms}
+    assert times.keys() >= {revision for revision, *_, at_ms in logged if at_ms}
+
+
+def test_expiry_keeps_up_with_the_small_pieces_between_excluded_keys(tmp_path):
+    log = Log(str(tmp_path), excluded=(b"x",), bytes_max=1_000)
+    for _ in range(3):
+        log.apply(*[(ANN, *put(b"a")), *[(ANN, *put(b"x"))] * change_log.EXCLUDED_RUN] * 60)
+        log.machine.flush()
+    assert len(log.changes()) <= 60 + 1_000 // change_log.CHANGE_BYTES + 1
+
+
+def test_nothing_is_logged_without_room(tmp_path):
+    log = Log(str(tmp_path), bytes_max=0)
+    log.put(b"a")
+    log.machine.flush()
+    assert log.changes() == []
+
+
+def test_clients_of_a_socket_file_are_no_members():
+    (known,) = Authors.FromString(author("", "", "", "/etcdserverpb.KV/Put")).authors
+    assert (known.address, known.call) == ("unix", "Put")
+    (known,) = Authors.FromString(expired(range(1, 8))).authors
+    assert (known.address, known.call) == ("", "lease 1, 2, 3, 4, 5 and 2 more expired")

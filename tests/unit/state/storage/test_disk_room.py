@@ -1,0 +1,58 @@
+"""A full disk is told from a failing one, though LMDB reports both as an input/output error."""
+
+import errno
+import os
+
+import lmdb
+import pytest
+
+from kvstore.member.state.storage.backend import BackendOptions, ProcessBackend, StorageFailed
+from kvstore.member.state.storage.disk_room import is_full, lmdb_errors
+from kvstore.member.state.storage.process import open_environment
+
+FAILED = "mdb_txn_commit: Input/output error"
+
+
+def fill(monkeypatch, code):
+    def refuse(*what):
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "posix_fallocate", refuse)
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
+def test_full_disk(tmp_path, monkeypatch, code):
+    fill(monkeypatch, code)
+    assert is_full(str(tmp_path)) == code
+    with pytest.raises(OSError, match=os.strerror(code)) as told, lmdb_errors(str(tmp_path)):
+        raise lmdb.Error(FAILED)
+    assert (told.value.errno, told.value.filename) == (code, str(tmp_path))
+    assert os.listdir(tmp_path) == []
+
+
+def test_failing_disk(tmp_path, monkeypatch):
+    assert is_full(str(tmp_path)) == 0
+    fill(monkeypatch, errno.EIO)
+    assert is_full(str(tmp_path)) == 0
+    with pytest.raises(OSError, match=FAILED), lmdb_errors(str(tmp_path)):
+        raise lmdb.Error(FAILED)
+
+
+def test_database_that_a_full_disk_cut_short_at_its_creation(tmp_path):
+    path = str(tmp_path / "state.mdb")
+    open_environment(path, map_bytes=1 << 20, sync=False).close()
+    os.truncate(path, 4096)
+    open_environment(path, map_bytes=1 << 20, sync=False).close()
+
+
+def test_storage_process_that_ends_on_a_full_disk(tmp_path, monkeypatch):
+    """It dies of SIGBUS when the disk has no room for LMDB's lock file."""
+    fill(monkeypatch, errno.ENOSPC)
+    with pytest.raises(StorageFailed, match=f"{tmp_path}/state.mdb: No space left on device"):
+        ProcessBackend(
+            str(tmp_path / "state.mdb"),
+            BackendOptions(in_process=False, map_bytes=-1, sync=False),  # LMDB refuses it
+            call_soon=print,
+            committed=print,
+            failed=print,
+        )
