@@ -1,4 +1,4 @@
-"""Shared test helpers: containers."""
+"""Runs docker, and waits for containers to be announced."""
 
 import asyncio
 

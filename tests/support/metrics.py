@@ -1,4 +1,4 @@
-"""Shared test helpers: metrics."""
+"""Scrapes and parses a member's metrics."""
 
 import re
 import urllib.request

@@ -1,4 +1,4 @@
-"""Shared test helpers: recipes."""
+"""Waits for the queue of a lock or an election."""
 
 import asyncio
 

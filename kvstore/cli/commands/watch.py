@@ -232,7 +232,7 @@ class Session:
         except (click.ClickException, click.exceptions.Exit) as wrong:
             raise bad_arguments(str(wrong)) from None
         if len(flags["arguments"]) == 2 and flags["prefix"]:
-            _complain(f"Invalid command {line} ({watch.EXCLUSIVE})")
+            _complain(f"Invalid command {line} ({EXCLUSIVE})")
             return
         made = open_watch(self._client, flags)
         self._watches.append(made)

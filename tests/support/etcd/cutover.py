@@ -1,4 +1,4 @@
-"""Shared test helpers: cutover."""
+"""Moves a cluster between etcd and kvstore while clients use it."""
 
 import contextlib
 import threading

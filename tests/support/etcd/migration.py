@@ -1,4 +1,4 @@
-"""Shared test helpers: migration."""
+"""Pairs of clusters for migration tests, and their comparison."""
 
 import contextlib
 import subprocess

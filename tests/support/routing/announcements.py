@@ -1,4 +1,4 @@
-"""Shared test helpers: announcements."""
+"""Reads the instances that are stored."""
 
 from kvstore.client import Client
 from kvstore.shared.instance import decode, prefix

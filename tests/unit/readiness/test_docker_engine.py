@@ -4,39 +4,15 @@ import asyncio
 import ssl
 
 import pytest
-from aiohttp import web
 
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.engine import Engine
 from tests.support.certificates import Authority
-from tests.support.fixtures.docker import document
+from tests.support.fixtures.docker_engine import SilentEngine
 from tests.support.routing.instances import accepts_and_closes, serving
 from tests.support.tcp_server import tcp_server
 from tests.support.waiting import until
-
-
-class SilentEngine:
-    """Runs one container, and never sends an event. streams: how many times events were asked for."""
-
-    def __init__(self, container=None):
-        self.container = container or document()
-        self.streams = 0
-
-    async def answer(self, request):
-        if request.path.endswith("/events"):
-            self.streams += 1
-            response = web.StreamResponse()
-            await response.prepare(request)
-            await asyncio.sleep(60)
-            return response
-        if request.path.endswith("/containers/json"):
-            return web.json_response([self.container])
-        if request.path.endswith("/networks"):
-            return web.json_response([])
-        if request.path.endswith("/json"):
-            return web.json_response(self.container)
-        return web.json_response({"ApiVersion": "1.41", "SystemTime": "2026-01-31T12:00:00.0+00:00"})
 
 
 @pytest.mark.parametrize(
