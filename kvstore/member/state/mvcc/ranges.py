@@ -73,6 +73,10 @@ def read(keyspace: Keyspace, request: RangeRequest, now: int | None = None) -> J
     with ReadView(keyspace, _revision(keyspace, request, now)) as view:
         if request.count_only:
             return [_tail(False, (yield from view.count(start, end)))]
+        if _is_plain(request) and not (page := view.page(start, end, bulk=True)).has_more:  # the common case
+            response = b"".join([*page.fields, _tail(False, page.count)])
+            keyspace.meter.response_bytes += len(response)
+            return [response]
         collector, is_cut = Collector(request, keyspace.budget), False
         try:
             for page in view.pages(start, end, collector.keys_max, bulk=collector.is_bulk):
@@ -85,6 +89,17 @@ def read(keyspace: Keyspace, request: RangeRequest, now: int | None = None) -> J
         finally:
             if len(collector.runs) > 1:
                 keyspace.scheduler.free(list(collector.runs))
+
+
+def _is_plain(request: RangeRequest) -> bool:
+    """Whether the request is for all pairs, unsorted and complete."""
+    return not (
+        request.limit
+        or request.keys_only
+        or request.sort_order
+        or request.sort_target
+        or is_filtered(request)
+    )
 
 
 def _revision(keyspace: Keyspace, request: RangeRequest, now: int | None) -> int:

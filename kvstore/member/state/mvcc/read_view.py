@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import islice
@@ -99,10 +98,12 @@ class ReadView:
         bounds = Bounds(budget.bulk_items if bulk else budget.items, budget.bytes_max)
         budget.charge(budget.items // _SHORT_RANGE_SHARE)
         if len(start) <= SHORT_MAX:
-            with contextlib.suppress(LongKeys):
+            try:
                 page = self._stored_page(start, end, limit, bounds)
-                if page is not None:
-                    return page
+            except LongKeys:
+                page = None
+            if page is not None:
+                return page
         return self._merged_page(start, end, limit, bounds)
 
     def _stored_page(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Page | None:
