@@ -34,7 +34,7 @@ def histories():
             loss=0.02,
             duplication=0.05,
             crash_rate=0.3,
-            slice_revisions=3,
+            bulk_items=3,
             fragment_bytes=100,
             sessions=5,
             think_s=0.05,
