@@ -1,6 +1,6 @@
 # Every target sets up what it needs: `make demo`, `make test` and `make check` work on a fresh clone.
 # The distribution's Python, if its venv and headers are installed: it is compiled with profiles, unlike pyenv's default
-# (docs/performance.md). PYTHON=python3.12 takes another.
+# (docs/explanation/performance.md). PYTHON=python3.12 takes another.
 WHOLE := import ensurepip, os, sys, sysconfig as c; \
 	sys.exit(sys.version_info < (3, 11) or not os.path.exists(c.get_path("include") + "/Python.h"))
 PYTHON ?= $(or $(shell /usr/bin/python3 -c '$(WHOLE)' 2>/dev/null && echo /usr/bin/python3),python3)
@@ -107,7 +107,7 @@ simulator: $(STAMP) $(PYODIDE)/.got ## build/site/simulator/: a cluster to break
 	$(BIN)/python -m tests.simulation.raft.page $(PYODIDE)/package build/site/simulator
 	$(if $(SERVE),$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site $(SERVE))
 
-versions: $(STAMP) $(UV)/.got ## docs/versions.md: the lowest and the newest releases of the dependencies, with each CPython; ten minutes
+versions: $(STAMP) $(UV)/.got ## docs/generated/versions.md: the lowest and the newest releases of the dependencies, with each CPython; ten minutes
 	$(BIN)/python -m tests.system.versions $(PYTHONS)
 
 ZENSICAL := .cache/zensical-0.1.6
@@ -150,16 +150,16 @@ fix: $(STAMP)    ## apply formatting and safe lint fixes
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-docs: $(STAMP)   ## rewrite docs/kvctl.md, kvstore.md and python-reference.md from commands, flags and docstrings
-	$(BIN)/python -m tools.kvctl_page > docs/kvctl.md
-	$(BIN)/python -m tools.kvstore_page > docs/kvstore.md
-	$(BIN)/python -m tools.python_page > docs/python-reference.md
+docs: $(STAMP)   ## rewrite docs/generated/kvctl.md, kvstore.md and python-reference.md from commands, flags and docstrings
+	$(BIN)/python -m tools.kvctl_page > docs/generated/kvctl.md
+	$(BIN)/python -m tools.kvstore_page > docs/generated/kvstore.md
+	$(BIN)/python -m tools.python_page > docs/generated/python-reference.md
 
 sim: $(STAMP)    ## print one simulated schedule, event by event: make sim SEED=n
 	$(BIN)/python -m tests.verification simulation --first-seed $(or $(SEED),1) --trace
 
 # The deep checks, in parts: whoever changes what one is about runs it. SCALE=1 runs those that count schedules at the
-# length that is published, hours; RECORD=1 writes the counts to docs/verification.md.
+# length that is published, hours; RECORD=1 writes the counts to docs/explanation/verification.md.
 search = $(BIN)/python -m tests.verification $(1) --first-seed $(or $(SEED),1) \
 	$(if $(SCALE)$(RECORD),--scale $(or $(SCALE),1)) $(if $(RECORD),--record)
 

@@ -1,5 +1,5 @@
 """Builds what pip and uv install. Where there is a C compiler, the modules that a request goes through are compiled by
-mypyc, from the same source; elsewhere, and if that fails, all is Python: docs/decisions/0006-compiled.md.
+mypyc, from the same source; elsewhere, and if that fails, all is Python: docs/explanation/decisions/0006-compiled.md.
 
 KVSTORE_COMPILE chooses by hand:
     0         nothing is compiled

@@ -76,7 +76,7 @@ CASES = {
     "large": ("a million keys", sizes.large),
 }
 SUMMARY = ("one-machine", "tls", "machines", "store")
-"""What docs/performance.md shows."""
+"""What docs/explanation/performance.md shows."""
 OWN_CLUSTERS = {*SUMMARY, "fairness", "slow", "read-only", "members", "secured", "archive", "large"}
 """Cases that start clusters of their own."""
 
@@ -121,7 +121,9 @@ def machines_of(options):
 
 def main():
     epilog = "cases:\n" + "\n".join(f"  {name:<11} {what}" for name, (what, _) in CASES.items())
-    epilog += "\n  summary     the first four, which docs/performance.md shows, in a quarter of an hour"
+    epilog += (
+        "\n  summary     the first four, which docs/explanation/performance.md shows, in a quarter of an hour"
+    )
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
         description=__doc__,

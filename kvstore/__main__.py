@@ -50,12 +50,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         settings = config.load(words, os.environ)
         log.configure(settings.log_level, settings.log_format, settings.log_outputs, settings.log_rotation)
-    except FlagError as problem:
-        print(f"{problem}\nkvstore --help lists the flags.", file=sys.stderr)
+    except FlagError as error:
+        print(f"{error}\nkvstore --help lists the flags.", file=sys.stderr)
         return 2
-    except (ConfigError, OSError) as problem:
+    except (ConfigError, OSError) as error:
         log.configure("info")
-        log.fatal("failed to start", error=_words(problem))
+        log.fatal("failed to start", error=_words(error))
         log.close()
         return 1
     return _serve(settings)
@@ -88,11 +88,11 @@ def _serve(settings: Config) -> int:
         log.warn(notice.message, setting=notice.setting, reason=notice.reason)
     try:
         ended_by = run(settings, _take_over_etcd)
-    except MemberFailed as problem:
-        log.fatal("failed to start", error=str(problem))
+    except MemberFailed as error:
+        log.fatal("failed to start", error=str(error))
         log.close()
-        if problem.advice:
-            print(f"\n{problem.advice}", file=sys.stderr)
+        if error.advice:
+            print(f"\n{error.advice}", file=sys.stderr)
         return 1
     except Rehearsed as report:
         log.close()

@@ -1,6 +1,6 @@
 """The errors of requests, with what clients get for each: a gRPC status, and a text that clients of etcd match on.
-Source: etcd's api/v3rpc/rpctypes; docs/compatibility.md lists the differences. Where etcd returns Unknown by accident
-(too many requests), the code it declares is used.
+Source: etcd's api/v3rpc/rpctypes; docs/reference/compatibility.md lists the differences. Where etcd returns Unknown by
+accident (too many requests), the code it declares is used.
 
 If an error is `definite`, the request had no effect, and repeating it is safe. Otherwise it may have taken effect, as
 a write that timed out; no part of this project repeats such a request by itself.

@@ -242,8 +242,8 @@ def contained(call: Callable[..., object], *arguments: object) -> None:
     """Calls a function. What it raises is logged: others wait for their turn behind it."""
     try:
         call(*arguments)
-    except Exception as problem:
-        unexpected(problem)
+    except Exception as error:
+        unexpected(error)
 
 
 def fatal(message: str, **fields: Any) -> None:

@@ -9,7 +9,7 @@ committed may be ahead of durable: a majority has the entry on disk, and this no
 Invariants: indices have no gaps, terms never decrease, and no entry up to committed is ever truncated.
 
 Classes that are created for every put have a handwritten __init__. mypyc compiles it, but would run the one that
-dataclass() generates in the interpreter (docs/decisions/0006-compiled.md).
+dataclass() generates in the interpreter (docs/explanation/decisions/0006-compiled.md).
 """
 
 from __future__ import annotations

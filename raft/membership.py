@@ -126,8 +126,8 @@ def decode(data: bytes) -> tuple[ConfState, bytes]:
     try:
         flags, *counts = _HEAD.unpack_from(data)
         ids = struct.unpack_from(f">{sum(counts)}Q", data, _HEAD.size)
-    except struct.error as problem:
-        raise MalformedConfig(str(problem)) from None
+    except struct.error as error:
+        raise MalformedConfig(str(error)) from None
     rows: list[tuple[NodeID, ...]] = []
     at = 0
     for count in counts:

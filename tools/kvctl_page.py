@@ -1,4 +1,4 @@
-"""Generates docs/kvctl.md from the commands: python -m tools.kvctl_page > docs/kvctl.md
+"""Generates docs/generated/kvctl.md from the commands: python -m tools.kvctl_page > docs/generated/kvctl.md
 
 Only the comparison with etcdctl is written by hand. A command without an entry there fails.
 """
@@ -38,7 +38,10 @@ COMPARISON: dict[str, tuple[str, str]] = {
     "del": (SAME, "`--range` is never needed, as in 3.5"),
     "txn": (SAME, "JSON output has 3.5's field names: `response_put`, not `ResponsePut` as in 3.4"),
     "watch": (SAME, "resumes at another endpoint without losing or repeating a change"),
-    "history": (OURS, "this and the next three need kvstore as the server: [history.md](history.md)"),
+    "history": (
+        OURS,
+        "this and the next three need kvstore as the server: [history.md](../how-to/history.md)",
+    ),
     "member list": (SAME, "`--consistency` is from 3.6"),
     "member add": (SAME, "a new member gets its vote when it has caught up"),
     "member replace": (OURS, "needs kvstore as the server"),
@@ -70,10 +73,10 @@ COMPARISON: dict[str, tuple[str, str]] = {
         "creates kvstore's data directory; `--bump-revision` and `--mark-compacted` are from 3.6; `--archive` and what "
         "goes with it are kvctl's own",
     ),
-    "archive list": (OURS, "[archive.md](archive.md)"),
-    "archive recover": (OURS, "[recover-keys.md](recover-keys.md)"),
-    "migrate": (OURS, "3.4's of that name was for v2 stores; see [backup.md](backup.md)"),
-    "quota set": (OURS, "needs kvstore as the server: [quota.md](quota.md)"),
+    "archive list": (OURS, "[archive.md](../how-to/archive.md)"),
+    "archive recover": (OURS, "[recover-keys.md](../how-to/recover-keys.md)"),
+    "migrate": (OURS, "3.4's of that name was for v2 stores; see [backup.md](../how-to/backup.md)"),
+    "quota set": (OURS, "needs kvstore as the server: [quota.md](../how-to/quota.md)"),
     "defrag": (SAME, "`--data-dir` is refused"),
     "downgrade validate": ("3.5", ""),
     "downgrade enable": ("3.5", ""),

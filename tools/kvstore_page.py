@@ -1,4 +1,4 @@
-"""Generates docs/kvstore.md from the flags: python -m tools.kvstore_page > docs/kvstore.md"""
+"""Generates docs/generated/kvstore.md from the flags: python -m tools.kvstore_page > docs/generated/kvstore.md"""
 
 from __future__ import annotations
 
@@ -43,16 +43,16 @@ TAIL = """\
 
 | variable | |
 |---|---|
-| `KVSTORE_HEALTH_URL` | what the container image's health check asks: [containers.md](containers.md#the-image) |
+| `KVSTORE_HEALTH_URL` | what the container image's health check asks: [containers.md](../how-to/containers.md#the-image) |
 | `KVSTORE_TRACE` | file for timestamps of each put, for `python -m benchmarks.cases.hops`; not for production |
 | `KVSTORE_COMPILE` | with `pip install`. `0`: nothing is compiled; `1`: it is, or the installation fails; otherwise \
-it is if there is a C compiler ([performance.md](performance.md#make-it-faster)) |
+it is if there is a C compiler ([performance.md](../explanation/performance.md#make-it-faster)) |
 
 ## Other commands
 
 `kvstore gateway start --endpoints 10.0.0.1:2379,10.0.0.2:2379` forwards a local port (127.0.0.1:23790) to any member \
 that accepts connections, for programs that take only one address. `kvstore gateway start --help` lists its flags. \
-`kvstore grpc-proxy start` is a relay between many clients and a cluster: [relay.md](relay.md). \
+`kvstore grpc-proxy start` is a relay between many clients and a cluster: [relay.md](../how-to/relay.md). \
 `kvstore --version` prints the version.
 """
 

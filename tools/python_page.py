@@ -1,4 +1,4 @@
-"""Writes docs/python-reference.md out of the docstrings: python -m tools.python_page
+"""Writes docs/generated/python-reference.md out of the docstrings: python -m tools.python_page
 
 Every public method of the client belongs to one section below and has a docstring; without either, this fails. The
 synchronous client is shown, since its examples are shorter.
@@ -22,7 +22,7 @@ from kvstore.client import errors, recipes, sync
 WIDTH = 100
 HEAD = """# Python reference
 
-Every name that a program needs, by job; [python.md](python.md) is the introduction. This page is made from the
+Every name that a program needs, by job; [python.md](../tutorials/python.md) is the introduction. This page is made from the
 docstrings by `make docs`.
 
 The methods are shown as those of `kvstore.client.sync.Client`. `kvstore.client.Client` has the same ones for asyncio:
@@ -282,7 +282,15 @@ def markdown(text: str) -> str:
 
 def formatted(text: str) -> str:
     """Its examples as ruff leaves them."""
-    command = [sys.executable, "-m", "ruff", "format", "--stdin-filename", "docs/python-reference.md", "-"]
+    command = [
+        sys.executable,
+        "-m",
+        "ruff",
+        "format",
+        "--stdin-filename",
+        "docs/generated/python-reference.md",
+        "-",
+    ]
     return subprocess.run(command, input=text, capture_output=True, text=True, check=True).stdout
 
 

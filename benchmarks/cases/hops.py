@@ -136,7 +136,7 @@ def draw(puts, path):
 
 def main():
     epilog = "  python -m benchmarks.cases.hops --quick\n"
-    epilog += "  python -m benchmarks.cases.hops --picture docs/performance/hops.svg"
+    epilog += "  python -m benchmarks.cases.hops --picture docs/measurements/hops.svg"
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.cases.hops",
         description=__doc__,

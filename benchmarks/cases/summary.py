@@ -1,5 +1,5 @@
-"""Measures the rows of docs/performance.md, in a few short turns: members on one machine, with TLS, on machines of
-their own, and with a large store."""
+"""Measures the rows of docs/explanation/performance.md, in a few short turns: members on one machine, with TLS, on
+machines of their own, and with a large store."""
 
 import time
 from dataclasses import replace

@@ -1,5 +1,5 @@
-"""Writes the results as tables: to the terminal, those of the case summary to docs/performance.md, and the others to
-docs/performance/tables.md.
+"""Writes the results as tables: to the terminal, those of the case summary to docs/explanation/performance.md, and the
+others to docs/measurements/tables.md.
 
 There are two tables. One compares kvstore with etcd. The other compares more servers, with a row for each, and says
 what their answers guarantee.
@@ -18,8 +18,8 @@ from benchmarks.cases.summary import GROUPS
 from benchmarks.reports import plots
 from benchmarks.reports.figures import ETCD, KVSTORE, Figure
 
-FOLDER = Path("docs/performance")
-PAGE = Path("docs/performance.md")
+FOLDER = Path("docs/measurements")
+PAGE = Path("docs/explanation/performance.md")
 TABLES, FIGURES = FOLDER / "tables.md", FOLDER / "figures.json"
 COMPILED, DEFAULT = "compiled", "not compiled"
 SUMMARIES = {COMPILED: FOLDER / "summary.json", DEFAULT: FOLDER / "summary-default.json"}
@@ -119,7 +119,7 @@ def build():
 
 
 def summary(records):
-    """Returns the table of docs/performance.md, with a column for each recorded build."""
+    """Returns the table of docs/explanation/performance.md, with a column for each recorded build."""
     builds = [name for name in (DEFAULT, COMPILED) if name in records]
     found = {
         name: {(one["group"], one["name"]): Figure.from_json(one) for one in records[name]["figures"]}

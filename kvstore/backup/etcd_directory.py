@@ -1,7 +1,7 @@
 """Opens a data directory that holds the files of an etcd. kvstore takes its place, also if it is one of several.
 
-The procedure is a state machine (take_over.Phase, docs/decisions/0008-taking-etcds-place.md). This module decides what
-a start does in each phase:
+The procedure is a state machine (take_over.Phase, docs/explanation/decisions/0008-taking-etcds-place.md). This module
+decides what a start does in each phase:
 
     ABSENT               copies etcd's database, or a snapshot of it while etcd runs
     FOLLOWING, ELECTING  continues with etcd's log (follow_etcd.py)
@@ -59,15 +59,15 @@ def open_beside(config: Config) -> tuple[DataDir, Predecessor | None]:
             return acquire(folder), None
         lock = etcd.lock()
         _check_unchanged(etcd, record)
-    except EtcdIsRunning as problem:
-        raise MemberFailed(f"{problem}. Stop it, and start kvstore again") from None
-    except PermissionError as problem:
+    except EtcdIsRunning as error:
+        raise MemberFailed(f"{error}. Stop it, and start kvstore again") from None
+    except PermissionError as error:
         raise MemberFailed(
-            f"{path} holds etcd's data, and this user may not use it: {problem.filename}: {problem.strerror}. "
+            f"{path} holds etcd's data, and this user may not use it: {error.filename}: {error.strerror}. "
             f"It belongs to {owner_of(path)}: start kvstore as that user"
         ) from None
-    except (BadDatabase, BadLog) as problem:
-        raise MemberFailed(f"{path} holds etcd's data, which cannot be read: {problem}") from None
+    except (BadDatabase, BadLog) as error:
+        raise MemberFailed(f"{path} holds etcd's data, which cannot be read: {error}") from None
     log.info(
         "etcd's files are in the data directory as well; they are not used, and are kept until you remove them",
         etcd=os.path.join(path, "member"),
@@ -123,10 +123,10 @@ def _take_over(config: Config, files: EtcdFiles) -> None:
     try:
         try:
             etcd = member_dir.read(files, saved, config.max_learners)
-        except (BadDatabase, BadLog, PermissionError) as problem:
+        except (BadDatabase, BadLog, PermissionError) as error:
             if not saved:
                 raise
-            raise _unfit(config, saved, problem) from None
+            raise _unfit(config, saved, error) from None
         _check_member(config, etcd, saved)
         _copy_database(config, files, etcd, saved)
     finally:
@@ -179,8 +179,8 @@ def _copy_database(config: Config, files: EtcdFiles, etcd: EtcdMember, saved: st
         )
     except PermissionError:
         raise
-    except OSError as problem:
-        raise MemberFailed(_cannot_write(path, files, problem)) from None
+    except OSError as error:
+        raise MemberFailed(_cannot_write(path, files, error)) from None
     if etcd.has_v2_keys:
         log.warn(
             "keys of etcd's v2 API are not taken over",
@@ -228,8 +228,8 @@ def _check_unchanged(files: EtcdFiles, mark: TakeoverRecord) -> None:
         if not conflict:
             return
         what = f"etcd has written here since kvstore took its data over at {mark.taken_over}: {conflict}"
-    except BadLog as problem:
-        what = f"etcd's files are not those that kvstore took over at {mark.taken_over}: {problem}"
+    except BadLog as error:
+        what = f"etcd's files are not those that kvstore took over at {mark.taken_over}: {error}"
     suffix = time.strftime("%Y%m%d-%H%M%S")
     member = shlex.quote(os.path.join(path, "member"))
     raise MemberFailed(

@@ -83,8 +83,8 @@ class EtcdFollower:
             self._advance(Phase.FOLLOWING)
         try:
             await self._follow_until_stopped(driver)
-        except wal.BadLog as problem:
-            self._give_up(driver, problem)
+        except wal.BadLog as error:
+            self._give_up(driver, error)
         await self._begin_electing(driver)
 
     def settle(self) -> None:
@@ -148,8 +148,8 @@ class EtcdFollower:
         try:
             with Database(self._files.database) as database:
                 return int.from_bytes(dict(database.values(schema.META)).get(schema.CONSISTENT_INDEX, b""))
-        except BadDatabase as problem:
-            raise MemberFailed(f"{self._files.database} cannot be read: {problem}") from None
+        except BadDatabase as error:
+            raise MemberFailed(f"{self._files.database} cannot be read: {error}") from None
 
     def _has_stopped(self) -> bool:
         if self._lock < 0:

@@ -73,8 +73,8 @@ def load(database: Database, env: Any, tables: list[Any], progress: Progress | N
     loading = _Loading(database, env, tables, progress)
     try:
         return loading.run()
-    except DecodeError as problem:
-        raise BadDatabase(f"cannot parse a message: {problem}") from None
+    except DecodeError as error:
+        raise BadDatabase(f"cannot parse a message: {error}") from None
     finally:
         loading.reader.close()
 

@@ -35,8 +35,8 @@ class Journal:
             self.revision, self.copied = found["revision"], found["copied"]
             self.continues = found.get("continues", False)
             self.next_key = base64.b64decode(found["next_key"], validate=True)
-        except (ValueError, TypeError, KeyError) as problem:
-            raise BadJournal(f"{path} is not the state of a migration: {problem}") from None
+        except (ValueError, TypeError, KeyError) as error:
+            raise BadJournal(f"{path} is not the state of a migration: {error}") from None
         if clusters != self._clusters:
             raise BadJournal(
                 f"{path} is of a migration from cluster {clusters['source']} to {clusters['target']}, "

@@ -5,7 +5,7 @@
     follow    applies the later revisions of the source, each as a whole
     compare   compares every key, value and lease of the target with the source, at the last revision that was followed
     cut over  if wanted: verifies the source's successor, makes the source read-only, follows what was written
-              meanwhile, and has the source forward its clients (docs/from-etcd.md lists the states)
+              meanwhile, and has the source forward its clients (docs/how-to/from-etcd.md lists the states)
 
 The copy only writes differences, so it can be repeated at any time: after an interruption, after a compaction of the
 source that was faster than this, or after a lease was lost. The target assigns its own revisions and versions.

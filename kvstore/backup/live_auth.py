@@ -33,8 +33,8 @@ async def copy_auth(source: MigrationStore, target: MigrationStore, found: Copie
     try:
         roles = {name: await client.role_get(name) for name in await client.roles()}
         users = {name: await client.user_get(name) for name in await client.users()}
-    except (PermissionDenied, Unauthenticated, Unimplemented) as problem:
-        found.problem = f"cannot read users and roles of the source: {problem.message}"
+    except (PermissionDenied, Unauthenticated, Unimplemented) as error:
+        found.problem = f"cannot read users and roles of the source: {error.message}"
         return
     if not roles and not users:
         return
@@ -56,7 +56,7 @@ async def copy_auth(source: MigrationStore, target: MigrationStore, found: Copie
                 found.users.append(name)
             for role in granted:
                 await to_target(USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role=role))
-    except ClientError as problem:
-        if may_pass(problem):
+    except ClientError as error:
+        if may_pass(error):
             raise
-        found.problem = f"the target refused them: {problem.message}"
+        found.problem = f"the target refused them: {error.message}"

@@ -99,10 +99,10 @@ class _Check:
                 if endpoint is not None:
                     await self._check_member(name, endpoint)
                     return
-            except ClientError as problem:
-                if not problem.elsewhere:
-                    raise _refusal(f"member {name}: {problem.message}") from None
-                self.pending.append(f"member {name}: {problem.message}")
+            except ClientError as error:
+                if not error.elsewhere:
+                    raise _refusal(f"member {name}: {error.message}") from None
+                self.pending.append(f"member {name}: {error.message}")
                 return
             self.skipped.append(f"member {name} does not respond, so check its file `successor` yourself")
 
@@ -125,10 +125,10 @@ class _Check:
         except Unimplemented:
             await self._check_older_member(name, member)
             return
-        except ClientError as problem:
-            if problem.code is not Status.NOT_FOUND:
+        except ClientError as error:
+            if error.code is not Status.NOT_FOUND:
                 raise
-            self.without_file.append(f"member {name}: {problem.message}")
+            self.without_file.append(f"member {name}: {error.message}")
             return
         skipped = [await self._check_address(name, member, address) for address in addresses]
         (self.pending if all(skipped) else self.skipped).extend(filter(None, skipped))
@@ -154,8 +154,8 @@ class _Check:
         async with contextlib.AsyncExitStack() as stack:
             try:
                 relay, _ = await stack.enter_async_context(self._open(member, address.name))
-            except ClientError as problem:
-                if problem.code is not Status.ABORTED:
+            except ClientError as error:
+                if error.code is not Status.ABORTED:
                     raise
                 return f"{what} does not accept connections"
             path = await stack.enter_async_context(_local_socket(relay))
@@ -168,10 +168,10 @@ class _Check:
                 request = pb.LeaseTimeToLiveRequest(ID=self.lease_id)
                 if (await probe.caller.at(relayed, LEASE_TIME_TO_LIVE, request)).TTL > 0:
                     return ""
-            except ClientError as problem:
-                if problem.elsewhere and not (isinstance(problem, Unreachable) and problem.by_tls):
-                    raise Unreachable(f"{address.name} does not respond: {problem.message}") from None
-                raise _refusal(f"{what} does not respond like the target: {problem.message}") from None
+            except ClientError as error:
+                if error.elsewhere and not (isinstance(error, Unreachable) and error.by_tls):
+                    raise Unreachable(f"{address.name} does not respond: {error.message}") from None
+                raise _refusal(f"{what} does not respond like the target: {error.message}") from None
         raise _refusal(f"{what} is not the target cluster")
 
     @contextlib.asynccontextmanager

@@ -107,8 +107,8 @@ class MigrationStore:
                 return
             except Unimplemented:  # before etcd 3.7
                 break
-            except ClientError as problem:
-                if not may_pass(problem) or failed_at == request.key:
+            except ClientError as error:
+                if not may_pass(error) or failed_at == request.key:
                     raise
                 failed_at = request.key
         request.limit = FIRST_PAGE_KEYS
@@ -176,16 +176,16 @@ class MigrationStore:
         """Sends a transaction with these changes. Raises TooLarge."""
         try:
             return await self.client.caller.read(TXN, request)
-        except RequestTooLarge as problem:
+        except RequestTooLarge as error:
             largest = max(changes, key=lambda change: change.size)
             what = f"the key {repr(largest.key)[1:]} with a value of {len(largest.value or b''):,} bytes"
             if len(changes) > 1:
                 what = f"a transaction of {len(changes)} keys, the largest of which is {what}"
             limit = request.ByteSize() + REQUEST_OVERHEAD_BYTES
             way_out = f"Start the target with --max-request-bytes={limit} or more"
-            if problem.message.startswith("CLIENT:"):
+            if error.message.startswith("CLIENT:"):
                 way_out = f"Run kvctl with --max-request-bytes={limit} or more"
-            raise TooLarge(f"cannot write {what}: {problem.message}. {way_out}") from None
+            raise TooLarge(f"cannot write {what}: {error.message}. {way_out}") from None
 
     async def lease_ids(self) -> set[int]:
         return set(await self.client.leases())

@@ -98,8 +98,8 @@ def create_log(
         wal = Wal.create(os.path.join(folder, "member", "wal"), metadata, conf, RealDisk())
         wal.append(batch)
         wal.close()
-    except WalFailed as problem:
-        raise problem.error from None
+    except WalFailed as error:
+        raise error.error from None
     os.mkdir(os.path.join(folder, "member", "snap"), mode=0o700)
     sync_directory(os.path.join(folder, "member"))
     sync_directory(folder)

@@ -61,16 +61,16 @@ def save(
             os.replace(written, path)
         sync_directory(folder)
         return warning
-    except EtcdIsRunning as problem:
+    except EtcdIsRunning as error:
         raise SaveFailed(
-            f"{problem}; save a snapshot of the running etcd with --endpoints instead of --data-dir"
+            f"{error}; save a snapshot of the running etcd with --endpoints instead of --data-dir"
         ) from None
-    except DataDirError as problem:
-        raise SaveFailed(str(problem)) from None
-    except (BadDatabase, BadLog) as problem:
-        raise SaveFailed(f"{data_dir}: {problem}") from None
-    except OSError as problem:
-        raise SaveFailed(f"{problem.filename or path}: {problem.strerror or problem}") from None
+    except DataDirError as error:
+        raise SaveFailed(str(error)) from None
+    except (BadDatabase, BadLog) as error:
+        raise SaveFailed(f"{data_dir}: {error}") from None
+    except OSError as error:
+        raise SaveFailed(f"{error.filename or path}: {error.strerror or error}") from None
     finally:
         if lock >= 0:
             os.close(lock)

@@ -36,8 +36,8 @@ class Rehearsal:
                     f"the copy differs from etcd's data at revision {revision}. If etcd is older than 3.5.3, save the "
                     f"snapshot while nobody writes: remove {self.folder}, and begin anew"
                 )
-        except ClientError as problem:
-            compared = f"not compared with etcd's ({problem.message})"
+        except ClientError as error:
+            compared = f"not compared with etcd's ({error.message})"
         return Rehearsed(
             f"""\
 {machine.keyspace.key_count} keys and {len(machine.lessor.leases())} leases at revision {revision}: {compared}.

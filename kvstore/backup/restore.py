@@ -111,15 +111,15 @@ def restore(
                 _record_parent(made_dir, reached.position.history)
             restored = _create_files(path, made_dir, wal_dir, settings, choices, digest, progress)
         return replace(restored, warning=warning, reached=reached)
-    except (BadDatabase, BadLog) as problem:
-        named = str(problem).startswith(path)
-        raise RestoreFailed(str(problem) if named else f"{path}: {problem}") from None
-    except member_dir.EtcdIsRunning as problem:
-        raise RestoreFailed(f"{problem}: stop it first") from None
-    except (DataDirError, offline.SaveFailed, NotArchived) as problem:
-        raise RestoreFailed(str(problem)) from None
-    except OSError as problem:
-        raise RestoreFailed(f"{problem.filename or path}: {problem.strerror or problem}") from None
+    except (BadDatabase, BadLog) as error:
+        named = str(error).startswith(path)
+        raise RestoreFailed(str(error) if named else f"{path}: {error}") from None
+    except member_dir.EtcdIsRunning as error:
+        raise RestoreFailed(f"{error}: stop it first") from None
+    except (DataDirError, offline.SaveFailed, NotArchived) as error:
+        raise RestoreFailed(str(error)) from None
+    except OSError as error:
+        raise RestoreFailed(f"{error.filename or path}: {error.strerror or error}") from None
 
 
 def _record_parent(folder: str, history: str) -> None:
@@ -219,8 +219,8 @@ def configuration(
         settings = config.load(words, {})
         settings.check_initial_cluster()
         return settings
-    except (config.FlagError, config.ConfigError) as problem:
-        raise RestoreFailed(str(problem)) from None
+    except (config.FlagError, config.ConfigError) as error:
+        raise RestoreFailed(str(error)) from None
 
 
 def _check(path: str, choices: Choices, progress: Progress) -> bytes:

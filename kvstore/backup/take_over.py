@@ -38,7 +38,8 @@ Progress = Callable[[str, int, int], object]
 
 
 class Phase(enum.Enum):
-    """The states of a takeover. docs/decisions/0008-taking-etcds-place.md describes them and their transitions."""
+    """The states of a takeover. docs/explanation/decisions/0008-taking-etcds-place.md describes them and their
+    transitions."""
 
     ABSENT = enum.auto()  # there is no data of kvstore
     FOLLOWING = enum.auto()  # kvstore's data is a disposable copy of etcd's

@@ -194,12 +194,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return failures.BAD_ARGUMENTS
     except (click.Abort, KeyboardInterrupt):
         return 130
-    except RuntimeError as problem:
-        if isinstance(problem.__cause__, KeyboardInterrupt):  # in a class statement, before Python 3.12
+    except RuntimeError as error:
+        if isinstance(error.__cause__, KeyboardInterrupt):  # in a class statement, before Python 3.12
             return 130
         raise
-    except OSError as problem:
-        return cannot_write(problem)
+    except OSError as error:
+        return cannot_write(error)
     return status if isinstance(status, int) else 0
 
 

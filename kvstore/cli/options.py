@@ -45,8 +45,8 @@ class Parsed(click.ParamType):  # type: ignore[type-arg]  # generic only in newe
             return value
         try:
             return self._parse(value)
-        except ValueError as problem:
-            self.fail(str(problem), param, ctx)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
 def _int64(text: str) -> int:
@@ -326,8 +326,8 @@ class _CommonFlags:
             elif option.is_flag:
                 try:
                     values[name] = parse_bool(value)
-                except ValueError as problem:
-                    raise click.BadParameter(f'"{value}" for "{spelling}": {problem}') from None
+                except ValueError as error:
+                    raise click.BadParameter(f'"{value}" for "{spelling}": {error}') from None
             else:
                 kept += [argument] if spelling.startswith("--") else [spelling, value]
         return kept, values
@@ -482,6 +482,6 @@ def from_environment(environment: Mapping[str, str]) -> Settings:
         if variable := next(filter(environment.get, variables), None):
             try:
                 changes[name + "_s" * (name in DURATIONS)] = parsers.get(name, str)(environment[variable])
-            except ValueError as problem:
-                raise CommandFailed(f"{variable}: {problem}") from None
+            except ValueError as error:
+                raise CommandFailed(f"{variable}: {error}") from None
     return Settings(**changes)

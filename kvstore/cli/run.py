@@ -55,8 +55,8 @@ def with_client(
                 return await action(client)
         except UnicodeEncodeError:
             raise
-        except ValueError as problem:  # an endpoint that cannot be parsed
-            raise CommandFailed(str(problem)) from None
+        except ValueError as error:  # an endpoint that cannot be parsed
+            raise CommandFailed(str(error)) from None
 
     with _explained(settings, failing, status):
         return asyncio.run(run())
@@ -163,9 +163,9 @@ def _one_call(
         return None
     except Failed as failed:
         raise failed.error from None
-    except DecodeError as problem:
+    except DecodeError as error:
         raise (aio.OutcomeUnknown if write else aio.ClientError)(
-            f"the answer cannot be read: {problem}"
+            f"the answer cannot be read: {error}"
         ) from None
 
 

@@ -39,9 +39,9 @@ class Tls:
             cert_file, key_file = _readable(self.cert_file), _readable(self.key_file)
             try:
                 context.load_cert_chain(cert_file, key_file, password=self._no_password)
-            except ssl.SSLError as problem:
+            except ssl.SSLError as error:
                 text = (
-                    (problem.reason or "they have to be a certificate and its key, in PEM")
+                    (error.reason or "they have to be a certificate and its key, in PEM")
                     .replace("_", " ")
                     .lower()
                 )
@@ -103,8 +103,8 @@ def _readable(path: str) -> str:
             return _copy(path)
         with open(path, "rb") as file:
             file.read()
-    except OSError as problem:
-        raise ValueError(f"open {path}: {(problem.strerror or str(problem)).lower()}") from None
+    except OSError as error:
+        raise ValueError(f"open {path}: {(error.strerror or str(error)).lower()}") from None
     return path
 
 

@@ -78,9 +78,9 @@ class EtcdFiles:
             # etcd may have started, or replaced the file, since the first check.
             if self._log_is_locked() or not os.path.samestat(os.fstat(handle), os.stat(self.database)):
                 raise running
-        except BaseException as problem:
+        except BaseException as error:
             os.close(handle)
-            if isinstance(problem, BlockingIOError):
+            if isinstance(error, BlockingIOError):
                 raise running from None
             raise
         return handle

@@ -36,8 +36,8 @@ class Membership:
         node = change.node_id
         try:
             context = json.loads(change.context) if change.context else {}
-        except ValueError as problem:
-            raise wal.BadLog(f"cannot parse the change of member {node:x}: {problem}") from None
+        except ValueError as error:
+            raise wal.BadLog(f"cannot parse the change of member {node:x}: {error}") from None
         urls = context.get("peerURLs") or []
         others = {each: member for each, member in self.members.items() if each != node}
         url_is_taken = any(url in member.peerURLs for member in others.values() for url in urls)
@@ -91,6 +91,6 @@ def published_by(entry: Entry) -> Member | None:
             case [b"", b"0", b"members", member_id, b"attributes"]:
                 told = json.loads(v2.val)
                 return Member(ID=int(member_id, 16), name=told.get("name"), clientURLs=told.get("clientURLs"))
-    except (DecodeError, ValueError) as problem:
-        raise wal.BadLog(f"entry {entry.index} cannot be read: {problem}") from None
+    except (DecodeError, ValueError) as error:
+        raise wal.BadLog(f"entry {entry.index} cannot be read: {error}") from None
     return None

@@ -84,8 +84,8 @@ def decode_member(value: bytes) -> Member:
             clientURLs=found.get("clientURLs") or (),
             isLearner=found.get("isLearner", False),
         )
-    except (ValueError, TypeError, KeyError, AttributeError) as problem:
-        raise BadDatabase(f"{value[:64]!r} is not a member: {problem}") from None
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        raise BadDatabase(f"{value[:64]!r} is not a member: {error}") from None
 
 
 def encode_conf_state(

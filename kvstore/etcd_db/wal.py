@@ -74,8 +74,8 @@ def read(directory: str, after: int, wanted: Callable[[Entry], object] = lambda 
                     log.entries.clear()  # a snapshot from the leader has replaced an uncommitted tail
             elif record.type == METADATA:
                 log.metadata = Metadata.FromString(record.data)
-    except DecodeError as problem:
-        raise BadLog(f"{directory}: cannot parse a record: {problem}") from None
+    except DecodeError as error:
+        raise BadLog(f"{directory}: cannot parse a record: {error}") from None
     if log.entries and log.entries[0].index != after + 1:
         raise MissingEntries(f"{directory}: entries {after + 1} to {log.entries[0].index - 1} are missing")
     return log

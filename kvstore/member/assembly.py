@@ -32,7 +32,7 @@ from kvstore.member.api.services.snapshot import SnapshotService
 from kvstore.member.api.services.watch import WatchService
 from kvstore.member.api.stream_wrapper import RequireLeaderInterceptor
 from kvstore.member.api.tokens import Tokens
-from kvstore.member.commands import NEEDS_LEVEL, Kind
+from kvstore.member.commands import REQUIRED_VERSIONS, Kind
 from kvstore.member.peers.messages import NoticeHandler, PeerMessage, RequestHandler
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver, DriverOptions
@@ -138,7 +138,7 @@ class Member:
         """Whether all members know Kind.AUTHORS. Founders that have not started yet may not."""
         machine, node, own = self.context.machine, self.driver.node, {self.driver.member_id}
         started = {member_id for member_id, record in machine.cluster.members.items() if record.data_id}
-        older = set(machine.cluster.below_level(NEEDS_LEVEL[Kind.AUTHORS]))
+        older = set(machine.cluster.members_older_than(REQUIRED_VERSIONS[Kind.AUTHORS]))
         return started | own >= set(node.conf.voters) and older <= own
 
     def notified(self, from_id: int, kind: int, payload: bytes) -> None:

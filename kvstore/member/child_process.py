@@ -1,4 +1,5 @@
-"""Starts the helper processes of a member, and classifies their failures. docs/architecture.md lists them."""
+"""Starts the helper processes of a member, and classifies their failures. docs/explanation/architecture.md lists
+them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """The replicated commands, and their encoding as log entries. Pure.
 
 A log entry holds a batch: all writes that a member received in one iteration of its event loop. That member encodes
-the batch once, and the same bytes go to the leader, the write-ahead log and every follower (docs/decisions/0002).
+the batch once, and the same bytes go to the leader, the write-ahead log and every follower
+(docs/explanation/decisions/0002).
 
     batch   := origin u64 | incarnation u64 | sequence u64 | count u32 | command * count        (big-endian)
     command := kind u8 | length u32 | payload
@@ -40,7 +41,7 @@ class Kind(IntEnum):
     """What a command does; the comments name the payload's type. Numbers are in logs: never reuse one.
 
     A member stops at a kind that it does not know (UnknownCommand), but ignores fields that it does not know. So a
-    change of what a command does needs a new kind, or a level (see LEVEL)."""
+    change of what a command does needs a new kind, or a level (see FEATURE_VERSION)."""
 
     PUT = 1  # etcdserverpb.PutRequest
     DELETE_RANGE = 2  # etcdserverpb.DeleteRangeRequest
@@ -76,24 +77,24 @@ class Kind(IntEnum):
 
 
 AUTHORS: Final = int(Kind.AUTHORS)
-LEVEL: Final = 6
+FEATURE_VERSION: Final = 6
 """Version number of the set of commands. It grows by one with each release that adds a kind, or a field that changes
 what a command does.
 
 Members publish their levels. A command above the lowest of them is not proposed, because it would stop the members
 that do not know it. State stores the highest level of all commands that changed it, and a member with a lower level
-refuses to open it (Applier._recording_level)."""
-NEEDS_LEVEL: Final = {
+refuses to open it (Applier._recording_version)."""
+REQUIRED_VERSIONS: Final = {
     Kind.LEASE_CHECKPOINT: 1,
     Kind.QUOTA_SET: 1,
     Kind.QUOTA_REMOVE: 1,
     Kind.LOGGED_BY_ETCD: 4,
     Kind.AUTHORS: 5,
 }
-TAKE_OVER_LEVEL: Final = 1  # Announce.take_over
-EXPIRED_GRANTS_LEVEL: Final = 2  # LeaseExpire.grant_indexes
-READ_ONLY_LEVEL: Final = 3  # MemberRecord.read_only: an older leader would promote such a member
-ALARM_LEVELS: Final = {100: 5, 101: 6}  # AlarmType.READONLY and CUTOVER
+TAKE_OVER_VERSION: Final = 1  # Announce.take_over
+EXPIRED_GRANTS_VERSION: Final = 2  # LeaseExpire.grant_indexes
+READ_ONLY_VERSION: Final = 3  # MemberRecord.read_only: an older leader would promote such a member
+ALARM_VERSIONS: Final = {100: 5, 101: 6}  # AlarmType.READONLY and CUTOVER
 
 MEMBERS_OWN: Final = frozenset(
     (
@@ -167,7 +168,7 @@ class UnknownCommand(FromNewerMember):
 
 
 class UnknownState(FromNewerMember):
-    """A stored or received state was changed by commands above LEVEL."""
+    """A stored or received state was changed by commands above FEATURE_VERSION."""
 
     def __init__(self, where: str, level: int) -> None:
         super().__init__(f"{where} holds data of command level {level}")

@@ -106,8 +106,8 @@ def start(**options: Any) -> None:
     log.configure("debug" if options["debug"] else "info")
     try:
         _serve(options, endpoints)
-    except (OSError, ValueError, TlsError) as problem:
-        log.fatal("failed to start", error=str(problem))
+    except (OSError, ValueError, TlsError) as error:
+        log.fatal("failed to start", error=str(error))
         raise SystemExit(1) from None
     finally:
         log.close()

@@ -85,8 +85,8 @@ class Forwarder:
         def handler(call: UnaryCall, request: bytes) -> None:
             try:
                 request = self._namespace.request(path, request)
-            except DecodeError as problem:
-                call.fail(Status.INTERNAL, f"grpc: error unmarshalling request: {problem}")
+            except DecodeError as error:
+                call.fail(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
                 return
             task = asyncio.get_running_loop().create_task(self._forward(call, method, request, is_read))
             self._tasks.add(task)
@@ -166,9 +166,9 @@ class ForwardedStream:
     def message(self, data: bytes) -> None:
         try:
             data = self._namespace.request(self._path, data)
-        except DecodeError as problem:
+        except DecodeError as error:
             self.cancelled()
-            self._call.finish(Status.INTERNAL, f"grpc: error unmarshalling request: {problem}")
+            self._call.finish(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
             return
         if self._stream is None:
             self._unsent.append(data)

@@ -33,8 +33,8 @@ def _address(text: str) -> tuple[str, int]:
 def _retry_delay(context: click.Context, option: click.Parameter, text: str) -> float:
     try:
         return parse_duration(text)
-    except ValueError as problem:
-        raise click.BadParameter(str(problem)) from None
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 @click.group()
@@ -86,8 +86,8 @@ def start(
     log.configure("info")
     try:
         asyncio.run(_run(members, _address(listen_addr), retry_delay, waits=wait))
-    except OSError as problem:
-        why = os.strerror(problem.errno or 0).lower()
+    except OSError as error:
+        why = os.strerror(error.errno or 0).lower()
         log.fatal("failed to start", error=f"cannot listen on {listen_addr}: {why}; see --listen-addr")
         raise SystemExit(1) from None
     finally:
@@ -116,8 +116,8 @@ async def _run(
     while server is None and not ended.is_set():
         try:
             server = await asyncio.start_server(Gateway(members, retry_delay_s).serve, *listen)
-        except OSError as problem:
-            if not waits or problem.errno != errno.EADDRINUSE:
+        except OSError as error:
+            if not waits or error.errno != errno.EADDRINUSE:
                 raise
             if not has_told:
                 log.info("waiting until no other program listens", address=address_text(listen))

@@ -117,8 +117,8 @@ class HintListener:
             return
         try:
             request = self._relay.namespace.request(HINTS.path, data)
-        except DecodeError as problem:
-            self._call.finish(Status.INTERNAL, f"grpc: error unmarshalling request: {problem}")
+        except DecodeError as error:
+            self._call.finish(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
         else:
             self._shared = self._relay.join(self, token_of(self._call.metadata), request)
 

@@ -47,10 +47,10 @@ class RelayHttp(LazyHttp):
             await self._relay.upstream.default.get(b"health")
         except (NoUserName, PermissionDenied):
             pass  # the cluster has answered: it only wants a user
-        except ClientError as problem:
+        except ClientError as error:
             disconnected_s = self._relay.watches.disconnected_s
             old = f"; watches and serializable reads are {disconnected_s:.0f} s old" if disconnected_s else ""
-            return json_page({"health": "false", "reason": f"{problem.message}{old}"}, 503)
+            return json_page({"health": "false", "reason": f"{error.message}{old}"}, 503)
         return json_page({"health": "true", "reason": ""})
 
     async def _version(self, query: Query) -> Page:

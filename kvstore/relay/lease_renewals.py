@@ -127,8 +127,8 @@ class RenewalStream:
     def message(self, data: bytes) -> None:
         try:
             request = LeaseKeepAliveRequest.FromString(data)
-        except DecodeError as problem:
-            self._finish(Status.INTERNAL, f"grpc: error unmarshalling request: {problem}")
+        except DecodeError as error:
+            self._finish(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
             return
         self._unanswered_count += 1
         self._shared.renew(request.ID, self)

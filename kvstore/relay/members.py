@@ -53,8 +53,8 @@ class RelayList:
                 async with self._client.lease(self._ttl_s) as session:
                     await self._client.put(key, value, lease=session.id)
                     await session.lost.wait()
-            except Exception as problem:
-                log.warn("cannot register this relay", key=key, error=as_client_error(problem).message)
+            except Exception as error:
+                log.warn("cannot register this relay", key=key, error=as_client_error(error).message)
             await asyncio.sleep(RETRY_S)
 
     async def _follow(self) -> None:

@@ -146,8 +146,8 @@ class RangeReads:
     def range(self, call: UnaryCall, data: bytes) -> None:
         try:
             request = RangeRequest.FromString(data)
-        except DecodeError as problem:
-            call.fail(Status.INTERNAL, f"grpc: error unmarshalling request: {problem}")
+        except DecodeError as error:
+            call.fail(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
             return
         if can_answer(request):
             token = token_of(call.metadata)
@@ -208,8 +208,8 @@ class RangeReads:
             self._retry_at[source.token, source.key, source.range_end] = retry_at
         except (ClientError, TimeoutError):
             pass  # as below
-        except Exception as problem:
-            as_client_error(problem)
+        except Exception as error:
+            as_client_error(error)
         finally:
             source.users -= 1
             if not cache.is_complete:

@@ -62,8 +62,8 @@ async def open_stream(
         try:
             await caller.connect(endpoint, caller.settings.dial_timeout_s)
             return caller.open_stream(endpoint, method, metadata, require_leader=require_leader)
-        except ClientError as problem:
-            caller.note(endpoint, problem)
+        except ClientError as error:
+            caller.note(endpoint, error)
             if not waiting:
                 raise
 
@@ -75,8 +75,8 @@ async def repeat(interval_s: float, work: Callable[[float], Awaitable[None]]) ->
         await asyncio.sleep(interval_s)
         try:
             await work(clock())
-        except Exception as problem:
-            as_client_error(problem)
+        except Exception as error:
+            as_client_error(error)
 
 
 class Upstream:

@@ -224,8 +224,8 @@ class RelayedStream:
     def message(self, data: bytes) -> None:
         try:
             self._requests.put_nowait(WatchRequest.FromString(data))
-        except DecodeError as problem:
-            self.end(Status.INTERNAL, f"grpc: error unmarshalling request: {problem}")
+        except DecodeError as error:
+            self.end(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
 
     def half_closed(self) -> None:
         """The client sends no more requests but still receives events."""
@@ -266,16 +266,16 @@ class RelayedStream:
         try:
             await source.ready()
             revision = await source.current_revision() if not start else source.revision
-        except WatchCanceled as problem:
-            self._refuse(problem.reason)
+        except WatchCanceled as error:
+            self._refuse(error.reason)
             return
-        except Compacted as problem:
+        except Compacted as error:
             watch = self._add(request)
             self._send(watch_id=watch.id, created=True)
-            self._end_watch(watch, compact_revision=problem.compact_revision)
+            self._end_watch(watch, compact_revision=error.compact_revision)
             return
-        except ClientError as problem:
-            self._refuse(problem.message)
+        except ClientError as error:
+            self._refuse(error.message)
             return
         finally:
             source.users -= 1

@@ -51,8 +51,8 @@ class InstanceTable:
                     self.shares[service] = decode_share(item.value)
                 else:
                     self._instances[item.key] = decode(item.key, item.value)
-            except ValueError as problem:
-                self.invalid[item.key] = str(problem)
+            except ValueError as error:
+                self.invalid[item.key] = str(error)
 
     def replace(self, items: Iterable[Item]) -> None:
         """Replaces the content by a complete list."""

@@ -24,8 +24,8 @@ class Rotation:
         """Parses etcd's JSON. Raises ValueError."""
         try:
             given = json.loads(text)
-        except ValueError as problem:
-            raise ValueError(f"{text} is not JSON: {problem}") from None
+        except ValueError as error:
+            raise ValueError(f"{text} is not JSON: {error}") from None
         defaults = asdict(cls())
         if not isinstance(given, dict) or not given.keys() <= defaults.keys():
             raise ValueError(f"{text} may hold {', '.join(defaults)}")

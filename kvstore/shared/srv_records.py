@@ -37,8 +37,8 @@ def lookup(
         record = f"_{service}{suffix}._tcp.{domain}"
         try:
             answers = resolver.resolve(record, "SRV")
-        except exception.DNSException as problem:
-            problems.append(f"{record}: {problem}")
+        except exception.DNSException as error:
+            problems.append(f"{record}: {error}")
             continue
         for each in sorted(answers, key=lambda answer: (answer.priority, -answer.weight, str(answer.target))):
             found.append(f"{scheme}://{str(each.target).removesuffix('.')}:{each.port}")

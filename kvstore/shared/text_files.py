@@ -26,8 +26,8 @@ def decode_text(content: bytes) -> str:
     encoding = next((name for marks, name in _ENCODINGS if content.startswith(marks)), "UTF-8")
     try:
         text = content.decode(encoding)
-    except UnicodeDecodeError as problem:
-        line = content[: problem.start].decode(encoding, "replace").count("\n") + 1
+    except UnicodeDecodeError as error:
+        line = content[: error.start].decode(encoding, "replace").count("\n") + 1
         raise InvalidText(line, f"this is not {encoding}; save the file as UTF-8") from None
     text = text.lstrip("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
     if "\0" in text:  # typically UTF-16 without a byte order mark

@@ -26,6 +26,7 @@ from pathlib import Path
 from tests.support.programs import free_ports
 
 ROOT = Path(__file__).parents[2]
+MANUAL_PAGES = sorted(page for page in ROOT.glob("docs/*/*.md") if page.parent.name != "measurements")
 NOT_RUN = {
     "docker": "needs a Docker engine; tests/system/containers runs it",
     "machines": "needs machines of those addresses",
@@ -61,6 +62,12 @@ class Block:
     @property
     def is_run(self):
         return self.language in ("sh", "python") and not self.label
+
+
+def path_of(name):
+    """Returns the path in the repository of the page with this file name, without its suffix."""
+    (page,) = [page for page in MANUAL_PAGES if page.stem == name]
+    return str(page.relative_to(ROOT))
 
 
 def blocks(text):

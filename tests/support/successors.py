@@ -1,4 +1,4 @@
-"""Members of kvstore that take the place of etcd's while these serve, as docs/from-etcd.md says."""
+"""Members of kvstore that take the place of etcd's while these serve, as docs/how-to/from-etcd.md says."""
 
 import contextlib
 import subprocess
@@ -8,7 +8,7 @@ from tests.support.members import Cluster
 from tests.support.programs import program_path
 from tests.support.waiting import wait_for
 
-LEVEL = "level with etcd, which still runs: stop it, and this member takes its place"
+FEATURE_VERSION = "level with etcd, which still runs: stop it, and this member takes its place"
 LEVEL_LIMIT_S = 600.0  # with a gigabyte on few cores
 
 
@@ -29,7 +29,9 @@ def following(cluster):
             successor.start()
         for successor in successors.members:
             wait_for(
-                lambda one=successor: one.has_logged(LEVEL), "a member that is level with etcd", LEVEL_LIMIT_S
+                lambda one=successor: one.has_logged(FEATURE_VERSION),
+                "a member that is level with etcd",
+                LEVEL_LIMIT_S,
             )
         yield successors
     finally:

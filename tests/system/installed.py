@@ -1,7 +1,7 @@
 """python -m tests.system.installed: installed as users do it, it works outside of this tree.
 
 A wheel is built from a copy of the files that git knows and installed into a new environment, which then runs the
-examples of README.md and docs/python.md. It is compiled if there is a C compiler. Then the latter with what
+examples of README.md and docs/tutorials/python.md. It is compiled if there is a C compiler. Then the latter with what
 `pip install git+file://…` installs where there is none.
 
 python -m tests.system.installed FILE [PYTHON]: the same for a wheel, a source archive or, as root, a Debian package.
@@ -65,7 +65,7 @@ def main(given="", python=sys.executable):
         pip("install", "--force-reinstall", "--no-deps", url, PATH=str(home / "no-compiler"))
         show_version(environment, is_compiled=False)
         run_python_examples(home, environment)
-        print("git+file://: the examples of docs/python.md run")
+        print("git+file://: the examples of docs/tutorials/python.md run")
 
 
 def run_debian_package(package):
@@ -91,11 +91,11 @@ def run_examples(home, environment, *, is_compiled):
     show_version(environment, is_compiled=is_compiled)
     run_readme(home, environment)
     run_python_examples(home, environment)
-    print("the examples of README.md and docs/python.md run")
+    print("the examples of README.md and docs/tutorials/python.md run")
 
 
 def run_python_examples(home, environment):
-    command = ["python", ROOT / "tests" / "support" / "python_examples.py", ROOT / "docs" / "python.md"]
+    command = ["python", ROOT / "tests" / "support" / "python_examples.py", ROOT / "docs/tutorials/python.md"]
     subprocess.run(command, cwd=home, env=environment, check=True, stdout=subprocess.DEVNULL)
 
 

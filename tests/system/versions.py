@@ -1,7 +1,7 @@
 """python -m tests.system.versions CPYTHON…: the lowest and the newest release of each dependency that pyproject.toml
-allows, with each CPython, such as 3.12. Writes docs/versions.md.
+allows, with each CPython, such as 3.12. Writes docs/generated/versions.md.
 
-Each environment has the product alone. It runs the examples of README.md and docs/python.md, and `kvctl check
+Each environment has the product alone. It runs the examples of README.md and docs/tutorials/python.md, and `kvctl check
 guarantees` on a member of its own. With the newest releases, the unit tests follow. The first failure ends the program.
 `uv` has to be on PATH: pip cannot choose the lowest releases. It also brings the CPythons that are not here.
 """
@@ -18,7 +18,7 @@ from pathlib import Path
 from tests.system.installed import copy_tracked, run_examples
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs/versions.md"
+PAGE = ROOT / "docs/generated/versions.md"
 RESOLUTIONS = {"lowest": "lowest-direct", "newest": "highest"}
 UNIT_TESTS = (
     "-q -n auto --dist worksteal tests/unit tests/compat/released --ignore tests/unit/benchmarks".split()
@@ -77,7 +77,7 @@ def page(chosen):
         "# Versions that are tested\n\n"
         "`make versions` writes this page. It installs kvstore twice with each of these releases of CPython: with the "
         "lowest allowed releases of its dependencies that have a wheel for it, and with the newest. Then it runs the "
-        "examples of the README and of the [Python client](python.md), and `kvctl check guarantees`; with the newest "
+        "examples of the README and of the [Python client](../tutorials/python.md), and `kvctl check guarantees`; with the newest "
         "releases the unit tests, too.\n\n"
         f"Last run: {datetime.date.today()}.\n\n{table}"
     )

@@ -6,11 +6,11 @@ from hypothesis import strategies as st
 
 from kvstore.member.commands import (
     BATCH,
-    EXPIRED_GRANTS_LEVEL,
-    LEVEL,
-    NEEDS_LEVEL,
-    READ_ONLY_LEVEL,
-    TAKE_OVER_LEVEL,
+    EXPIRED_GRANTS_VERSION,
+    FEATURE_VERSION,
+    READ_ONLY_VERSION,
+    REQUIRED_VERSIONS,
+    TAKE_OVER_VERSION,
     BatchHeader,
     Kind,
     MalformedBatch,
@@ -91,15 +91,15 @@ ALARMS = {0: "NONE NOSPACE CORRUPT", 5: "READONLY", 6: "CUTOVER"}
 
 def test_new_commands_need_a_new_level():
     """A kind that is new here needs a level above those before, and so does a field that changes an effect: a member
-    without it would apply the entry otherwise than the rest. Raise LEVEL, ask for it where it is proposed, and only
-    then write it down here."""
+    without it would apply the entry otherwise than the rest. Raise FEATURE_VERSION, ask for it where it is proposed,
+    and only then write it down here."""
     levels = {Kind[name]: level for level, names in KINDS.items() for name in names.split()}
-    assert levels == {kind: NEEDS_LEVEL.get(kind, 0) for kind in Kind}
-    assert max(*KINDS, *FIELDS, *ALARMS) == LEVEL
+    assert levels == {kind: REQUIRED_VERSIONS.get(kind, 0) for kind in Kind}
+    assert max(*KINDS, *FIELDS, *ALARMS) == FEATURE_VERSION
     assert AlarmType.keys() == " ".join(ALARMS.values()).split()
-    assert "take_over" in FIELDS[TAKE_OVER_LEVEL][internal.Announce]
-    assert "grant_indexes" in FIELDS[EXPIRED_GRANTS_LEVEL][internal.LeaseExpire]
-    assert "read_only" in FIELDS[READ_ONLY_LEVEL][internal.MemberRecord]
+    assert "take_over" in FIELDS[TAKE_OVER_VERSION][internal.Announce]
+    assert "grant_indexes" in FIELDS[EXPIRED_GRANTS_VERSION][internal.LeaseExpire]
+    assert "read_only" in FIELDS[READ_ONLY_VERSION][internal.MemberRecord]
     known = {}
     for messages in FIELDS.values():
         for message, names in messages.items():

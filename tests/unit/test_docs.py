@@ -10,6 +10,7 @@ import pytest
 from kvstore.member.settings.flags import ALIASES
 from kvstore.relay.command import FLAGS
 from tests.support.fixtures.cli_options import parse
+from tests.support.pages import MANUAL_PAGES, path_of
 from tools.site import __main__ as site
 
 ROOT = Path(__file__).parents[2]
@@ -18,7 +19,7 @@ PAGES = sorted(
     for pattern in ("*.md", "docs/**/*.md", "kvstore/**/*.md", "raft/*.md", "tests/**/*.md")
     for path in ROOT.glob(pattern)
 )
-MANUAL = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")]
+MANUAL = [*ROOT.glob("*.md"), *MANUAL_PAGES]
 OF_OTHERS = {
     "--enable-optimizations": "CPython's",
     "--network": "Docker's",
@@ -46,7 +47,7 @@ def anchors(page):
 
 def known_flags():
     """All flags of kvctl and kvstore, from the generated reference pages, and of `kvstore grpc-proxy start`."""
-    rows = "\n".join((ROOT / "docs" / name).read_text() for name in ("kvctl.md", "kvstore.md"))
+    rows = "\n".join((ROOT / "docs/generated" / name).read_text() for name in ("kvctl.md", "kvstore.md"))
     first_cells = re.findall(r"^\| (`-[^|]*)", rows, re.MULTILINE)
     return {
         *re.findall(r"`(--[a-z0-9-]+)", " ".join(first_cells)),
@@ -89,7 +90,7 @@ def test_the_readme_leads_to_every_page():
         found.add(page)
         links = re.findall(r"\]\(([^)\s#]+\.md)", page.read_text())
         new |= {(page.parent / each).resolve() for each in links if "://" not in each} - found
-    assert set(ROOT.glob("docs/*.md")) - found == set()
+    assert set(MANUAL_PAGES) - found == set()
 
 
 def test_every_flag_exists():
@@ -102,7 +103,7 @@ def test_every_flag_exists():
 
 
 def test_kvctl_has_each_counterpart_of_consuls_commands():
-    commands = re.findall(r"`(kvctl [^`]+)`", (ROOT / "docs" / "from-consul.md").read_text())
+    commands = re.findall(r"`(kvctl [^`]+)`", (ROOT / "docs/how-to/from-consul.md").read_text())
     assert len(commands) > 20
     for each in commands:
         if each != "kvctl announce":  # the program, not a command
@@ -113,7 +114,7 @@ def test_kvctl_has_each_counterpart_of_consuls_commands():
 def test_messages_are_quoted_as_the_product_says_them(page):
     """Messages are in the first column of a table. Compared are the parts between "…", numbers and addresses."""
     said = source()
-    cells = re.findall(r"^\| (.*?) \| ", (ROOT / "docs" / f"{page}.md").read_text(), re.MULTILINE)
+    cells = re.findall(r"^\| (.*?) \| ", (ROOT / path_of(page)).read_text(), re.MULTILINE)
     for message in re.findall(r"`([^`]+)`", "\n".join(cells)):
         for piece in re.split(r"…|\b\d\S*", message):
             text = re.sub(r"^(etcdserver|kvstore): ", "", piece.strip(" ():"))
@@ -121,10 +122,10 @@ def test_messages_are_quoted_as_the_product_says_them(page):
 
 
 def test_the_architecture_names_every_folder_and_the_functions_of_its_walks():
-    text = (ROOT / "docs" / "architecture.md").read_text()
+    text = (ROOT / "docs/explanation/architecture.md").read_text()
     packages = {f"`kvstore/{path.parent.name}/`" for path in (ROOT / "kvstore").glob("*/__init__.py")}
     assert {each for each in packages if each not in text} == set()
-    steps = re.findall(r"\[`([\w.]+)`\]\(\.\./([\w/]+\.py)\)", text)
+    steps = re.findall(r"\[`([\w.]+)`\]\(\.\./\.\./([\w/]+\.py)\)", text)
     assert len(steps) > 20
     assert [(name, path) for name, path in steps if name not in defined_in(ROOT / path)] == []
 

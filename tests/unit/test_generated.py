@@ -12,9 +12,9 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize(
     ("file", "tool"),
     [
-        ("docs/kvctl.md", "kvctl_page"),
-        ("docs/kvstore.md", "kvstore_page"),
-        ("docs/python-reference.md", "python_page"),
+        ("docs/generated/kvctl.md", "kvctl_page"),
+        ("docs/generated/kvstore.md", "kvstore_page"),
+        ("docs/generated/python-reference.md", "python_page"),
     ],
 )
 def test_generated_file_is_up_to_date(file, tool):

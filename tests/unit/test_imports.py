@@ -21,7 +21,7 @@ IDLE = set(
     "functools io itertools keyword operator reprlib".split()
 )
 """What members with nothing to do have imported. Each module takes memory on every host: import another one where it is
-used, if it stands alone (docs/architecture.md)."""
+used, if it stands alone (docs/explanation/architecture.md)."""
 if sys.version_info >= (3, 13):
     IDLE |= {"annotationlib", "ast", "codeop", "glob", "grp"}  # by the standard library itself
 MEMBER = """#!{python}

@@ -1,1 +1,1 @@
-"""Runs all deep checks, and records their counts for docs/verification.md."""
+"""Runs all deep checks, and records their counts for docs/explanation/verification.md."""

@@ -4,7 +4,7 @@
   python -m tests.verification whole_member --first-seed 42 --trace   one schedule, one event a line
   python -m tests.verification simulation --seeds 3 --hash            same code, same hashes, whatever PYTHONHASHSEED is
   python -m tests.verification crash --scale 0.1 --record             a tenth of what is published, added to
-                                                                      docs/verification.json and .md
+                                                                      docs/measurements/verification.json and .md
 
 The last line of each has the counts. Exit status 1 at any violation.
 """
@@ -118,7 +118,7 @@ def main():
     add("--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: one a core)")
     add("--trace", action="store_true", help="print the trace of the first seed only")
     add("--hash", action="store_true", help="print the SHA-256 of each trace")
-    add("--record", action="store_true", help="add the counts to docs/verification.json and .md")
+    add("--record", action="store_true", help="add the counts to docs/measurements/verification.json and .md")
     add("--outdated", action="store_true", help="list the counts that are older than the code they are about")
     options = parser.parse_args()
     if options.outdated:

@@ -1,5 +1,5 @@
-"""docs/verification.json has the counts of all recorded runs. docs/verification.md shows their sums, and
-tests/simulation/mutants/FOUND.md those of each seeded bug."""
+"""docs/measurements/verification.json has the counts of all recorded runs. docs/explanation/verification.md shows their
+sums, and tests/simulation/mutants/FOUND.md those of each seeded bug."""
 
 import datetime
 import json
@@ -9,8 +9,8 @@ from collections import Counter
 from pathlib import Path
 
 DOCS = Path(__file__).parent.parent.parent / "docs"
-RECORD = DOCS / "verification.json"
-PAGE = DOCS / "verification.md"
+RECORD = DOCS / "measurements/verification.json"
+PAGE = DOCS / "explanation/verification.md"
 SEEDED = DOCS.parent / "tests" / "simulation" / "mutants" / "FOUND.md"
 BEGIN, END = "<!-- figures: written by python -m tests.verification --record -->", "<!-- end of figures -->"
 YEAR_S = 365.25 * 86_400

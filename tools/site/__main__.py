@@ -43,8 +43,9 @@ def main(folder: Path) -> None:
         shutil.copy(file, pages)
     shutil.copy(HERE / "zensical.toml", folder)
     named = set(re.findall(r'"([\w/-]+\.md)"', (HERE / "zensical.toml").read_text()))
-    ours = {str(place(path)) for path in written if path.suffix == ".md" and len(place(path).parts) == 1}
-    wrong = named ^ (ours | {"decisions/index.md"})
+    ours = {str(page) for page in map(place, written) if page.suffix == ".md" and page.parts[0] != "source"}
+    ours = {page for page in ours if "/decisions/" not in page and not page.endswith("/index.md")}
+    wrong = named ^ (ours | {"explanation/decisions/index.md"})
     if wrong:
         sys.exit(
             f"tools/site/zensical.toml: the navigation lacks a page, or has one too many: {', '.join(wrong)}"

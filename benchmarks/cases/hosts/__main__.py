@@ -1,4 +1,4 @@
-"""Prints the figures of docs/scale.md."""
+"""Prints the figures of docs/explanation/scale.md."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tools.programs import ProgramFailed
 
 EXAMPLES = """\
 examples:
-  python -m benchmarks.cases.hosts                               all of it, as in docs/scale.md: five minutes
+  python -m benchmarks.cases.hosts                               all of it, in five minutes
   python -m benchmarks.cases.hosts costs 500 5000
   python -m benchmarks.cases.hosts watchers 2000 20000 --etcd ~/etcd-v3.5.30/etcd
   python -m benchmarks.cases.hosts arrival 1000 --within 5
@@ -55,7 +55,7 @@ PARTS = {"costs": run_costs, "watchers": run_watchers, "arrival": run_arrival}
 def main():
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.cases.hosts",
-        description="Measures what many hosts cost a cluster: the figures of docs/scale.md.",
+        description="Measures what many hosts cost a cluster: the figures of docs/explanation/scale.md.",
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

@@ -1,4 +1,4 @@
-"""What each host costs a cluster: the basis of docs/scale.md.
+"""What each host costs a cluster: the basis of docs/explanation/scale.md.
 
 A host has a connection of its own, announces some instances on it, and watches all services. There is one member, and
 one relay. For each number of hosts it measures

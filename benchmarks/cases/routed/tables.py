@@ -1,5 +1,5 @@
-"""Writes the rows as tables: to the terminal, to docs/performance/ready-to-routed.md, and a summary between the
-markers of docs/ready-to-routed.md."""
+"""Writes the rows as tables: to the terminal, to docs/measurements/ready-to-routed.md, and a summary between the
+markers of docs/explanation/ready-to-routed.md."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from benchmarks.cases.routed.rows import Row
 from benchmarks.reports.figures import ETCD, KVSTORE
 from benchmarks.reports.report import FOLDER, rewrite
 
-PAGE = Path("docs/ready-to-routed.md")
+PAGE = Path("docs/explanation/ready-to-routed.md")
 TABLES = FOLDER / "ready-to-routed.md"
 SHOWN = ("builtin", "haproxy", "envoy")
 MARKS = {True: " ✓", False: " ✗", None: ""}

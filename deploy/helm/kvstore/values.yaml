@@ -1,4 +1,4 @@
-# Members: 1, 3 or 5. To change it later: docs/kubernetes.md.
+# Members: 1, 3 or 5. To change it later: docs/how-to/kubernetes.md.
 replicas: 3
 
 image:
@@ -15,7 +15,7 @@ settings:
   KVSTORE_AUTO_COMPACTION_RETENTION: 1h
 
 # A secret with tls.crt, tls.key and ca.crt, as cert-manager makes them. With it, clients and members need a
-# certificate of that CA. docs/kubernetes.md lists the names that the certificate must have.
+# certificate of that CA. docs/how-to/kubernetes.md lists the names that the certificate must have.
 tls:
   secretName: ""
 

@@ -30,8 +30,8 @@ def find_instance(wanted: str, stored: Mapping[bytes, bytes], *, undo: bool) -> 
     service, _, name = wanted.rpartition("/")
     try:
         check_name("instance", name)
-    except InvalidInstance as problem:
-        raise click.UsageError(str(problem)) from None
+    except InvalidInstance as error:
+        raise click.UsageError(str(error)) from None
     announced: dict[bytes, list[str]] = {}
     drained: dict[bytes, list[str]] = {}
     for key, value in stored.items():

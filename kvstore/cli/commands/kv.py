@@ -116,8 +116,8 @@ def compaction(settings: Settings, text: str, physical: bool) -> None:
     """Delete the history before REVISION."""
     try:
         revision = parse_int(text)
-    except ValueError as problem:
-        raise CommandFailed(str(problem)) from None
+    except ValueError as error:
+        raise CommandFailed(str(error)) from None
     ask(settings, methods.COMPACT, pb.CompactionRequest(revision=revision, physical=physical))
     write(f"compacted revision {revision}\n".encode())
 
@@ -159,8 +159,8 @@ def put_request(
     wrong = bad_arguments("put command needs 1 argument and input from stdin or 2 arguments")
     try:
         lease_id = parse_int(lease, 16)
-    except ValueError as problem:
-        raise bad_arguments(f"bad lease ID ({problem}), expecting ID in Hex") from None
+    except ValueError as error:
+        raise bad_arguments(f"bad lease ID ({error}), expecting ID in Hex") from None
     if not arguments:
         raise wrong
     key, *values = arguments

@@ -25,8 +25,8 @@ def grant(settings: Settings, ttl: str) -> None:
     """Create a lease that expires after TTL seconds."""
     try:
         ttl_s = parse_int(ttl)
-    except ValueError as problem:
-        raise bad_arguments(f"bad TTL ({problem})") from None
+    except ValueError as error:
+        raise bad_arguments(f"bad TTL ({error})") from None
     printer = settings.printer()
     request = pb.LeaseGrantRequest(TTL=ttl_s)
     write(printer.lease_grant(ask(settings, methods.LEASE_GRANT, request, failing="failed to grant lease")))
@@ -93,5 +93,5 @@ def keep_alive(settings: Settings, text: str, once: bool) -> None:
 def _lease_id(text: str) -> int:
     try:
         return parse_int(text, 16)
-    except ValueError as problem:
-        raise bad_arguments(f"bad lease ID arg ({problem}), expecting ID in Hex") from None
+    except ValueError as error:
+        raise bad_arguments(f"bad lease ID arg ({error}), expecting ID in Hex") from None

@@ -123,8 +123,8 @@ async def _run(command: tuple[str, ...], lock: aio.Leased, stop: Stop) -> int:
     variables = {"ETCD_LOCK_KEY": os.fsdecode(lock.key), "ETCD_LOCK_REV": str(lock.token)}
     try:
         process = await asyncio.create_subprocess_exec(*command, env={**os.environ, **variables})
-    except OSError as problem:
-        raise CommandFailed(f"{command[0]}: {problem.strerror}") from None
+    except OSError as error:
+        raise CommandFailed(f"{command[0]}: {error.strerror}") from None
 
     async def forward_sigterm() -> None:
         await stop.wait()

@@ -195,8 +195,8 @@ def move_leader(settings: Settings, text: str) -> None:
             endpoint = await client.caller.take(waiting)  # those that answer first
             try:
                 status = await client.caller.at(endpoint, methods.STATUS, pb.StatusRequest())
-            except aio.ClientError as problem:
-                failed.append(problem)
+            except aio.ClientError as error:
+                failed.append(error)
                 continue
             if status.leader and status.leader == status.header.member_id:
                 request = pb.MoveLeaderRequest(targetID=target)
@@ -231,8 +231,8 @@ def _hexadecimal(text: str, message: str) -> int:
     """message: format of the error message, for which {} is the reason."""
     try:
         return parse_int(text, 16, signed=False)
-    except ValueError as problem:
-        raise bad_arguments(message.format(problem)) from None
+    except ValueError as error:
+        raise bad_arguments(message.format(error)) from None
 
 
 def _urls(text: str) -> list[str]:

@@ -108,8 +108,8 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
 
     try:
         with_client(settings, run)
-    except MigrationFailed as problem:
-        raise CommandFailed(str(problem)) from None
+    except MigrationFailed as error:
+        raise CommandFailed(str(error)) from None
 
 
 async def _run_until_stopped(mirror: Mirror, ttl_s: int) -> None:

@@ -72,8 +72,8 @@ def services(ctx: click.Context) -> None:
 def _root(_: click.Context, __: click.Parameter, value: str | None) -> bytes:
     try:
         return prefix(value) if value is not None else ROOT.encode()
-    except InvalidInstance as problem:
-        raise click.BadParameter(problem.reason) from None
+    except InvalidInstance as error:
+        raise click.BadParameter(error.reason) from None
 
 
 tag_option = flag("--tag", "Only instances that are announced with this tag.")
@@ -131,7 +131,7 @@ def watch(settings: Settings, root: bytes, tag: str) -> None:
     "  kvctl services wait web\n"
     "  kvctl services wait web --ready 3 --tag v2 --timeout 60s\n"
     "  kvctl services wait web --ready 3 --tag v2 --stable 30s --timeout 5m\n\n"
-    "Guide: docs/deploy.md.",
+    "Guide: docs/tutorials/deploy.md.",
 )
 @click.argument("root", metavar="SERVICE", callback=_root)
 @flag("--ready N", "How many must be ready.", type=click.IntRange(1), default=1, show_default=True)
@@ -208,7 +208,7 @@ def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, t
     "  kvctl services shift web --tag v2 --share 10%\n"
     "  kvctl services shift web --tag v2 --share 0%\n"
     "  kvctl services shift web --undo\n\n"
-    "Guide: docs/deploy.md.",
+    "Guide: docs/tutorials/deploy.md.",
 )
 @click.argument("root", metavar="SERVICE", callback=_root)
 @flag("--tag", "Tag that the version's instances are announced with.")

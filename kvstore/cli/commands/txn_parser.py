@@ -127,8 +127,8 @@ def _literal(word: str, line: str) -> bytes:
         return word[1:-1].encode("utf-8", "surrogateescape")
     try:
         return unquote(word)
-    except ValueError as problem:
-        raise _invalid(f"malformed comparison: {line} ({problem})") from None
+    except ValueError as error:
+        raise _invalid(f"malformed comparison: {line} ({error})") from None
 
 
 def _flags(command: click.Command, arguments: list[str], line: str) -> dict[str, Any]:

@@ -164,8 +164,8 @@ async def _run_command(command: tuple[str, ...], batch: aio.WatchBatch) -> None:
             process = await asyncio.create_subprocess_exec(
                 *command, env={**os.environ, **variables}, stdin=subprocess.DEVNULL
             )
-        except OSError as problem:
-            text = f"exec: {quote(command[0])}: {problem.strerror}"
+        except OSError as error:
+            text = f"exec: {quote(command[0])}: {error.strerror}"
             print(f"command {named} error ({text})", file=sys.stderr)
             raise CommandFailed(None) from None
         status = await _wait_for_exit(process)

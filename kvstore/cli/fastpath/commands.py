@@ -35,8 +35,8 @@ def run(words: Sequence[str], environment: Mapping[str, str]) -> int | None:
     try:
         sys.stdout.buffer.write(output)
         sys.stdout.buffer.flush()
-    except OSError as problem:
-        return cannot_write(problem)
+    except OSError as error:
+        return cannot_write(error)
     return 0
 
 

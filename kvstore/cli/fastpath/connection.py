@@ -106,10 +106,10 @@ class Server:
                 connection.settimeout(answer_s)
                 connection.sendall(self._request(method, request, leader, answer_s))
                 heads, message = _receive(connection, begun)
-            except (OSError, Broken) as problem:
+            except (OSError, Broken) as error:
                 if is_write:
-                    raise Failed(str(problem)) from None
-                if not isinstance(problem, TimeoutError):
+                    raise Failed(str(error)) from None
+                if not isinstance(error, TimeoutError):
                     raise Unusual from None
                 from kvstore.client.errors import RequestTimeout
 

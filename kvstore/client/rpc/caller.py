@@ -295,8 +295,8 @@ class Caller:
         if ending.status is Status.OK:
             try:
                 return method.response.FromString(answer)
-            except DecodeError as problem:
-                text = f"the answer cannot be read: {problem}"
+            except DecodeError as error:
+                text = f"the answer cannot be read: {error}"
                 raise (OutcomeUnknown if write else ClientError)(text, code=Status.INTERNAL) from None
         if self.closed:
             is_unknown = write and ending.delivery is Delivery.SENT

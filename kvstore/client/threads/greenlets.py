@@ -48,8 +48,8 @@ class EventLoop(asyncio.SelectorEventLoop):
         def look_up() -> None:
             try:
                 answer.append(_original("socket", "getaddrinfo")(*arguments, **named))
-            except OSError as problem:
-                answer.append(problem)
+            except OSError as error:
+                answer.append(error)
             self.call_soon_threadsafe(answered.set)
 
         start_thread(look_up)

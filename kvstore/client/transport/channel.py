@@ -106,8 +106,8 @@ class Channel:
                 connection = await dial(self._endpoint, context, self._make, last=self._left)
         except TimeoutError:
             self._failed(self._too_long(limit_s))
-        except DialFailed as problem:
-            self._failed(problem)
+        except DialFailed as error:
+            self._failed(error)
         else:
             self._connection = connection
             self._connections.add(connection)

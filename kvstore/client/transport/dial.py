@@ -54,18 +54,18 @@ async def dial(
             sock.close()
             raise
         await asyncio.wait((connection.ready,))
-    except ssl.SSLCertVerificationError as problem:
-        text = f"its certificate is not accepted: {problem.verify_message}"
-        if problem.verify_code == HOSTNAME_MISMATCH:
+    except ssl.SSLCertVerificationError as error:
+        text = f"its certificate is not accepted: {error.verify_message}"
+        if error.verify_code == HOSTNAME_MISMATCH:
             text = f"{text.rstrip('.')}: only alternative names count, not the common name"
-        elif problem.verify_code in UNKNOWN_CA:
+        elif error.verify_code in UNKNOWN_CA:
             text += ": name the CA that issued it (--cacert)"
         raise DialFailed(text, by_tls=True) from None
-    except ssl.SSLError as problem:
-        raise DialFailed(alert(str(problem.reason or problem)), by_tls=True) from None
-    except OSError as problem:
+    except ssl.SSLError as error:
+        raise DialFailed(alert(str(error.reason or error)), by_tls=True) from None
+    except OSError as error:
         if context is None:
-            raise DialFailed(words(problem)) from None
+            raise DialFailed(words(error)) from None
         text = (
             "it closed the connection in the handshake: does it speak TLS? http:// is for one that does not"
         )
@@ -133,17 +133,17 @@ def _close(late: asyncio.Task[socket.socket]) -> None:
 async def _connected(family: int, address: Address) -> socket.socket:
     try:
         sock = socket.socket(family, socket.SOCK_STREAM)
-    except OSError as problem:  # a host without IPv6
-        raise DialFailed(words(problem)) from None
+    except OSError as error:  # a host without IPv6
+        raise DialFailed(words(error)) from None
     try:
         sock.setblocking(False)
         if family in (socket.AF_INET, socket.AF_INET6):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             keep_alive(sock)
         await asyncio.get_running_loop().sock_connect(sock, address)
-    except OSError as problem:
+    except OSError as error:
         sock.close()
-        raise DialFailed(words(problem)) from None
+        raise DialFailed(words(error)) from None
     except BaseException:
         sock.close()
         raise
@@ -162,8 +162,8 @@ async def _addresses(endpoint: Endpoint) -> list[tuple[int, Address]]:
             return [(family, (host, port))]
     try:
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError) as problem:
-        text = problem.strerror if isinstance(problem, OSError) else str(problem)
+    except (OSError, UnicodeError) as error:
+        text = error.strerror if isinstance(error, OSError) else str(error)
         raise DialFailed(f"no address for {host!r}: {text}") from None
     return [(family, address[:2]) for family, _, _, _, address in found]  # type: ignore[misc]
 
@@ -200,8 +200,8 @@ async def _speaks_tls(endpoint: Endpoint) -> bool:
             sock = await first_of(await _addresses(endpoint))
             transport = await _over(sock, endpoint, context, _host(endpoint), asyncio.Protocol)
             cast(asyncio.Transport, transport).abort()
-    except ssl.SSLError as problem:
-        return "_ALERT_" in str(problem.reason)
+    except ssl.SSLError as error:
+        return "_ALERT_" in str(error.reason)
     except (OSError, DialFailed, TimeoutError):
         return False
     else:

@@ -105,10 +105,8 @@ class HeadReader:
             fields = {bytes(name): bytes(value) for name, value in self._decoder.decode(block, raw=True)}
         except OversizedHeaderListError as excess:
             raise ConnectionFault(h2.ENHANCE_YOUR_CALM, f"header list too large: {excess}") from None
-        except (HPACKError, IndexError, ValueError) as problem:
-            raise ConnectionFault(
-                h2.COMPRESSION_ERROR, f"header block cannot be decoded: {problem}"
-            ) from None
+        except (HPACKError, IndexError, ValueError) as error:
+            raise ConnectionFault(h2.COMPRESSION_ERROR, f"header block cannot be decoded: {error}") from None
         head = _understand(fields)
         if self._decoder.header_table.dynamic_entries:
             self._seen.clear()

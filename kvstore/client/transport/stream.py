@@ -80,8 +80,8 @@ class Stream(Generic[Request, Response]):
             self._connection.taken(self._call, message)
             try:
                 return self._parse(message)
-            except DecodeError as problem:
-                raise ClientError(f"the answer cannot be read: {problem}", code=Status.INTERNAL) from None
+            except DecodeError as error:
+                raise ClientError(f"the answer cannot be read: {error}", code=Status.INTERNAL) from None
         if self._ending is not None and self._ending.status is Status.OK:
             return None
         raise self._error()

@@ -47,9 +47,9 @@ class Gateway:
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     return await asyncio.open_connection(*endpoint)
-            except (OSError, TimeoutError) as problem:
+            except (OSError, TimeoutError) as error:
                 log.warn(
-                    "cannot reach a member", endpoint=address_text(endpoint), error=str(problem) or "timeout"
+                    "cannot reach a member", endpoint=address_text(endpoint), error=str(error) or "timeout"
                 )
                 self._retry_at[endpoint] = now + self._retry_delay_s
         return None

@@ -124,15 +124,15 @@ class Context:
         def guarded() -> None:
             try:
                 go_on()
-            except Exception as problem:
-                log.unexpected(problem)
+            except Exception as error:
+                log.unexpected(error)
                 failed(errors.Internal())
 
         self.call_later(delay_s, guarded)
 
-    def require_level(self, level: int) -> None:
+    def require_feature_version(self, level: int) -> None:
         """Raises OlderMembers if some members do not know all commands of this level."""
-        older = self.machine.cluster.below_level(level)
+        older = self.machine.cluster.members_older_than(level)
         if older:
             raise errors.OlderMembers(older)
 

@@ -66,8 +66,8 @@ def decoded(kind: type[M], data: bytes) -> M:
     """The request. Raises MalformedRequest."""
     try:
         return kind.FromString(data)
-    except DecodeError as problem:
-        raise errors.MalformedRequest(problem) from None
+    except DecodeError as error:
+        raise errors.MalformedRequest(error) from None
 
 
 class Guard:
@@ -212,12 +212,12 @@ class Guard:
                 if auth.enabled and not is_open:
                     self.check_path(path, self.identity(call), data)
                 handler(call, data)
-            except errors.StoreError as problem:
-                if isinstance(problem, TokenAhead) and not has_caught_up:
+            except errors.StoreError as error:
+                if isinstance(error, TokenAhead) and not has_caught_up:
                     # This member may not have applied the token yet.
                     read(driver.read, call, lambda: guarded(call, data, True))
                 else:
-                    fail(call, problem)
+                    fail(call, error)
 
         return guarded
 

@@ -26,8 +26,8 @@ class ServerStream(Generic[M]):
     def message(self, data: bytes) -> None:
         try:
             self.begin(decoded(self.kind, data))
-        except errors.StoreError as problem:
-            self.refuse(problem)
+        except errors.StoreError as error:
+            self.refuse(error)
 
     def refuse(self, problem: errors.StoreError) -> None:
         self.finish(*status_of(problem))

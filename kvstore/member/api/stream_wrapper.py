@@ -166,8 +166,8 @@ class GuardedStream(StreamWrapper):
         try:
             self._identity = self._guard.stream_identity(self._call, self._identity)
             self._guard.check_path(self._path, self._identity, self._request)
-        except errors.StoreError as problem:
-            self.fail(problem)
+        except errors.StoreError as error:
+            self.fail(error)
             return False
         return True
 

@@ -243,9 +243,9 @@ def open_jwt(options: TokenOptions, auth: AuthStore, *, wall_s: Callable[[], flo
                 probe = algorithm.sign(b"probe", sign_key)
                 if not algorithm.verify(b"probe", verify_key, probe):
                     raise ValueError("pub-key and priv-key do not belong together")
-        except (jwt.PyJWTError, AttributeError, TypeError, ValueError) as problem:
+        except (jwt.PyJWTError, AttributeError, TypeError, ValueError) as error:
             files = ", ".join(each for each in (options.public_file, options.private_file) if each)
-            raise ValueError(f"{options.method} with {files}: {problem}") from None
+            raise ValueError(f"{options.method} with {files}: {error}") from None
     return JwtTokens(
         auth,
         method=options.method,

@@ -12,5 +12,6 @@
     s3*.py          the Store for S3 buckets, its settings and its error messages
     log_tail.py     reads the member's write-ahead log
 
-kvstore/backup/point_in_time.py restores from an archive. docs/decisions/0009-archive.md explains the design.
+kvstore/backup/point_in_time.py restores from an archive. docs/explanation/decisions/0009-archive.md explains the
+design.
 """

@@ -2,7 +2,7 @@
 
     9f3c2a7be01d4c55/                                       a history: the log of one store, under a random ID
         INDEX-REVISION-TIME-AGE.base                        a copy of the database
-        FIRST-LAST-REVISION-TIME-AGE-EARLIEST-LATEST-LEVEL.log    a segment of the log
+        FIRST-LAST-REVISION-TIME-AGE-EARLIEST-LATEST-FEATURE_VERSION.log    a segment of the log
         INDEX-REVISION-TIME-AGE-UNCERTAIN.heartbeat         proof that the log still ended at INDEX at TIME
 
 Numbers are hexadecimal. Times are Unix times in milliseconds. AGE is the number of milliseconds for which the history
@@ -11,7 +11,7 @@ even if the wall clock jumps.
 
 Format 1 named a directory after its start time and cluster ID, and its file names have no age:
 
-    20261220T140310Z-c1/INDEX-REVISION-TIME.base, FIRST-LAST-REVISION-TIME-LEVEL.log
+    20261220T140310Z-c1/INDEX-REVISION-TIME.base, FIRST-LAST-REVISION-TIME-FEATURE_VERSION.log
 
 Segments may overlap, because two leaders can archive at the same time during a leadership transfer.
 """

@@ -66,8 +66,8 @@ class Bucket:
         for name in () if directory else directories:
             try:
                 found += self._list_level(name)[0]
-            except _RequestFailed as problem:
-                if problem.failure.is_transient or HISTORY_NAME.fullmatch(name):
+            except _RequestFailed as error:
+                if error.failure.is_transient or HISTORY_NAME.fullmatch(name):
                     raise
         return [(path, size) for path, size in found if path.count("/") == 1]
 
@@ -82,14 +82,14 @@ class Bucket:
                 self._put(path, b"".join(start))
             else:
                 self._put_multipart(path, chain(_drained(start), left))
-        except _RequestFailed as problem:
+        except _RequestFailed as error:
             # Object Lock requires checksums, but some compatible servers reject them, so they are sent on demand.
-            wants_checksum = problem.failure.status == 400 and "x-amz-checksum" in problem.failure.reason
+            wants_checksum = error.failure.status == 400 and "x-amz-checksum" in error.failure.reason
             if not wants_checksum or "checksum_algorithm" in self._options:
                 raise
             self._options, self._clients = {**self._options, "checksum_algorithm": "SHA256"}, {}
             if size >= PART_BYTES:  # the parts have been consumed
-                raise StoreFailed(f"{problem}; the next attempt sends checksums") from None
+                raise StoreFailed(f"{error}; the next attempt sends checksums") from None
             self._put(path, b"".join(start))
 
     @contextlib.contextmanager
@@ -99,9 +99,9 @@ class Bucket:
         def retrying(step: Callable[[], _T]) -> _T:
             try:
                 return self._retrying("read", path, step)
-            except _RequestFailed as problem:
-                if problem.failure.code == "NoSuchKey":
-                    raise NotFound(str(problem)) from None
+            except _RequestFailed as error:
+                if error.failure.code == "NoSuchKey":
+                    raise NotFound(str(error)) from None
                 raise
             except _Replaced:
                 raise NotFound(
@@ -118,8 +118,8 @@ class Bucket:
     def delete(self, path: str) -> None:
         try:
             self._retrying("delete", path, lambda: obstore.delete(self._client(), path))
-        except _RequestFailed as problem:
-            if problem.failure.code != "NoSuchKey":
+        except _RequestFailed as error:
+            if error.failure.code != "NoSuchKey":
                 raise
 
     def remove_unfinished(self, directory: str) -> None:
@@ -133,8 +133,8 @@ class Bucket:
                 "list", directory, lambda: obstore.list_with_delimiter(client, directory or None)
             )
             objects, directories = level["objects"], level["common_prefixes"]
-        except _RequestFailed as problem:
-            if "object with invalid path" not in problem.failure.reason:
+        except _RequestFailed as error:
+            if "object with invalid path" not in error.failure.reason:
                 raise
             # obstore rejects a whole listing for one name that is empty, ".", ".." or has a control character. Such
             # names usually sort before "0", and kvstore's names never do.
@@ -162,8 +162,8 @@ class Bucket:
                         yield part[at : at + PART_BYTES]
             except GeneratorExit:
                 raise
-            except BaseException as problem:
-                raised.append(problem)
+            except BaseException as error:
+                raised.append(error)
                 raise
 
         if (
@@ -227,16 +227,16 @@ class Bucket:
                     result = attempt()
                 self._has_responded = True
                 return result
-            except _RequestFailed as problem:
+            except _RequestFailed as error:
                 now = time.monotonic()
                 first_failure = min(first_failure, now)
-                self._has_responded |= problem.failure.status > 0
+                self._has_responded |= error.failure.status > 0
                 deadline = first_failure + self._retry_s
                 if not self._has_responded:
                     deadline = min(deadline, started + FIRST_CONTACT_S)
-                if not problem.failure.is_transient or now >= deadline:
+                if not error.failure.is_transient or now >= deadline:
                     raise
-                reason = str(problem)
+                reason = str(error)
             self._on_retry(reason)
             time.sleep(min(backoff.next_s(), deadline - now))
 
@@ -245,11 +245,11 @@ class Bucket:
         """Converts obstore's exceptions to _RequestFailed."""
         try:
             yield
-        except BaseException as problem:
-            is_panic = type(problem).__name__ == "PanicException"  # the class cannot be imported
-            if not is_panic and not isinstance(problem, BaseError | OSError | ValueError):
+        except BaseException as error:
+            is_panic = type(error).__name__ == "PanicException"  # the class cannot be imported
+            if not is_panic and not isinstance(error, BaseError | OSError | ValueError):
                 raise
-            failure = diagnose(problem)
+            failure = diagnose(error)
             reason = self._settings.without_secrets(failure.reason)[:500]
             if verb in (
                 "write",
@@ -289,11 +289,11 @@ class _Download:
         wanted = {"offset": self._received} if self._received else (0, FIRST_RANGE_BYTES)
         try:
             response = obstore.get(self._client, self._path, options=cast(Any, {"range": wanted}))
-        except BaseError as problem:
-            is_beyond_end = diagnose(problem).status == 416
+        except BaseError as error:
+            is_beyond_end = diagnose(error).status == 416
             if is_beyond_end and self._received:
                 raise _Replaced from None
-            if self._received or not (is_beyond_end or "range" in diagnose(problem).reason.lower()):
+            if self._received or not (is_beyond_end or "range" in diagnose(error).reason.lower()):
                 raise
             # An empty object has no valid range, and some servers answer a range that covers everything with 200.
             response = obstore.get(self._client, self._path)

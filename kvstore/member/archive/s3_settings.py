@@ -80,8 +80,8 @@ def read_settings(url: str, environment: Mapping[str, str]) -> Settings:
     if bundle := environment.get("AWS_CA_BUNDLE"):
         try:
             certificates = Path(bundle).read_bytes()
-        except OSError as problem:
-            raise StoreFailed(f"cannot read AWS_CA_BUNDLE {bundle}: {problem.strerror}") from None
+        except OSError as error:
+            raise StoreFailed(f"cannot read AWS_CA_BUNDLE {bundle}: {error.strerror}") from None
         if b"-----BEGIN CERTIFICATE-----" not in certificates:
             raise StoreFailed(f"AWS_CA_BUNDLE {bundle} contains no certificate in PEM format")
     return Settings(bucket, parts.path.strip("/"), endpoint, options, certificates)

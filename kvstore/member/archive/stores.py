@@ -211,8 +211,8 @@ class Folder:
                 seen.add(name := names.pop())
                 try:
                     status = os.stat(os.path.join(path, name))
-                except OSError as problem:
-                    if problem.errno not in _GONE and not os.path.islink(os.path.join(path, name)):
+                except OSError as error:
+                    if error.errno not in _GONE and not os.path.islink(os.path.join(path, name)):
                         raise
                     # The leader may have merged the file into a new one, without which the log would have a gap.
                     names = [name for name in os.listdir(path) if name not in seen]
@@ -227,15 +227,15 @@ class Folder:
         give equal messages."""
         try:
             yield
-        except OSError as problem:
-            gone = problem.errno in _GONE
+        except OSError as error:
+            gone = error.errno in _GONE
             if gone and not os.path.exists(self._path):
                 self._root = None
                 raise StoreFailed(
                     f"{self._path} does not exist: is its disk mounted? For a new archive, create the directory"
                 ) from None
             kind = NotFound if gone and path and os.path.isdir(self._path) else StoreFailed
-            raise kind(f"{path or self._path}: {problem.strerror or problem}") from None
+            raise kind(f"{path or self._path}: {error.strerror or error}") from None
 
 
 def reader(read: Callable[[int], bytes]) -> BinaryIO:

@@ -100,8 +100,8 @@ def _file(path: Path) -> PageHandler:
 def _page(path: Path, headers: dict[str, str]) -> Page:
     try:
         text = path.read_text()
-    except OSError as problem:
-        return Page(f"{path.name}: {problem.strerror}\n", 500, TEXT)
+    except OSError as error:
+        return Page(f"{path.name}: {error.strerror}\n", 500, TEXT)
     import hashlib  # late, because it loads OpenSSL
 
     tag = hashlib.sha256(text.encode()).hexdigest()[:20]

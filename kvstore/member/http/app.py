@@ -72,10 +72,10 @@ class App:
             if path.startswith(ROOT + "/") and self.gateway is not None:
                 return await self._call(self.gateway, request, path)
             return await self._page(request, path)
-        except web.RequestPayloadError as problem:
-            return failed(Status.INVALID_ARGUMENT, f"the body cannot be read: {problem}")
-        except Exception as problem:
-            log.unexpected(problem)
+        except web.RequestPayloadError as error:
+            return failed(Status.INVALID_ARGUMENT, f"the body cannot be read: {error}")
+        except Exception as error:
+            log.unexpected(error)
             return failed(Status.INTERNAL, "internal error")
 
     async def _page(self, request: web.Request, path: str) -> web.Response:

@@ -67,8 +67,8 @@ class Checks:
     async def serializable_read(self) -> str:
         try:
             self._context.machine.range(_ONE_KEY)
-        except errors.StoreError as problem:
-            return problem.text
+        except errors.StoreError as error:
+            return error.text
         return ""
 
     async def linearizable_read(self) -> str:
@@ -135,8 +135,8 @@ class Checks:
                 await asyncio.shield(self._disk_probe)
         except TimeoutError:
             return f"the disk has not synced a small file within {STALL_TIMEOUT_S:g} s"
-        except OSError as problem:
-            return f"the disk refuses a small file: {problem.strerror or problem}"
+        except OSError as error:
+            return f"the disk refuses a small file: {error.strerror or error}"
         return ""
 
 

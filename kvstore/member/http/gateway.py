@@ -167,8 +167,8 @@ class Gateway:
                 data = convert()
             else:
                 data = await asyncio.get_running_loop().run_in_executor(None, convert)
-        except BadRequest as problem:
-            raise Refused(Status.INVALID_ARGUMENT, str(problem)) from None
+        except BadRequest as error:
+            raise Refused(Status.INVALID_ARGUMENT, str(error)) from None
         if len(data) > self._message_bytes_max:
             text_ = f"grpc: received message larger than max ({len(data)} vs. {self._message_bytes_max})"
             raise Refused(Status.RESOURCE_EXHAUSTED, text_)
@@ -224,10 +224,10 @@ class Gateway:
                 for text in objects.feed(chunk):
                     yield await self._message(binding, text)
             objects.end()
-        except BadRequest as problem:
-            raise Refused(Status.INVALID_ARGUMENT, str(problem)) from None
-        except TooLarge as problem:
-            raise Refused(Status.RESOURCE_EXHAUSTED, str(problem)) from None
+        except BadRequest as error:
+            raise Refused(Status.INVALID_ARGUMENT, str(error)) from None
+        except TooLarge as error:
+            raise Refused(Status.RESOURCE_EXHAUSTED, str(error)) from None
 
 
 async def _forward_requests(
@@ -259,8 +259,8 @@ async def _forward_requests(
             handler.cancelled()
     except (OSError, web.RequestPayloadError):
         call.abandon()
-    except Exception as problem:
-        log.unexpected(problem)
+    except Exception as error:
+        log.unexpected(error)
         if call.ending is None:
             call.finish(Status.INTERNAL, "internal error")
             handler.cancelled()
@@ -348,9 +348,9 @@ def _deadline(request: web.Request) -> float | None:
 def _call_service(call: Callable[[], T]) -> T:
     try:
         return call()
-    except Exception as problem:
-        log.unexpected(problem)
-        raise Refused(Status.INTERNAL, "internal error") from problem
+    except Exception as error:
+        log.unexpected(error)
+        raise Refused(Status.INTERNAL, "internal error") from error
 
 
 def failed(status: int, text: str, http: int | None = None) -> web.Response:

@@ -49,14 +49,14 @@ def parse(text: bytes) -> object:
     try:
         decoded = text.decode("utf-8").lstrip(" \t\r\n")
         return _decoder.raw_decode(decoded)[0] if decoded else {}
-    except UnicodeDecodeError as problem:
-        raise BadRequest(f"invalid JSON: not UTF-8 at byte {problem.start}") from None
-    except json.JSONDecodeError as problem:
-        raise BadRequest(f"invalid JSON at character {problem.pos}: {problem.msg}") from None
+    except UnicodeDecodeError as error:
+        raise BadRequest(f"invalid JSON: not UTF-8 at byte {error.start}") from None
+    except json.JSONDecodeError as error:
+        raise BadRequest(f"invalid JSON at character {error.pos}: {error.msg}") from None
     except RecursionError:
         raise BadRequest("invalid JSON: nested too deeply") from None
-    except ValueError as problem:  # a number with thousands of digits
-        raise BadRequest(f"invalid JSON: {problem}") from None
+    except ValueError as error:  # a number with thousands of digits
+        raise BadRequest(f"invalid JSON: {error}") from None
 
 
 def to_message(value: object, kind: type[M]) -> M:
@@ -67,8 +67,8 @@ def to_message(value: object, kind: type[M]) -> M:
     checked = _message(value, cast(Descriptor, kind.DESCRIPTOR), "", 0)
     try:
         json_format.ParseDict(checked, message)
-    except json_format.ParseError as problem:
-        raise BadRequest(f"invalid request: {problem}") from None
+    except json_format.ParseError as error:
+        raise BadRequest(f"invalid request: {error}") from None
     return message
 
 

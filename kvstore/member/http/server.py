@@ -178,8 +178,8 @@ class ProtocolUntilLoaded(asyncio.Protocol):
     async def _hand_over(self, transport: asyncio.Transport) -> None:
         try:
             runner = await self._server.load()
-        except Exception as problem:
-            log.error("the HTTP side cannot be loaded", error=repr(problem))
+        except Exception as error:
+            log.error("the HTTP side cannot be loaded", error=repr(error))
             transport.abort()
             return
         if self._lost or runner.server is None:

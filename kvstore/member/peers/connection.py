@@ -325,9 +325,9 @@ async def _connect(host: str, port: int) -> socket.socket:
             async with asyncio.timeout(DIAL_TIMEOUT_S / len(addresses)):
                 await loop.sock_connect(sock, (str(address[0]).encode(), *address[1:]))
             return sock
-        except OSError as problem:  # TimeoutError is one
+        except OSError as error:  # TimeoutError is one
             sock.close()
-            problems.append(problem)
+            problems.append(error)
         except BaseException:
             sock.close()
             raise
@@ -343,9 +343,9 @@ async def probe(url: str, hello: PeerHello, security: Security | None = None) ->
     own_hello.protocol, own_hello.channel = PROTOCOL, hello.channel or "probe"
     try:
         connection = await dial(url, own_hello, security)
-    except (OSError, TimeoutError, PeerProtocolError, ValueError) as problem:
-        if isinstance(problem, PeerProtocolError) or is_tls_error(problem):
-            log.warn("cannot dial a peer", url=url, error=str(problem))
+    except (OSError, TimeoutError, PeerProtocolError, ValueError) as error:
+        if isinstance(error, PeerProtocolError) or is_tls_error(error):
+            log.warn("cannot dial a peer", url=url, error=str(error))
         return None
     connection.abort()
     return connection.welcome.result()

@@ -263,8 +263,8 @@ class PeerLink:
             if self.urls:
                 try:
                     connection = await self._dial(self.urls[attempt % len(self.urls)])
-                except Exception as problem:  # without this task, nobody would dial the peer again
-                    log.unexpected(problem)
+                except Exception as error:  # without this task, nobody would dial the peer again
+                    log.unexpected(error)
             if connection is not None:
                 await asyncio.shield(connection.lost)
                 if loop.time() - started > BACKOFF_MAX_S:
@@ -284,9 +284,9 @@ class PeerLink:
     async def _dial(self, url: str) -> Connection | None:
         try:
             connection = await dial(url, self._owner.hello(self.node_id, "raft"), self._owner.security)
-        except (OSError, TimeoutError, PeerProtocolError, ValueError) as problem:
-            self._log_failure(url, problem)
-            if isinstance(problem, ConnectionRefusedError):
+        except (OSError, TimeoutError, PeerProtocolError, ValueError) as error:
+            self._log_failure(url, error)
+            if isinstance(error, ConnectionRefusedError):
                 self._owner.port_refused(self.node_id)
             return None
         self._logged = ""

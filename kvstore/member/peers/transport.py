@@ -544,10 +544,8 @@ class PeerTransport:
     async def _fetch(self, url: str, hello: PeerHello) -> None:
         try:
             connection = await dial(url, hello, self.security)
-        except (OSError, TimeoutError, PeerProtocolError) as problem:
-            log.warn(
-                "cannot fetch a snapshot", remote_peer_id=f"{hello.to_id:x}", url=url, error=str(problem)
-            )
+        except (OSError, TimeoutError, PeerProtocolError) as error:
+            log.warn("cannot fetch a snapshot", remote_peer_id=f"{hello.to_id:x}", url=url, error=str(error))
             return
         make = self.callbacks.snapshot_channel
         if refused(connection.welcome.result()) or connection.hello is None or make is None:

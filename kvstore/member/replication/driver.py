@@ -389,8 +389,8 @@ class Driver:
         self._scheduled = False
         try:
             self._turn()
-        except Exception as problem:
-            self._fail(problem)
+        except Exception as error:
+            self._fail(error)
 
     def _turn(self) -> None:
         """Called directly, it leaves the scheduled turn as it is: a second one beside it would go on for as long as the
@@ -490,8 +490,8 @@ class Driver:
         try:
             if notices and not self._stopped:
                 self._transport.send(notices)
-        except Exception as problem:
-            self._fail(problem)
+        except Exception as error:
+            self._fail(error)
 
     def _install(self, meta: SnapshotMeta) -> None:
         """Installs a snapshot: first the state, durably, then the log's new base. After a crash between the two,

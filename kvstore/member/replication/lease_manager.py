@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvstore import errors, log
-from kvstore.member.commands import NEEDS_LEVEL, Kind
+from kvstore.member.commands import REQUIRED_VERSIONS, Kind
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
@@ -177,7 +177,9 @@ class LeaseManager:
     def _checkpoint(self) -> None:
         """Replicates the remaining TTLs that are due for a checkpoint. Skipped while a member is too old to know the
         command: without a checkpoint, a lease gets its whole TTL under the next leader."""
-        if self._pauses_checkpoints or self._machine.cluster.below_level(NEEDS_LEVEL[Kind.LEASE_CHECKPOINT]):
+        if self._pauses_checkpoints or self._machine.cluster.members_older_than(
+            REQUIRED_VERSIONS[Kind.LEASE_CHECKPOINT]
+        ):
             return
         count_max = CHECKPOINTS_BESIDE_RENEWALS if self._clearing else CHECKPOINTS_MAX
         due = self._machine.lessor.due_checkpoints(self._now(), count_max)

@@ -169,8 +169,8 @@ class Proposals:
             for done, outcome in zip(pending.waiters, outcomes, strict=True):
                 try:
                     done(outcome)
-                except Exception as problem:
-                    self.callback_failed(done, problem)
+                except Exception as error:
+                    self.callback_failed(done, error)
         for each in overtaken:
             self._send_later(each, now)
 

@@ -112,9 +112,9 @@ def recover(
         start, log_replaced = combine_log_and_state(
             recovered, applied=applied, term=term, conf=decode_conf(conf)
         )
-    except StateBehindLog as problem:
+    except StateBehindLog as error:
         wal.close()
-        raise StateBehindLog(f"{directory}: {problem}", problem.base_index) from None
+        raise StateBehindLog(f"{directory}: {error}", error.base_index) from None
     if log_replaced:
         restart = Batch()
         restart.add(None, start.base, [])

@@ -106,8 +106,8 @@ async def open_state(
                 raise
         except StateBehindLog as behind:
             reason = f"{database} is missing or older than the write-ahead log: {behind}"
-        except (DatabaseDamaged, *DAMAGE) as problem:
-            reason = str(problem)
+        except (DatabaseDamaged, *DAMAGE) as error:
+            reason = str(error)
         log.error("the database is damaged and will be replaced", error=reason)
         host.begin_repair()
         try:

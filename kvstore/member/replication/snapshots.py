@@ -99,10 +99,10 @@ class SnapshotExchange:
             await self._transfers.send(connect, hello, whole, path)
             sent = True
             log.info("sent a snapshot", peer=f"{to:x}", index=meta.index)
-        except Exception as problem:  # the leader tries again later
-            if isinstance(problem, DAMAGE):
-                self._on_failure(problem)
-            log.warn("sending a snapshot failed", peer=f"{to:x}", error=repr(problem))
+        except Exception as error:  # the leader tries again later
+            if isinstance(error, DAMAGE):
+                self._on_failure(error)
+            log.warn("sending a snapshot failed", peer=f"{to:x}", error=repr(error))
         finally:
             loop.run_in_executor(None, _delete, path)
         return sent
@@ -114,7 +114,7 @@ class SnapshotExchange:
         size = os.path.getsize(path)
         log.info("sending a snapshot", peer=f"{to:x}", index=index, revision=revision, bytes=size)
         conf = decode_conf(machine.snapshot_conf(path))
-        return SnapshotMeta(index, term, conf), machine.snapshot_level(path)
+        return SnapshotMeta(index, term, conf), machine.snapshot_feature_version(path)
 
     def received(self, message: InstallSnapshot, path: str) -> None:
         """A snapshot is completely on this disk. It is installed in the background, if raft needs it."""
@@ -135,8 +135,8 @@ class SnapshotExchange:
                 return path
             log.warn("the received snapshot is corrupt", peer=peer, error=reason)
             self._peers.notify(message.sender, PeerMessage.BAD_COPY, b"")
-        except OSError as problem:  # The leader sends another snapshot.
-            log.warn("cannot check the received snapshot", peer=peer, error=str(problem))
+        except OSError as error:  # The leader sends another snapshot.
+            log.warn("cannot check the received snapshot", peer=peer, error=str(error))
         await loop.run_in_executor(None, _delete, path)
         return ""
 
@@ -165,8 +165,8 @@ class SnapshotExchange:
                 self._installed()
             await loop.run_in_executor(None, close_former)
             former_leases.discard()
-        except Exception as problem:
-            self._on_failure(problem)
+        except Exception as error:
+            self._on_failure(error)
 
     def install(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
         """Called by the driver if raft needs the snapshot that it has just been told of. done() is called when that has

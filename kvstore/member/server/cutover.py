@@ -1,7 +1,7 @@
 """A member's part in `kvctl migrate --cutover`: once the alarm CUTOVER is raised, it forwards its clients for good.
 
 Clients go to the addresses in the file `successor` (successor.py): those with TLS to the https addresses, and the
-others to the http addresses. docs/from-etcd.md lists the states of a cutover.
+others to the http addresses. docs/how-to/from-etcd.md lists the states of a cutover.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ class Cutover:
                 raise OSError("does not accept connections")
             connected[1].close()
             self._context.reply(call, pb.AlarmResponse(alarms=[pb.AlarmMember(alarm="CUTOVER")]))
-        except (OSError, ValueError) as problem:
-            call.fail(Status.FAILED_PRECONDITION, f"kvstore: the address in {self._file.path}: {problem}")
+        except (OSError, ValueError) as error:
+            call.fail(Status.FAILED_PRECONDITION, f"kvstore: the address in {self._file.path}: {error}")
 
     def begin(self, servers: Sequence[Server], http: HttpServer) -> None:
         """Starts to watch for the alarm. Call it once the member serves clients."""
@@ -99,6 +99,6 @@ class Cutover:
             found = self._file.endpoints()
             fitting = [each for each in found if each.secure in (None, is_secure)]
             await gateway_to(fitting or found).serve(reader, writer)
-        except (OSError, ValueError) as problem:
-            log.error("cannot forward a client", error=str(problem))
+        except (OSError, ValueError) as error:
+            log.error("cannot forward a client", error=str(error))
             writer.close()

@@ -168,8 +168,8 @@ def call_or_fail(call: Callable[..., None], *arguments: Any) -> None:
     """Calls the function. An exception ends the process."""
     try:
         call(*arguments)
-    except Exception as problem:
-        fail_with(problem)
+    except Exception as error:
+        fail_with(error)
 
 
 def fail_on_error(call: Callable[[Any], None]) -> Callable[[Any], None]:

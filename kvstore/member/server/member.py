@@ -106,12 +106,12 @@ async def _run(config: Config, take_over: TakeOver) -> int:
     try:
         with Watchdog().while_starting():
             await member.start()
-    except repair.Unrepairable as problem:
-        raise MemberFailed(fatal.unrepairable_text(str(problem))) from None
-    except (ConfigError, WalError, DataDirError, TlsError, OSError, FromNewerMember) as problem:
-        raise MemberFailed(fatal.with_way_out(str(problem))) from None
-    except (StorageFailed, BadSnapshot, lmdb.Error) as problem:
-        raise MemberFailed(fatal.with_way_out(f"database: {problem}")) from None
+    except repair.Unrepairable as error:
+        raise MemberFailed(fatal.unrepairable_text(str(error))) from None
+    except (ConfigError, WalError, DataDirError, TlsError, OSError, FromNewerMember) as error:
+        raise MemberFailed(fatal.with_way_out(str(error))) from None
+    except (StorageFailed, BadSnapshot, lmdb.Error) as error:
+        raise MemberFailed(fatal.with_way_out(f"database: {error}")) from None
     spare_survivors(time.monotonic)
     return await member.serve_until_signal()
 
@@ -372,8 +372,8 @@ class MemberServer:
         try:
             read_keys([config.archive_key_file])
             check_library(config.archive_url)
-        except ValueError as problem:
-            raise ConfigError(str(problem)) from None
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
         task = Task(
             url=config.archive_url,
             key_file=config.archive_key_file,
@@ -401,8 +401,8 @@ class MemberServer:
         log.warn("tracing every put: the file grows with each", file=path)
         try:
             tracing.install(path, self._replica.driver, self._replica.log_writer)
-        except OSError as problem:
-            raise MemberFailed(f"KVSTORE_TRACE: {path}: {problem.strerror}") from None
+        except OSError as error:
+            raise MemberFailed(f"KVSTORE_TRACE: {path}: {error.strerror}") from None
 
     async def _serve_clients(
         self,

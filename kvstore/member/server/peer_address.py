@@ -78,7 +78,7 @@ class PeerAddress:
         try:
             with open(self._path + ".tmp", "w", encoding="utf-8") as file:
                 file.write("\n".join(self._urls) + "\n")
-        except OSError as problem:
-            problem.filename = self._path  # an error of write() has none
+        except OSError as error:
+            error.filename = self._path  # an error of write() has none
             raise
         os.replace(self._path + ".tmp", self._path)

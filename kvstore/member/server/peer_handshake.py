@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvstore.member.commands import LEVEL, UnknownState
+from kvstore.member.commands import FEATURE_VERSION, UnknownState
 from kvstore.member.server import fatal
 from kvstore.member.server.fatal import REMOVED_TEXT
 from kvstore.member.state.machine import StateMachine
@@ -27,7 +27,7 @@ class PeerHandshake:
         if known is not None and known.data_id and known.data_id != hello.data_id:
             text = f"member {hello.from_id:x} has already been bootstrapped"
             return PeerWelcome(refusal=text, code="already-bootstrapped")
-        if hello.level > LEVEL:
+        if hello.level > FEATURE_VERSION:
             fatal.fail(str(UnknownState("the cluster", hello.level)))
         if hello.channel != "raft":
             return PeerWelcome()

@@ -7,7 +7,7 @@ import shlex
 from dataclasses import dataclass
 
 from kvstore import log
-from kvstore.member.commands import LEVEL, Kind
+from kvstore.member.commands import FEATURE_VERSION, Kind
 from kvstore.member.replication.driver import Driver
 from kvstore.member.server.process.systemd import READY, notify
 from kvstore.member.settings.config import Config
@@ -49,7 +49,7 @@ class MemberPublisher:
                 clientURLs=[str(url) for url in config.advertise_client_urls],
             ),
             data_id=self.own.data_id,
-            level=LEVEL,
+            level=FEATURE_VERSION,
         )
         driver.enqueue(Kind.MEMBER_PUBLISH, record.SerializeToString(), self._publish_answered)
 

@@ -108,12 +108,10 @@ def bind(url: Url, *, reuse_port: bool = False, listens: bool = True) -> socket.
         sock.bind((url.host or "0.0.0.0", url.port))
         if listens:
             sock.listen(BACKLOG)
-    except OSError as problem:
+    except OSError as error:
         sock.close()
-        hint = HINTS.get(problem.errno or 0, "")
-        raise OSError(
-            f"listen tcp {url.host}:{url.port}: bind: {problem.strerror or problem}{hint}"
-        ) from None
+        hint = HINTS.get(error.errno or 0, "")
+        raise OSError(f"listen tcp {url.host}:{url.port}: bind: {error.strerror or error}{hint}") from None
     sock.setblocking(False)
     return sock
 
@@ -128,9 +126,9 @@ def _bind_file(path: str) -> socket.socket:
                     os.unlink(path)
         sock.bind(path)
         sock.listen(BACKLOG)
-    except OSError as problem:
+    except OSError as error:
         sock.close()
-        raise OSError(f"listen unix {path}: bind: {problem.strerror or problem}") from None
+        raise OSError(f"listen unix {path}: bind: {error.strerror or error}") from None
     sock.setblocking(False)
     return sock
 
@@ -139,8 +137,8 @@ def token_options(text: str) -> TokenOptions:
     """Raises MemberFailed."""
     try:
         return parse_options(text)
-    except ValueError as problem:
-        raise MemberFailed(f"--auth-token: {problem}") from None
+    except ValueError as error:
+        raise MemberFailed(f"--auth-token: {error}") from None
 
 
 def open_tokens(
@@ -150,8 +148,8 @@ def open_tokens(
     try:
         if options.kind == "jwt":
             return open_jwt(options, machine.auth, wall_s=time.time)
-    except OSError as problem:
-        raise MemberFailed(f"--auth-token: {problem.filename}: {problem.strerror}") from None
-    except ValueError as problem:
-        raise MemberFailed(f"--auth-token: {problem}") from None
+    except OSError as error:
+        raise MemberFailed(f"--auth-token: {error.filename}: {error.strerror}") from None
+    except ValueError as error:
+        raise MemberFailed(f"--auth-token: {error}") from None
     return simple_tokens(config, machine, now, random.SystemRandom())

@@ -82,12 +82,12 @@ class SuccessorStream:
                 self._finish(Status.INVALID_ARGUMENT, "kvstore: the successor is not connected yet")
             elif self._may_relay(value):
                 self._writer.write(value)
-        except DecodeError as problem:
-            self._finish(Status.INVALID_ARGUMENT, f"kvstore: invalid request: {problem}")
+        except DecodeError as error:
+            self._finish(Status.INVALID_ARGUMENT, f"kvstore: invalid request: {error}")
         except FileNotFoundError:
             self._finish(Status.NOT_FOUND, f"{self._file.path} does not exist")
-        except (OSError, ValueError) as problem:
-            self._finish(Status.FAILED_PRECONDITION, f"{self._file.path}: {problem}")
+        except (OSError, ValueError) as error:
+            self._finish(Status.FAILED_PRECONDITION, f"{self._file.path}: {error}")
 
     def _begin(self, address: str) -> None:
         listed = {endpoint.name: endpoint for endpoint in self._file.endpoints()}
@@ -110,8 +110,8 @@ class SuccessorStream:
             while (data := await reader.read(1 << 16)) and self._may_relay(data):
                 self._send(data)
             self._finish()
-        except OSError as problem:
-            self._finish(Status.ABORTED, f"{endpoint.name}: {problem}")
+        except OSError as error:
+            self._finish(Status.ABORTED, f"{endpoint.name}: {error}")
         finally:
             self._writer.close()
 

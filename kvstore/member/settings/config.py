@@ -129,8 +129,8 @@ def load(arguments: Sequence[str], environment: Mapping[str, str]) -> Config:
         given, notices = read(arguments, environment)
     except FlagError:
         raise
-    except ValueError as problem:
-        raise ConfigError(str(problem)) from None
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
     for name, refused in REFUSED.items():
         if name in given and given[name].text not in ("", *refused.accepted_values):
             raise ConfigError(f"{given[name].where}: {refused.reason}")
@@ -159,13 +159,13 @@ def _value(name: str, given: Given | None) -> Any:
         return ()
     try:
         return flag.parse(text)
-    except ValueError as problem:
+    except ValueError as error:
         where = given.where if given is not None else name
         text = redacted(text) if name == "archive-url" else text
         shown = json.dumps(text, ensure_ascii=False)  # makes control characters visible
         if where.startswith("--"):
-            raise FlagError(f"invalid value {shown} for flag {where[1:]}: {problem}") from None
-        raise ConfigError(f"invalid value {shown} for {where}: {problem}") from None
+            raise FlagError(f"invalid value {shown} for flag {where[1:]}: {error}") from None
+        raise ConfigError(f"invalid value {shown} for {where}: {error}") from None
 
 
 def _retention(mode: str, text: str) -> tuple[str, float]:
@@ -232,8 +232,8 @@ def _rotation(values: Mapping[str, Any]) -> Rotation | None:
         raise ConfigError("--enable-log-rotation requires a single file path in --log-outputs")
     try:
         return Rotation.parse(values["log-rotation-config-json"])
-    except ValueError as problem:
-        raise ConfigError(f"invalid log rotation config: {problem}") from None
+    except ValueError as error:
+        raise ConfigError(f"invalid log rotation config: {error}") from None
 
 
 def _flag_of(field: str) -> str:
@@ -264,15 +264,15 @@ def _build_config(values: dict[str, Any], given: Mapping[str, Given], notices: l
         )
     try:
         compaction = _retention(values["auto-compaction-mode"], values["auto-compaction-retention"])
-    except ValueError as problem:
-        raise ConfigError(f"error parsing CompactionRetention: {problem}") from None
+    except ValueError as error:
+        raise ConfigError(f"error parsing CompactionRetention: {error}") from None
     try:
         client_tls, peer_tls = tls.from_flags(values)
         tls.check_listeners(peer_tls, values["listen-peer-urls"])
         clients = ("listen-client-urls", "listen-client-http-urls", "listen-metrics-urls")
         tls.check_listeners(client_tls, [url for name in clients for url in values[name]])
-    except ValueError as problem:
-        raise ConfigError(str(problem)) from None
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
     service = discovery.from_flags(values)
     plain = {field.name: values[flag] for field in fields(Config) if (flag := _flag_of(field.name)) in FLAGS}
     others: dict[str, Any] = {

@@ -103,17 +103,17 @@ def acquire(path: str) -> DataDir:
     try:
         create_directory(path)
         fd = os.open(os.path.join(path, "lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    except OSError as problem:
-        owner = f", it belongs to {owner_of(path)}" if isinstance(problem, PermissionError) else ""
-        raise DataDirError(f"cannot use data directory {path}: {problem.strerror}{owner}") from None
+    except OSError as error:
+        owner = f", it belongs to {owner_of(path)}" if isinstance(error, PermissionError) else ""
+        raise DataDirError(f"cannot use data directory {path}: {error.strerror}{owner}") from None
     deadline = time.monotonic() + LOCK_TIMEOUT_S
     while True:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return DataDir(path, fd)
-        except OSError as problem:
-            if problem.errno not in (errno.EAGAIN, errno.EACCES):
-                raise DataDirError(f"cannot lock data directory {path}: {problem.strerror}") from None
+        except OSError as error:
+            if error.errno not in (errno.EAGAIN, errno.EACCES):
+                raise DataDirError(f"cannot lock data directory {path}: {error.strerror}") from None
         if time.monotonic() > deadline:
             os.close(fd)
             raise DataDirError(f"data directory {path} is in use by another member")
@@ -165,8 +165,8 @@ def sync_directory(path: str) -> None:
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
-    except OSError as problem:
-        problem.filename = path
+    except OSError as error:
+        error.filename = path
         raise
     finally:
         os.close(fd)
@@ -198,5 +198,5 @@ def link_log(directory: DataDir, wal_dir: str) -> None:
         create_directory(os.path.dirname(own))
         os.symlink(asked, own)
         sync_directory(os.path.dirname(own))
-    except OSError as problem:
-        raise DataDirError(f"cannot use --wal-dir {asked}: {problem.strerror}") from None
+    except OSError as error:
+        raise DataDirError(f"cannot use --wal-dir {asked}: {error.strerror}") from None

@@ -31,8 +31,8 @@ def parse(text: str) -> dict[str, tuple[str, ...]]:
             raise ConfigError(f"error setting up initial cluster: no name and URL in '{part}'")
         try:
             parsed = parse_url(url)
-        except ValueError as problem:
-            raise ConfigError(f"error setting up initial cluster: {problem}") from None
+        except ValueError as error:
+            raise ConfigError(f"error setting up initial cluster: {error}") from None
         cluster.setdefault(name, []).append(str(parsed))
     flat = [url for urls in cluster.values() for url in urls]
     if len(set(flat)) != len(flat):

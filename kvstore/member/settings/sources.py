@@ -151,16 +151,16 @@ def read_file(path: str) -> tuple[dict[str, str], list[str]]:
     try:
         with open(path, "rb") as file:
             content = yaml.load(decode_text(file.read()), Loader)
-    except OSError as problem:
-        raise ValueError(f"cannot read {path}: {problem.strerror}") from None
-    except InvalidText as problem:
-        raise ValueError(f"{path} is not YAML: {problem}") from None
-    except yaml.MarkedYAMLError as problem:
-        where = f"line {problem.problem_mark.line + 1}: " if problem.problem_mark else ""
-        reason = ", ".join(filter(None, (problem.context, problem.problem)))
+    except OSError as error:
+        raise ValueError(f"cannot read {path}: {error.strerror}") from None
+    except InvalidText as error:
+        raise ValueError(f"{path} is not YAML: {error}") from None
+    except yaml.MarkedYAMLError as error:
+        where = f"line {error.problem_mark.line + 1}: " if error.problem_mark else ""
+        reason = ", ".join(filter(None, (error.context, error.problem)))
         raise ValueError(f"{path} is not YAML: {where}{reason}") from None
-    except yaml.YAMLError as problem:
-        raise ValueError(f"{path} is not YAML: {' '.join(str(problem).split())}") from None
+    except yaml.YAMLError as error:
+        raise ValueError(f"{path} is not YAML: {' '.join(str(error).split())}") from None
     except RecursionError:
         raise ValueError(f"{path} has too many blocks inside each other") from None
     except (AttributeError, LookupError, ValueError):  # from PyYAML, which does not check what has a tag

@@ -90,8 +90,8 @@ def main() -> None:
     _abort_in_time()
     try:
         run(sys.argv[1:], sys.stdin.fileno(), lambda data: os.write(sys.stdout.fileno(), data))
-    except Exception as problem:  # the member reads one line from stderr
-        exit_with(f"{type(problem).__name__}: {problem}", is_corruption=isinstance(problem, DAMAGE))
+    except Exception as error:  # the member reads one line from stderr
+        exit_with(f"{type(error).__name__}: {error}", is_corruption=isinstance(error, DAMAGE))
 
 
 if __name__ == "__main__":

@@ -36,8 +36,8 @@ class Snapshot:
         self._exporter = exporter
         try:
             self._file = tempfile.TemporaryFile(dir=exporter.directory, buffering=0)  # noqa: SIM115  see close()
-        except OSError as problem:
-            raise ExportFailed(str(problem)) from None
+        except OSError as error:
+            raise ExportFailed(str(error)) from None
         self._reader = SpoolReader(self._file.fileno())
         self._answers: asyncio.Queue[bytes | ExportFailed] = asyncio.Queue()
 
@@ -50,10 +50,10 @@ class Snapshot:
                 for _ in range(0, NUMBER.unpack(size)[0], BLOCK_BYTES):
                     self._answers.put_nowait(await output.readexactly(PLACE.size))
                 self._answers.put_nowait(await output.readexactly(_DIGEST_BYTES))
-        except ExportFailed as problem:
-            self._answers.put_nowait(problem)
-        except Exception as problem:
-            self._answers.put_nowait(ExportFailed(repr(problem)))  # else the reader would wait for ever
+        except ExportFailed as error:
+            self._answers.put_nowait(error)
+        except Exception as error:
+            self._answers.put_nowait(ExportFailed(repr(error)))  # else the reader would wait for ever
             raise
 
     async def size(self) -> int:
@@ -73,8 +73,8 @@ class Snapshot:
                 await asyncio.wait((reading,))
         try:
             reading.result()
-        except OSError as problem:
-            raise ExportFailed(str(problem)) from None
+        except OSError as error:
+            raise ExportFailed(str(error)) from None
 
     async def digest(self) -> bytes:
         """SHA-256 of all blocks. To be called last."""

@@ -40,7 +40,7 @@ class Cluster:
             into.operations[META, removed_key(member_id)] = b""
         self.conf = into.operations[META, CONF_KEY] = conf
 
-    def below_level(self, level: int) -> list[int]:
+    def members_older_than(self, level: int) -> list[int]:
         """Ids of the members that do not know all commands of this level. Members that have never started are not
         counted: if one has an older version, it stops at the first unknown command."""
         return [

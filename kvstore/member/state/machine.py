@@ -20,7 +20,13 @@ from typing import Final
 
 import lmdb
 
-from kvstore.member.commands import ETCD_ORIGIN, READ_ONLY_LEVEL, UnknownState, decode_commands, decode_header
+from kvstore.member.commands import (
+    ETCD_ORIGIN,
+    READ_ONLY_VERSION,
+    UnknownState,
+    decode_commands,
+    decode_header,
+)
 from kvstore.member.state.apply import txn
 from kvstore.member.state.apply.applier import Applier, Outcome
 from kvstore.member.state.apply.deletions import Deletions
@@ -264,13 +270,13 @@ class StateMachine:
         if self._broken:
             raise RuntimeError("the state machine has failed, and applies no further entries")
         self.store_soon()
-        self._record_level_of(added)
+        self._record_version_of(added)
         self.cluster.reconfigure(conf, members, added, self._write_buffer.filling)
         self._applied(index, term)
 
-    def _record_level_of(self, records: Iterable[MemberRecord]) -> None:
+    def _record_version_of(self, records: Iterable[MemberRecord]) -> None:
         if any(record.read_only for record in records):
-            self._applier.record_level(READ_ONLY_LEVEL)
+            self._applier.record_feature_version(READ_ONLY_VERSION)
 
     @property
     def is_cut_over(self) -> bool:
@@ -278,9 +284,9 @@ class StateMachine:
         return self._applier.is_cut_over
 
     @property
-    def level(self) -> int:
+    def feature_version(self) -> int:
         """The level of commands that a member must know to read this state."""
-        return self._applier.level
+        return self._applier.feature_version
 
     def last_batch(self, origin: int) -> tuple[int, int]:
         """(incarnation, sequence) of the last applied batch from this member, (0, 0) if there is none."""
@@ -420,9 +426,9 @@ class StateMachine:
         return snapshot.read_meta(path, tables.CONF_KEY) or b""
 
     @staticmethod
-    def snapshot_level(path: str) -> int:
+    def snapshot_feature_version(path: str) -> int:
         """The level of commands that a member must know to install the snapshot. Raises BadSnapshot."""
-        return tables.known_level(snapshot.read_meta(path, tables.LEVEL_KEY), path)
+        return tables.known_feature_version(snapshot.read_meta(path, tables.FEATURE_VERSION_KEY), path)
 
     def open_snapshot(self, path: str) -> Replacement:
         """Prepares switch_to(): durably replaces the database's file by a snapshot, and opens that. Nothing may be
@@ -448,7 +454,9 @@ class StateMachine:
     def _load(self, leases: Lessor | None = None) -> None:
         reader = self.storage.reader
         try:
-            level = tables.known_level(reader.get(META, tables.LEVEL_KEY), self._directory)
+            level = tables.known_feature_version(
+                reader.get(META, tables.FEATURE_VERSION_KEY), self._directory
+            )
         except UnknownState:
             self.storage.close()
             raise
@@ -490,7 +498,7 @@ class StateMachine:
             self.space,
             level,
         )
-        self._record_level_of(self.cluster.members.values())  # added by a version that did not record it
+        self._record_version_of(self.cluster.members.values())  # added by a version that did not record it
         self.space.db_size = 0
         self.space.file_measured(*self.storage.reader.sizes())
 

@@ -180,8 +180,8 @@ class WalWriter:
             read = self._wal.read(wanted)
         try:
             return read()
-        except OSError as problem:
-            log.warn("cannot read the write-ahead log", error=str(problem))
+        except OSError as error:
+            log.warn("cannot read the write-ahead log", error=str(error))
             return []
 
     def close(self) -> None:

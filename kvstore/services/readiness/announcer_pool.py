@@ -153,8 +153,8 @@ class _Service:
             started_at = clock()
             try:
                 await self._announcer.run(stdin=subprocess.DEVNULL)
-            except CommandNotStarted as problem:
-                log.error("%s", problem)
+            except CommandNotStarted as error:
+                log.error("%s", error)
             except Exception:
                 log.exception("internal error")
             if self._is_stopped.is_set():

@@ -66,8 +66,8 @@ class LeaseRegistration:
                         if self.linger_ms and self.announced is not None:
                             await self._linger(self.announced, lease)
                         await self._revoke(lease)
-            except ClientError as problem:
-                await self._backoff.failed(problem)
+            except ClientError as error:
+                await self._backoff.failed(error)
 
     async def _keep(self, lease: LeaseSession) -> None:
         """Keeps the key up to date under this lease. Returns when the lease is lost or the instance is to be
@@ -82,11 +82,11 @@ class LeaseRegistration:
                     await self._put(wanted, lease)
                 except LeaseNotFound:
                     break
-                except ClientError as problem:
-                    if isinstance(problem, InstanceTaken) and not wanted.is_serving:
+                except ClientError as error:
+                    if isinstance(error, InstanceTaken) and not wanted.is_serving:
                         await self._wait(lease)
                     else:
-                        await self._backoff.failed(problem)
+                        await self._backoff.failed(error)
                 continue
             if not await self._wait(lease):
                 with contextlib.suppress(ClientError):
@@ -165,8 +165,8 @@ class LeaseRegistration:
 
         try:
             await asyncio.wait_for(move(), WITHDRAW_TIMEOUT_S)
-        except (ClientError, TimeoutError) as problem:
-            log.warning("the store has not confirmed that the instance stays registered: %r", problem)
+        except (ClientError, TimeoutError) as error:
+            log.warning("the store has not confirmed that the instance stays registered: %r", error)
 
     async def _revoke(self, lease: LeaseSession) -> None:
         """Revokes the lease if the key may exist under it. Sets lease.lost, so that the session does not revoke it
@@ -180,8 +180,8 @@ class LeaseRegistration:
             await asyncio.wait_for(self._client.lease_revoke(lease.id), WITHDRAW_TIMEOUT_S)
         except LeaseNotFound:
             pass
-        except (ClientError, TimeoutError) as problem:
-            reason = str(problem) or "no answer in time"
+        except (ClientError, TimeoutError) as error:
+            reason = str(error) or "no answer in time"
             log.warning("could not withdraw (%s); the store deletes it within %d s", reason, lease.ttl_s)
             lease.lost.set()
             return

@@ -80,8 +80,8 @@ class Children:
             popen = subprocess.Popen(list(command), process_group=0, **options)
         except FileNotFoundError:
             raise CommandNotStarted(command[0], "no such program", 127) from None
-        except OSError as problem:
-            raise CommandNotStarted(command[0], problem.strerror or str(problem), 126) from None
+        except OSError as error:
+            raise CommandNotStarted(command[0], error.strerror or str(error), 126) from None
         child = Child(popen, self._loop.create_future())
         self._children[popen.pid] = child
         return child

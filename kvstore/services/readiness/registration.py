@@ -122,8 +122,8 @@ class Registration:
             while True:
                 try:
                     await self._run()
-                except Exception as problem:  # a healthy service keeps its traffic
-                    await backoff.failed(problem)
+                except Exception as error:  # a healthy service keeps its traffic
+                    await backoff.failed(error)
         finally:
             if self._later is not None:
                 self._later.cancel()

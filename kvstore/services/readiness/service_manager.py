@@ -48,10 +48,8 @@ class ServiceManager:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sender:
             try:
                 sender.sendto(message, self._address)
-            except OSError as problem:
-                log.warning(
-                    "cannot send %s to systemd: %s", message.decode(errors="replace").strip(), problem
-                )
+            except OSError as error:
+                log.warning("cannot send %s to systemd: %s", message.decode(errors="replace").strip(), error)
 
     def forward(self, message: bytes) -> None:
         """Passes on a message of the command."""

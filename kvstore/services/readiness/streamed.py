@@ -280,8 +280,8 @@ class StreamRegistration:
                 pending -= (await stream.read(WITHDRAW_TIMEOUT_S)).kind == AnnounceResponse.ANNOUNCED
         except InstanceTaken:
             pass  # the successor has taken over already
-        except ClientError as problem:
-            log.warning("the store has not confirmed that the instance stays registered: %s", problem)
+        except ClientError as error:
+            log.warning("the store has not confirmed that the instance stays registered: %s", error)
 
     async def _withdraw_at_the_end(self, stream: AnnounceStream) -> None:
         """Leaves it to _revoke_at_the_end() if the stream does not answer."""
@@ -298,8 +298,8 @@ class StreamRegistration:
     async def _revoke_at_the_end(self) -> None:
         try:  # before Python 3.11.3, asyncio.timeout() does not work in a task that is being cancelled
             await asyncio.wait_for(self._revoke(), WITHDRAW_TIMEOUT_S / 2)
-        except (ClientError, TimeoutError) as problem:
-            reason = str(problem) or "no answer in time"
+        except (ClientError, TimeoutError) as error:
+            reason = str(error) or "no answer in time"
             log.warning("could not withdraw (%s); the store deletes it within %d ms", reason, self._ttl_ms)
 
     def _withdrawn(self) -> None:

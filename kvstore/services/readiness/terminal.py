@@ -85,7 +85,7 @@ class Terminal:
         before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
         try:
             os.tcsetpgrp(self._descriptor, group)
-        except OSError as problem:
-            log.debug("cannot change the foreground process group: %s", problem)
+        except OSError as error:
+            log.debug("cannot change the foreground process group: %s", error)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)

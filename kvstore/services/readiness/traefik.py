@@ -71,8 +71,8 @@ class TraefikKeys:
                     backoff.succeeded()
             except LeaseNotFound:
                 pass  # set_lease() will be called with a new one
-            except Exception as problem:
-                await backoff.failed(problem)
+            except Exception as error:
+                await backoff.failed(error)
                 continue
             await self._changed.wait()
 
@@ -114,8 +114,8 @@ class TraefikKeys:
         while True:
             try:
                 await follow(self._client, prefix(self._instance.service), on_change)
-            except Exception as problem:
-                await backoff.failed(problem)
+            except Exception as error:
+                await backoff.failed(error)
 
 
 def _puts(keys: Mapping[str, str], lease_id: int) -> list[Op]:

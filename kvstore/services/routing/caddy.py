@@ -108,8 +108,8 @@ class CaddyUpdater(ProxyUpdater):
             self._lookups.update(self.instances or ())  # the set may have changed while Caddy was asked
         try:
             await self._lookups.listen(source)
-        except UnsupportedLookup as problem:
-            raise ProxyError(str(problem)) from None
+        except UnsupportedLookup as error:
+            raise ProxyError(str(error)) from None
 
     async def _update_list(self, current: list[Any] | None, instances: Sequence[Instance]) -> None:
         target = updated_upstreams(current or [], instances)
@@ -124,8 +124,8 @@ class CaddyUpdater(ProxyUpdater):
             keywords = {} if method == "GET" else {"json": body}
             async with self._session.request(method, url, **keywords) as response:
                 text = await response.text()
-        except (aiohttp.ClientError, TimeoutError, OSError, UnicodeError) as problem:
-            reason = str(problem) or f"no answer within {REQUEST_TIMEOUT_S:g} s"
+        except (aiohttp.ClientError, TimeoutError, OSError, UnicodeError) as error:
+            reason = str(error) or f"no answer within {REQUEST_TIMEOUT_S:g} s"
             raise ProxyError(f"Caddy at {self._admin} cannot be reached: {reason}") from None
         if response.status != 200:
             raise ProxyError(f"Caddy refused {method} {url}: {_reason(text)}")

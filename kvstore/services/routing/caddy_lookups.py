@@ -51,8 +51,8 @@ class CaddyLookups:
             server = DnsServer(zone.answer, *_host_and_port(address))
             try:
                 await server.start()
-            except OSError as problem:
-                problems.append(f"{address}: {problem.strerror or problem}")
+            except OSError as error:
+                problems.append(f"{address}: {error.strerror or error}")
             else:
                 self._servers.append(server)
         if not self._servers:
@@ -90,8 +90,8 @@ class CaddyLookups:
                 random=SystemRandom(),
                 for_client_without_weights=True,
             )
-        except ValueError as problem:
-            raise UnsupportedLookup(str(problem)) from None
+        except ValueError as error:
+            raise UnsupportedLookup(str(error)) from None
         if self._instances is not None:
             self._update_zone(self._instances)
         return self._zone

@@ -126,8 +126,8 @@ class Zone:
         self._chooses = for_client_without_weights
         try:
             self.origin = dns.name.from_text(origin)
-        except dns.exception.DNSException as problem:
-            raise ValueError(f"{origin!r} is not a name for a zone: {problem}") from None
+        except dns.exception.DNSException as error:
+            raise ValueError(f"{origin!r} is not a name for a zone: {error}") from None
         self.serial = 1
         self._ttl_s = ttl_s
         self._random = random
@@ -141,8 +141,8 @@ class Zone:
                 name, srv_name = self._name(service), self._name(f"_{service}._tcp")
                 # Checks that ADDRESS.SERVICE.zone is not too long: 39 is the longest IPv6 address.
                 dns.name.from_text("x" * 39, name)
-            except dns.exception.DNSException as problem:
-                raise ValueError(f"{service!r} is not a name in {origin}: {problem}") from None
+            except dns.exception.DNSException as error:
+                raise ValueError(f"{service!r} is not a name in {origin}: {error}") from None
             records = ServiceRecords(self, name, srv_name)
             self.services[service.lower()] = self._by_name[name] = self._by_srv_name[srv_name] = records
         label = next(each for each in ("ns", "ns1", "ns2") if each not in self.services)

@@ -173,8 +173,8 @@ class HaproxyUpdater(ProxyUpdater):
             servers = parse_state(state, self._slots)
             has_slots = any(server.is_slot for server in servers.values())
             used = parse_used_connections(connections) if has_slots else {}
-        except UnreadableState as problem:
-            raise ProxyError(f"backend {backend}: HAProxy says: {problem}") from None
+        except UnreadableState as error:
+            raise ProxyError(f"backend {backend}: HAProxy says: {error}") from None
         return {name: replace(one, used_connections=used.get(name, 0)) for name, one in servers.items()}
 
     async def _send(self, commands: Sequence[str]) -> bool:

@@ -33,9 +33,9 @@ class Exchange:
         try:
             self._socket.connect(socket_path)
             self._unsent = text[self._socket.send(text) :]
-        except OSError as problem:
+        except OSError as error:
             self._socket.close()
-            raise self._error(problem) from None
+            raise self._error(error) from None
 
     async def answers(self) -> list[str]:
         """One answer for each command. Raises ProxyError."""
@@ -49,8 +49,8 @@ class Exchange:
                     received.append(data)
         except TimeoutError:
             raise ProxyError(f"{self._socket_path}: no answer within {ANSWER_TIMEOUT_S:g} s") from None
-        except OSError as problem:
-            raise self._error(problem) from None
+        except OSError as error:
+            raise self._error(error) from None
         finally:
             self._socket.close()
         answers = b"".join(received).decode(errors="replace").split("\n> ")

@@ -52,8 +52,8 @@ async def receive_hints(client: Client, prefix: bytes, on_hint: Callable[[Hint],
                 stream.cancel()
         except Unimplemented:
             return
-        except ClientError as problem:
+        except ClientError as error:
             await asyncio.sleep(RETRY_S)
             # Gets a new login token if the old one was rejected. The watch reports any other error.
             with contextlib.suppress(ClientError):
-                await caller.renewed(endpoint, problem, token, DIAL_TIMEOUT_S)
+                await caller.renewed(endpoint, error, token, DIAL_TIMEOUT_S)

@@ -119,8 +119,8 @@ class HostNames:
         while True:
             try:
                 await self._resolve(address)
-            except Exception as problem:  # the proxy waits for the first answer
-                self._failed(address, getattr(problem, "strerror", None) or str(problem) or repr(problem))
+            except Exception as error:  # the proxy waits for the first answer
+                self._failed(address, getattr(error, "strerror", None) or str(error) or repr(error))
                 await asyncio.sleep(RETRY_S)
             else:
                 await asyncio.sleep(LOOKUP_INTERVAL_S)
@@ -151,8 +151,8 @@ class HostNames:
             def run() -> None:
                 try:
                     answer.set_result(self._look_up(host))
-                except Exception as problem:  # _follow logs it
-                    answer.set_result(problem)
+                except Exception as error:  # _follow logs it
+                    answer.set_result(error)
 
             threading.Thread(target=run, name=f"lookup of {host}", daemon=True).start()
             self._lookups[host] = asyncio.wrap_future(answer)

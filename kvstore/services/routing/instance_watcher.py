@@ -82,8 +82,8 @@ class InstanceWatcher:
                     await self._follow(backoff)
                 except Compacted:
                     log.info("revision %d has been compacted; listing again", self.revision + 1)
-                except Exception as problem:
-                    await backoff.failed(problem)
+                except Exception as error:
+                    await backoff.failed(error)
         finally:
             for timer in (self._timer, self._updating):
                 if timer is not None:
@@ -104,8 +104,8 @@ class InstanceWatcher:
                     if found.revision < revision or found.header.cluster_id != self._cluster_id:
                         return  # the store was replaced
                     backoff.succeeded()
-                except ClientError as problem:
-                    await backoff.failed(problem)
+                except ClientError as error:
+                    await backoff.failed(error)
         finally:
             watching.cancel()
             await asyncio.wait((watching,))

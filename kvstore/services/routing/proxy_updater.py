@@ -82,12 +82,12 @@ class ProxyUpdater:
             if self.instances is not None:
                 try:
                     pause_s = await self.converge(self.instances)
-                except ProxyError as problem:
+                except ProxyError as error:
                     pause_s = delay_s(FIRST_RETRY_S, self.retry_max_s, self.failures)
                     self.failures += 1
                     if self.failures > self.usual_failures:
                         failing_since = failing_since or loop.time()
-                        self.warn_once(f"{problem}; trying again")
+                        self.warn_once(f"{error}; trying again")
                 else:
                     if failing_since:
                         log.info("%s after %.1f s", self.works_again, loop.time() - failing_since)

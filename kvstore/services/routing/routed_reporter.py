@@ -73,8 +73,8 @@ class RoutedReporter:
             self._unreported.clear()
             try:
                 await client.caller.read(ROUTED, request)
-            except (Unimplemented, PermissionDenied) as problem:
-                log.debug("times from ready to routed are not reported: %s", problem)
+            except (Unimplemented, PermissionDenied) as error:
+                log.debug("times from ready to routed are not reported: %s", error)
                 return
-            except Exception as problem:  # nothing depends on a report
-                log.debug("times from ready to routed are not reported: %r", problem)
+            except Exception as error:  # nothing depends on a report
+                log.debug("times from ready to routed are not reported: %r", error)

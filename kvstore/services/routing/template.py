@@ -62,8 +62,8 @@ class _Loader(jinja2.FileSystemLoader):
         try:
             with open(path, "rb") as file:
                 return decode_text(file.read()), path, is_current
-        except InvalidText as problem:
-            raise TemplateFailed(f"{path}, {problem}") from None
+        except InvalidText as error:
+            raise TemplateFailed(f"{path}, {error}") from None
 
 
 def load(path: str) -> jinja2.Template:
@@ -84,10 +84,10 @@ def load(path: str) -> jinja2.Template:
     except jinja2.TemplateNotFound:
         what = "is a directory" if os.path.isdir(path) else "no such file"
         raise TemplateFailed(f"{path}: {what}") from None
-    except jinja2.TemplateSyntaxError as problem:
-        raise TemplateFailed(f"{path}, line {problem.lineno}: {problem.message}") from None
-    except OSError as problem:
-        raise TemplateFailed(f"{path}: {problem}") from None
+    except jinja2.TemplateSyntaxError as error:
+        raise TemplateFailed(f"{path}, line {error.lineno}: {error.message}") from None
+    except OSError as error:
+        raise TemplateFailed(f"{path}: {error}") from None
 
 
 def render(
@@ -105,8 +105,8 @@ def render(
     }
     try:
         return template.render(variables)
-    except Exception as problem:  # a template can call methods, which may raise anything
-        raise TemplateFailed(f"{template.name}: {problem}") from None
+    except Exception as error:  # a template can call methods, which may raise anything
+        raise TemplateFailed(f"{template.name}: {error}") from None
 
 
 class TemplateUpdater(ProxyUpdater):
@@ -194,8 +194,8 @@ class TemplateUpdater(ProxyUpdater):
             await self.changed.wait()
         try:
             await self._write()
-        except ProxyError as problem:
-            log.warning("%s", problem)
+        except ProxyError as error:
+            log.warning("%s", error)
             return False
         return True
 
@@ -218,8 +218,8 @@ class TemplateUpdater(ProxyUpdater):
             if content != _read(self._output):
                 await self._write_checked(content)
                 self._needs_reload = True
-        except (TemplateFailed, OSError) as problem:
-            raise ProxyError(f"{problem}; the file is left as it is") from None
+        except (TemplateFailed, OSError) as error:
+            raise ProxyError(f"{error}; the file is left as it is") from None
         if self._needs_reload and self._reload:
             # A program that it starts in the background keeps its output: a pipe would never end.
             await self._shell(self._reload, "reload", output=None)

@@ -104,10 +104,10 @@ def load_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
 
     try:
         context.load_cert_chain(cert_file, key_file, password=no_password)
-    except ssl.SSLError as problem:
-        if "KEY_VALUES_MISMATCH" in str(problem):
+    except ssl.SSLError as error:
+        if "KEY_VALUES_MISMATCH" in str(error):
             raise TlsError(f"tls: private key {key_file} does not match public key {cert_file}") from None
-        text = problem.reason or "no PEM data that can be used"
+        text = error.reason or "no PEM data that can be used"
         raise TlsError(f"cannot load certificate {cert_file} with key {key_file}: {_plain(text)}") from None
 
 
@@ -120,8 +120,8 @@ def _trust(context: ssl.SSLContext, ca_file: str, purpose: ssl.Purpose) -> None:
     _check_readable(ca_file)
     try:
         context.load_verify_locations(ca_file)
-    except ssl.SSLError as problem:
-        text = problem.reason or "no PEM data that can be used"
+    except ssl.SSLError as error:
+        text = error.reason or "no PEM data that can be used"
         raise TlsError(f"cannot load CA {ca_file}: {_plain(text)}") from None
 
 
@@ -130,8 +130,8 @@ def _check_readable(path: str) -> None:
     try:
         with open(path, "rb"):
             pass
-    except OSError as problem:
-        raise TlsError(f"open {path}: {(problem.strerror or str(problem)).lower()}") from None
+    except OSError as error:
+        raise TlsError(f"open {path}: {(error.strerror or str(error)).lower()}") from None
 
 
 def _plain(reason: str) -> str:
@@ -154,8 +154,8 @@ def _revoked(path: str) -> frozenset[int]:
             if not lists:
                 raise ValueError("no X509 CRL in it")
         return frozenset(entry.serial_number for each in lists for entry in each)
-    except ValueError as problem:
-        first = str(problem).partition("\n")[0]
+    except ValueError as error:
+        first = str(error).partition("\n")[0]
         raise TlsError(f"cannot read revocation list {path}: {first}") from None
 
 

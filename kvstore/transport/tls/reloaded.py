@@ -37,9 +37,9 @@ class Reloaded(Generic[T]):
             return self.last
         try:
             self.last = self._load()
-        except self._failure as problem:
-            if str(problem) != self._problem:
-                self._problem = str(problem)
+        except self._failure as error:
+            if str(error) != self._problem:
+                self._problem = str(error)
                 self._tell(changed, self._problem)
         else:
             self._stamps, self._problem = stamps, ""

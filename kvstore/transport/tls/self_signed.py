@@ -34,8 +34,8 @@ def with_certificate(settings: TlsSettings, data_dir: str, hosts: Sequence[str])
         if not _is_valid(cert_file, key_file):
             os.makedirs(folder, mode=0o700, exist_ok=True)
             _make(cert_file, key_file, hosts, settings.validity_years)
-    except OSError as problem:
-        raise TlsError(f"cannot make a certificate in {folder}: {problem.strerror}") from None
+    except OSError as error:
+        raise TlsError(f"cannot make a certificate in {folder}: {error.strerror}") from None
     made = replace(settings, cert_file=cert_file, key_file=key_file, self_signed=True)
     if settings.side == "client" or not settings.trusted_ca_file:
         return made

@@ -472,10 +472,10 @@ class Connection:
         before = reader.partial_bytes
         try:
             found = reader.feed(payload)
-        except MessageFault as problem:
+        except MessageFault as error:
             self._release_partial(before)
             stream.reader = None
-            self._end(stream, problem.status, problem.reason)
+            self._end(stream, error.status, error.reason)
             return []
         self._count_partial(reader.partial_bytes - before)
         return found

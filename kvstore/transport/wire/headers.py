@@ -110,8 +110,8 @@ class HeadReader:
             fields = [(bytes(name), bytes(value)) for name, value in self._decoder.decode(block, raw=True)]
         except OversizedHeaderListError as excess:
             raise ConnectionFault(ENHANCE_YOUR_CALM, f"header list too large: {excess}") from None
-        except (HPACKError, IndexError, ValueError) as problem:
-            raise ConnectionFault(COMPRESSION_ERROR, f"header block cannot be decoded: {problem}") from None
+        except (HPACKError, IndexError, ValueError) as error:
+            raise ConnectionFault(COMPRESSION_ERROR, f"header block cannot be decoded: {error}") from None
         head = _interpret(fields, self._methods, self._call_metrics)
         # Compared by identity: adding an equal entry may have evicted another one.
         same_newest = newest is (entries[0] if entries else None)

@@ -176,9 +176,9 @@ class Http1Bridge(asyncio.Transport):
         self._has_body = has_body
         try:
             head = request_head(self._stream.head.fields, has_body=has_body)
-        except Malformed as problem:
+        except Malformed as error:
             self._stream.send_head(literal(":status", "400") + literal("content-type", "text/plain"))
-            self._stream.send_data(f"malformed request: {problem}\n".encode())
+            self._stream.send_data(f"malformed request: {error}\n".encode())
             self._stream.end_data()
             self._end()
             return

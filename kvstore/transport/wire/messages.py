@@ -99,10 +99,8 @@ class MessageReader:
         unpacker = zlib.decompressobj(wbits=31)
         try:
             plain = unpacker.decompress(message, self._max_bytes + 1)
-        except zlib.error as problem:
-            raise MessageFault(
-                Status.INTERNAL, f"grpc: failed to decompress the message: {problem}"
-            ) from None
+        except zlib.error as error:
+            raise MessageFault(Status.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
         if len(plain) > self._max_bytes:
             raise _too_large(len(plain), self._max_bytes)
         if not unpacker.eof:  # a truncated message, whose checksum is missing

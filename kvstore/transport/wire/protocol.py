@@ -473,8 +473,8 @@ class ReadQueue:
     def _call(self, go_on: Callable[[], None]) -> None:
         try:
             go_on()
-        except Exception as problem:  # of one connection: the others must go on
-            context = {"message": "a connection could not go on", "exception": problem}
+        except Exception as error:  # of one connection: the others must go on
+            context = {"message": "a connection could not go on", "exception": error}
             self._loop.call_exception_handler(context)
 
 
@@ -500,6 +500,6 @@ class WriteScheduler:
         for flush in waiting:
             try:
                 flush()
-            except Exception as problem:  # of one connection: the others must still write
-                context = {"message": "a connection could not write", "exception": problem}
+            except Exception as error:  # of one connection: the others must still write
+                context = {"message": "a connection could not write", "exception": error}
                 self._loop.call_exception_handler(context)

@@ -12,7 +12,7 @@ from kvstore.testing import running_member
 from tests.support import python_examples
 from tests.support.certificates import Authority
 from tests.support.members import running_cluster
-from tests.support.pages import ROOT, blocks, run, run_readme, starts_kvstore
+from tests.support.pages import MANUAL_PAGES, ROOT, blocks, path_of, run, run_readme, starts_kvstore
 from tests.support.programs import program_path, run_kvctl
 
 PAGES_WITH_PROXIES = (
@@ -35,7 +35,7 @@ ELSEWHERE = {
 }
 PAGES = [
     path.stem
-    for path in sorted((ROOT / "docs").glob("*.md"))
+    for path in sorted(MANUAL_PAGES)
     if path.stem not in (*PAGES_WITH_PROXIES, *ELSEWHERE)
     if any(each.is_run for each in blocks(path.read_text()))
 ]
@@ -58,8 +58,9 @@ def test_readme(tmp_path):
 
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_print_what_the_page_shows(page, tmp_path):
-    """A page that starts no member is read by somebody who has a cluster, and KVCTL_ENDPOINTS as in docs/cluster.md."""
-    path = f"docs/{page}.md"
+    """A page that starts no member is read by somebody who has a cluster, and KVCTL_ENDPOINTS as in
+    docs/tutorials/cluster.md."""
+    path = path_of(page)
     with contextlib.ExitStack() as stack:
         endpoints = () if starts_kvstore(path) else stack.enter_context(running_cluster(size=3)).endpoints
         run(path, tmp_path, varying=VARYING, replaced=REPLACED.get(page), endpoints=endpoints)
@@ -67,14 +68,14 @@ def test_commands_print_what_the_page_shows(page, tmp_path):
 
 @pytest.mark.parametrize("page", ["backup", pytest.param("recovery", marks=pytest.mark.deep)])
 def test_commands_work_with_tls_and_users(page, tmp_path):
-    """Their settings are in the environment, as docs/tls.md and auth.md have them."""
+    """Their settings are in the environment, as docs/how-to/tls.md and auth.md have them."""
     authority = Authority(tmp_path / "ca")
     flags = [*authority.issue("member").flags(), "--bcrypt-cost=4"]
     with running_cluster(size=3, flags=flags, prepare=lambda member: member.add_tls_port()) as cluster:
         for words in ("user add root:secret", "user grant-role root root", "auth enable"):
             assert run_kvctl(["--endpoints", cluster.endpoints[0], *words.split()])[0] == 0
         run(
-            f"docs/{page}.md",
+            path_of(page),
             tmp_path,
             varying=VARYING,
             replaced=REPLACED.get(page),
@@ -102,12 +103,12 @@ def test_moving_from_etcd_and_back(tmp_path):
     for name, script in (("etcdctl", ETCDCTL), ("etcd", ETCD)):
         (tmp_path / name).write_text(script.format(program=program_path(name)))
         (tmp_path / name).chmod(0o755)
-    *_, back = run("docs/from-etcd.md", tmp_path)
+    *_, back = run("docs/how-to/from-etcd.md", tmp_path)
     assert back.endswith("greeting\nhello\n")
 
 
 def test_every_command_on_a_page_is_in_a_block_that_is_run():
-    for path in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]:
+    for path in [ROOT / "README.md", *MANUAL_PAGES]:
         hidden = re.findall(
             r"\n\n    (?:\$|make|docker|curl|etcdctl|openssl|dig|python|pip|apt-get) .*", path.read_text()
         )
@@ -117,11 +118,11 @@ def test_every_command_on_a_page_is_in_a_block_that_is_run():
 @pytest.mark.parametrize("page", ["python.md", "python-reference.md"])
 def test_every_python_example_runs(page):
     with running_member() as member:
-        assert python_examples.run(ROOT / "docs" / page, member) > 10
+        assert python_examples.run(ROOT / path_of(page.removesuffix(".md")), member) > 10
 
 
 def test_replacements_for_other_clients_calls_exist():
-    """The names in the last column of docs/python-migration.md."""
+    """The names in the last column of docs/how-to/python-migration.md."""
     known = {
         name
         for kind in (sync.Client, sync.Leased, sync.Watch, sync.Group, sync.Barrier, sync.Counter, sync.View)
@@ -129,7 +130,7 @@ def test_replacements_for_other_clients_calls_exist():
     }
     known |= {*dir(client), *dir(client.Compare), "Client"}
     rows = re.findall(
-        r"^\| .* \| (.*) \|$", (ROOT / "docs" / "python-migration.md").read_text(), re.MULTILINE
+        r"^\| .* \| (.*) \|$", (ROOT / "docs/how-to/python-migration.md").read_text(), re.MULTILINE
     )
     used = {
         name for row in rows for name in re.findall(r"\b([a-z_]+)\(", " ".join(re.findall(r"`([^`]+)`", row)))

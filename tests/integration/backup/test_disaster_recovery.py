@@ -1,4 +1,4 @@
-"""Follows docs/disaster-recovery.md after the loss of a whole cluster, with an archive on a real S3 server."""
+"""Follows docs/how-to/disaster-recovery.md after the loss of a whole cluster, with an archive on a real S3 server."""
 
 import contextlib
 import json
@@ -176,7 +176,7 @@ def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
             "'$TEST_BUCKET'": '"$TEST_BUCKET"',  # A URL in the page would have its port replaced.
         }
         *_, drill, keys, time_to_live, _, _, _ = pages.run(
-            "docs/disaster-recovery.md",
+            "docs/how-to/disaster-recovery.md",
             tmp_path,
             replaced=replaced,
             more=CHECKS.format(lease=lease),

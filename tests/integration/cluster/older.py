@@ -7,7 +7,7 @@ import sys
 
 from kvstore import __main__ as program
 from kvstore.member.assembly import Member
-from kvstore.member.commands import NEEDS_LEVEL
+from kvstore.member.commands import REQUIRED_VERSIONS
 from kvstore.member.server import peer_handshake, publish
 from kvstore.member.state.apply.applier import Applier
 from kvstore.member.state.apply.member_commands import MemberCommands
@@ -19,7 +19,7 @@ _init, _publish = Applier.__init__, MemberCommands._publish
 
 def init(self, *arguments):
     _init(self, *arguments)
-    for kind in NEEDS_LEVEL:
+    for kind in REQUIRED_VERSIONS:
         for effects in (self._effects, self._effects_without_alarms):
             effects.pop(kind, None)
 
@@ -33,5 +33,5 @@ def apply_publish(self, payload):
 if __name__ == "__main__":
     Applier.__init__, MemberCommands._publish = init, apply_publish
     Member._all_know_authors = lambda self: False
-    publish.LEVEL = peer_handshake.LEVEL = tables.LEVEL = 0
+    publish.FEATURE_VERSION = peer_handshake.FEATURE_VERSION = tables.FEATURE_VERSION = 0
     sys.exit(program.main())

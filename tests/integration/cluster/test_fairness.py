@@ -17,7 +17,7 @@ ROWS = (
 )
 SIZES = fairness_calls.Sizes(keys=100_000, leases=50_000, watchers=10_000, users=0)
 TURN_MAX_MS = 25
-"""Well above the turns of docs/performance.md, so that a slow machine passes."""
+"""Well above the turns of docs/explanation/performance.md, so that a slow machine passes."""
 TRIES = 3
 
 

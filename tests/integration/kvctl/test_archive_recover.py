@@ -2,7 +2,7 @@
 
 The invariant: after a recovery, each selected key has its archived value and lease, unless the command lists it as
 left alone. No other key is written, no concurrent change is lost, a second run creates no revision, and the printed
-undo command restores the previous state. tests/compat/conformance/test_pages.py runs docs/recover-keys.md.
+undo command restores the previous state. tests/compat/conformance/test_pages.py runs docs/how-to/recover-keys.md.
 """
 
 import base64
@@ -130,7 +130,7 @@ def mutate(client, generator, keys, leases):
 
 
 def expected_state(archived, live, expired, flags):
-    """The table in docs/recover-keys.md, for the selected keys."""
+    """The table in docs/how-to/recover-keys.md, for the selected keys."""
     state = {
         key: pair for key, pair in live.items() if key in archived or pair[1] or "--delete-extra" not in flags
     }

@@ -1,5 +1,5 @@
-"""New versions are deployed, good and bad ones, behind each proxy and under load, as docs/deploy.md says. No request
-may fail, and bad versions are taken back before they get one."""
+"""New versions are deployed, good and bad ones, behind each proxy and under load, as docs/tutorials/deploy.md says. No
+request may fail, and bad versions are taken back before they get one."""
 
 import asyncio
 

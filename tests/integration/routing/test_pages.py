@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import ROOT, blocks, run
+from tests.support.pages import ROOT, blocks, path_of, run
 from tests.support.programs import need
 
 BIN = Path(sys.executable).parent
@@ -30,7 +30,7 @@ def test_commands_print_what_the_page_shows(page, programs, tmp_path):
     for program in programs:
         need(program)
     (tmp_path / "Caddyfile").write_text(":8081\nreverse_proxy 127.0.0.1:1\n")
-    run(f"docs/{page}.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)} if "haproxy" in page else None)
+    run(path_of(page), tmp_path, replaced={"/run/haproxy": str(tmp_path)} if "haproxy" in page else None)
 
 
 UNBOUND = """
@@ -67,12 +67,12 @@ def test_dns(program, more, tmp_path):
     """Unbound validates answers by the root's key, as packaged ones do."""
     for each in ("dig", "haproxy", program):
         need(each)
-    run("docs/route-dns.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)}, more=more)
+    run("docs/how-to/route-dns.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)}, more=more)
 
 
 def test_nginx(tmp_path):
     with nginx(tmp_path):
-        run("docs/route-nginx.md", tmp_path, replaced={"/etc/nginx/kvstore": str(tmp_path)})
+        run("docs/how-to/route-nginx.md", tmp_path, replaced={"/etc/nginx/kvstore": str(tmp_path)})
 
 
 SYSTEMCTL = """#!/bin/sh
@@ -139,7 +139,7 @@ def test_deploy_script(tmp_path: Path) -> None:
         "--address :%i": "--address 127.0.0.1:%i",
     }
     replaced |= {"--timeout 30s": "--timeout 8s", "--stable 2s": "--stable 100ms"}
-    run("docs/deploy.md", tmp_path, replaced=replaced, only=DEPLOYED)
+    run("docs/tutorials/deploy.md", tmp_path, replaced=replaced, only=DEPLOYED)
 
 
 @contextlib.contextmanager
@@ -169,8 +169,6 @@ def nginx(folder):
     ("page", "example"), [("route-haproxy", "haproxy.cfg"), ("route-caddy", "caddy.json")]
 )
 def test_the_configuration_on_the_page_is_that_of_deploy(page, example):
-    (shown,) = (
-        each.text for each in blocks((ROOT / "docs" / f"{page}.md").read_text()) if each.label == example
-    )
+    (shown,) = (each.text for each in blocks((ROOT / path_of(page)).read_text()) if each.label == example)
     deployed = (ROOT / "deploy" / example).read_text().replace("# server-template", "server-template")
     assert shown == re.sub(r"(?m)^ *#.*\n", "", deployed).lstrip()

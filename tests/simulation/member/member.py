@@ -13,7 +13,7 @@ from itertools import count
 from random import Random
 
 from kvstore.member.assembly import Clock, assemble
-from kvstore.member.commands import LEVEL, Kind
+from kvstore.member.commands import FEATURE_VERSION, Kind
 from kvstore.member.replication.driver import DriverOptions
 from kvstore.member.replication.recovery import OlderDataDirectory, decode_conf, recover, write_first_entry
 from kvstore.member.settings.config import load
@@ -259,7 +259,7 @@ class SimulatedMember:
         record = MemberRecord(
             member=Member(ID=self.id, name=f"n{self.id}", clientURLs=[f"http://n{self.id}:{self.starts}"]),
             data_id=self.data_id,
-            level=LEVEL,
+            level=FEATURE_VERSION,
         )
         self.driver.enqueue(Kind.MEMBER_PUBLISH, record.SerializeToString(), self._on_published)
 

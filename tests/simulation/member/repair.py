@@ -38,7 +38,7 @@ from kvstore.member.state.encoding.checksums import (
 from kvstore.member.state.encoding.records import HISTORY, KEYS
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables, store_latest
-from kvstore.member.state.storage.salvage import mend
+from kvstore.member.state.storage.salvage import salvage
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.simulation.member.member import WAL, SimulatedMember
 from tests.simulation.member.nemesis import Nemesis
@@ -193,7 +193,7 @@ class RepairingMember(SimulatedMember):
         await Sleep(0.02)
         target = f"{self.database}.mended-{self.simulator.next_order()}"
         try:
-            mend(self.database, target, may_lose=may_lose)
+            salvage(self.database, target, may_lose=may_lose)
         except (lmdb.Error, ValueError, IndexError):
             return ""
         return target

@@ -268,7 +268,7 @@ class Caddy(Proxy):
 
 
 class Nginx(Proxy):
-    """With the configuration of docs/route-nginx.md."""
+    """With the configuration of docs/how-to/route-nginx.md."""
 
     name = "nginx"
     buffers_uploads = True
@@ -276,7 +276,9 @@ class Nginx(Proxy):
     def __init__(self, env, folder):
         super().__init__(env, folder)
         self.output, self.template = folder / "web.conf", folder / "web.conf.j2"
-        page = {block.label: block.text for block in blocks((ROOT / "docs" / "route-nginx.md").read_text())}
+        page = {
+            block.label: block.text for block in blocks((ROOT / "docs/how-to/route-nginx.md").read_text())
+        }
         self.template.write_text(page["web.conf.j2"])
         text = page["nginx.conf"].replace("/etc/nginx/kvstore", str(folder)).replace(":8080", f":{self.port}")
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -308,7 +310,8 @@ class Nginx(Proxy):
 
 
 class Traefik(Proxy):
-    """With an entry point `web` and the etcd provider, as in docs/route-traefik.md. It reads the store itself."""
+    """With an entry point `web` and the etcd provider, as in docs/how-to/route-traefik.md. It reads the store
+    itself."""
 
     name = "traefik"
     retries = False

@@ -1,1 +1,1 @@
-"""Real clusters under real faults: see docs/verification.md, and `python -m tests.system.chaos --help`."""
+"""Real clusters under real faults: see docs/explanation/verification.md, and `python -m tests.system.chaos --help`."""

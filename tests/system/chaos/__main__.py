@@ -142,7 +142,7 @@ def _check(options):
 
 
 def _record(options, totals):
-    """Adds the counts to docs/verification.json and .md."""
+    """Adds the counts to docs/measurements/verification.json and .md."""
     check = _check(options)
     counts = dict(totals.counts)
     if check == "chaos":
@@ -181,7 +181,7 @@ def _options():
         metavar="COMMIT",
         help="begin with members of that commit, and upgrade them; or the path of an etcd, whose place kvstore takes",
     )
-    add("--record", action="store_true", help="add the counts to docs/verification.md")
+    add("--record", action="store_true", help="add the counts to docs/explanation/verification.md")
     add("--verbose", action="store_true", help="tell what happened in every run")
     options = parser.parse_args()
     if options.folder:

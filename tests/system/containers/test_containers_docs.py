@@ -1,4 +1,4 @@
-"""docs/containers.md: its commands are run as they stand, and print what it says they print."""
+"""docs/how-to/containers.md: its commands are run as they stand, and print what it says they print."""
 
 import re
 
@@ -8,7 +8,7 @@ from tests.support.pages import run
 from tests.support.programs import free_ports
 from tests.system.containers.image import ROOT
 
-PAGE = ROOT / "docs" / "containers.md"
+PAGE = ROOT / "docs/how-to/containers.md"
 
 
 def test_commands_print_the_output_on_the_page(cleared, tmp_path):
@@ -19,7 +19,7 @@ def test_commands_print_the_output_on_the_page(cleared, tmp_path):
     }
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     run(
-        "docs/containers.md",
+        "docs/how-to/containers.md",
         tmp_path,
         replaced=replaced,
         endpoints=[endpoint],

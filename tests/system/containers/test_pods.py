@@ -59,7 +59,7 @@ def test_writes_continue_while_pods_are_replaced(cleared, members):
     assert kvctl("get", "count", "--print-value-only") == str(written)
     print(f"{written} puts while every pod was replaced, the longest pause {longest_s:.1f} s")
     assert longest_s < 15.0, "longer than one member's end and an election"
-    # docs/kubernetes.md, "A member has lost its volume".
+    # docs/how-to/kubernetes.md, "A member has lost its volume".
     members.replace(2, keeps_volume=False)
     wait_for(
         lambda: "already been bootstrapped" in cleared.tried("logs", "kvstore-2-kvstore").stderr,
@@ -81,7 +81,7 @@ def test_writes_continue_while_pods_are_replaced(cleared, members):
 
 
 def test_members_with_the_certificate_that_the_page_describes(cleared, tmp_path):
-    page = (ROOT / "docs" / "kubernetes.md").read_text().partition("## TLS")[2]
+    page = (ROOT / "docs/how-to/kubernetes.md").read_text().partition("## TLS")[2]
     names = re.findall(r"^    (\S+)$", page.partition("##")[0], re.MULTILINE)
     authority = Authority(tmp_path / "ca")
     made = authority.issue("kvstore", hosts=names)

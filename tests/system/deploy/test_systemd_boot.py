@@ -1,4 +1,4 @@
-"""docs/systemd.md, followed on a machine whose process 1 is a real systemd."""
+"""docs/how-to/systemd.md, followed on a machine whose process 1 is a real systemd."""
 
 import os
 import re
@@ -13,7 +13,7 @@ from tests.system.deploy.booted import booted
 from tests.system.installed import copy_tracked
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(900)]
-PAGE = (ROOT / "docs" / "systemd.md").read_text()
+PAGE = (ROOT / "docs/how-to/systemd.md").read_text()
 INSTALL, ANNOUNCE, ROUTE = re.findall(r"```sh root\n(.*?)```", PAGE, re.DOTALL)
 WEB = "[Service]\nExecStart=python3 -m http.server 80\n"
 

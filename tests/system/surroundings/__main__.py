@@ -19,7 +19,7 @@ from tests.system.surroundings.changes import CHANGES
 from tests.system.surroundings.subjects import start
 from tests.system.surroundings.world import World
 
-PAGE = Path(__file__).parents[3] / "docs" / "verification.md"
+PAGE = Path(__file__).parents[3] / "docs/explanation/verification.md"
 BEGIN, END = "<!-- written by python -m tests.system.surroundings --record -->", "<!-- end of the table -->"
 GIVE_UP_S = 20.0
 
@@ -89,7 +89,9 @@ def main():
     parser = argparse.ArgumentParser("python -m tests.system.surroundings", description=__doc__)
     parser.add_argument("--only", default="", help="changes whose names contain this")
     parser.add_argument("--limit", type=float, default=3.0, metavar="SECONDS", help="%(default)g by default")
-    parser.add_argument("--record", action="store_true", help="write the table to docs/verification.md")
+    parser.add_argument(
+        "--record", action="store_true", help="write the table to docs/explanation/verification.md"
+    )
     chosen = parser.parse_args()
     changes = {name: change for name, change in CHANGES.items() if chosen.only in name}
     isolate("tests.system.surroundings")

@@ -131,4 +131,4 @@ def test_what_only_the_log_tells_is_equal_on_members_that_came_later(log):
     assert log.machine.lessor.get(7).grant_index == 0
     assert (auth.users["u"].changed_revision, auth.revision) == (2, 3)
     log.machine.apply(log.index + 1, 2, encode_batch([NOTHING], origin=1, incarnation=1, sequence=1))
-    assert (auth.users["u"].changed_revision, auth.ended_revision, log.machine.level) == (3, 3, 4)
+    assert (auth.users["u"].changed_revision, auth.ended_revision, log.machine.feature_version) == (3, 3, 4)

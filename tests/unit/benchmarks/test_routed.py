@@ -94,7 +94,7 @@ def test_page_shows_rows_with_targets_first():
 
 
 def test_documented_commands_are_valid():
-    page = (ROOT / "docs" / "ready-to-routed.md").read_text()
+    page = (ROOT / "docs/explanation/ready-to-routed.md").read_text()
     found = re.findall(r"^(make ready-to-routed.*?|python -m benchmarks.*?)(?:  +\S.*)?$", page, re.MULTILINE)
     assert len(found) >= 5
     for command in found:

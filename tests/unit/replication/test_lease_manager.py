@@ -310,7 +310,7 @@ def test_no_checkpoints_while_a_member_is_too_old_for_them(harness):
     assert [kind for kind, _, _ in harness.proposed] == [Kind.LEASE_CHECKPOINT]
     older = MemberRecord(member=Member(ID=9), data_id=90)  # it went back to an older version
     harness.replica.do(Kind.MEMBER_PUBLISH, older)
-    assert harness.replica.machine.cluster.below_level(1) == [9]
+    assert harness.replica.machine.cluster.members_older_than(1) == [9]
 
 
 @pytest.mark.parametrize("level", [1, 2])

@@ -11,7 +11,7 @@ import lmdb
 import pytest
 
 from kvstore import log
-from kvstore.member.commands import LEVEL
+from kvstore.member.commands import FEATURE_VERSION
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.replication.snapshots import SnapshotExchange
 from kvstore.member.server import fatal
@@ -101,8 +101,8 @@ def test_handshake():
     restarts = []
     handshake = PeerHandshake(machine, on_restart=lambda: restarts.append(1))
     with pytest.raises(Stopped, match=r"^the cluster holds .* Start this member with the version"):
-        handshake.check(PeerHello(from_id=2, channel="raft", level=LEVEL + 1))
-    wiped = PeerHello(from_id=2, channel="raft", data_id=77, incarnation=1, level=LEVEL)
+        handshake.check(PeerHello(from_id=2, channel="raft", level=FEATURE_VERSION + 1))
+    wiped = PeerHello(from_id=2, channel="raft", data_id=77, incarnation=1, level=FEATURE_VERSION)
     assert not handshake.check(wiped).refusal
     assert handshake.mismatched() == []
     machine.cluster.members[2] = MemberRecord(data_id=5)

@@ -27,7 +27,7 @@ from kvstore.member.state.mvcc.keyspace import Keyspace
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.process import open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
-from kvstore.member.state.storage.salvage import mend
+from kvstore.member.state.storage.salvage import salvage
 from kvstore.member.state.storage.snapshot import install
 from kvstore.member.state.storage.tables import APPLIED, APPLIED_KEY, attachment, lease_place
 from kvstore.member.state.storage.write_buffer import WriteBuffer
@@ -91,7 +91,7 @@ def spoil(txn, table, key):
 def mended(replica, *, may_lose=False):
     """Opens what is left of the database."""
     database = Path(replica.directory) / DATABASE
-    has_lost = mend(str(database), f"{database}.mended", may_lose=may_lose)
+    has_lost = salvage(str(database), f"{database}.mended", may_lose=may_lose)
     install(replica.directory, f"{database}.mended")
     replica.reopen(crash=True)
     assert replica.values() == VALUES

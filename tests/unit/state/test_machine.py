@@ -7,13 +7,13 @@ from random import Random
 import pytest
 
 from kvstore.errors import Compacted, FutureRevision
-from kvstore.member.commands import LEVEL, Kind, UnknownState
+from kvstore.member.commands import FEATURE_VERSION, Kind, UnknownState
 from kvstore.member.state.encoding.records import META
 from kvstore.member.state.machine import SEAL_RECORDS
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.process import lock_folder, open_environment
 from kvstore.member.state.storage.snapshot import BadSnapshot, install
-from kvstore.member.state.storage.tables import ID, LEVEL_KEY
+from kvstore.member.state.storage.tables import FEATURE_VERSION_KEY, ID
 from kvstore.member.state.storage.write_buffer import FLUSH_AFTER_S, URGENT_FLUSH_AFTER_S
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tests.unit.state.harness import Replica, hash_kv
@@ -123,8 +123,10 @@ def test_snapshot_names_the_command_level_it_needs(replica, tmp_path):
     replica.do(Kind.QUOTA_SET, QuotaSetRequest(prefix=b"k", keys_max=9))
     replica.machine.flush()
     replica.machine.snapshot_to(copies[1])
-    assert [replica.machine.snapshot_level(path) for path in copies[:2]] == [0, 1]
-    replica.machine.storage.write_buffer.filling.operations[META, LEVEL_KEY] = ID.pack(LEVEL + 1)
+    assert [replica.machine.snapshot_feature_version(path) for path in copies[:2]] == [0, 1]
+    replica.machine.storage.write_buffer.filling.operations[META, FEATURE_VERSION_KEY] = ID.pack(
+        FEATURE_VERSION + 1
+    )
     replica.put(b"k", b"2")
     replica.machine.flush()
     replica.machine.snapshot_to(copies[2])
@@ -132,7 +134,7 @@ def test_snapshot_names_the_command_level_it_needs(replica, tmp_path):
     other = Replica(str(tmp_path / "other"))
     other.put(b"mine")
     other.machine.flush()
-    text = f"holds data of command level {LEVEL + 1}, which kvstore .* Start this member with the version"
+    text = f"holds data of command level {FEATURE_VERSION + 1}, which kvstore .* Start this member with the version"
     with pytest.raises(UnknownState, match=text):
         other.machine.switch_to(other.machine.open_snapshot(copies[2]))()
     assert other.values() == {b"mine": b""}

@@ -79,10 +79,10 @@ def docker(settings: Settings, /, **options: Any) -> int:
     try:
         split_address(f"{options['host'] or LOOPBACK}:1")
         make_plan = partial(Plan, **plan_fields(options))
-    except InvalidInstance as problem:
-        raise click.BadParameter(problem.reason, param_hint="'--host'") from None
-    except ValueError as problem:
-        raise click.UsageError(str(problem)) from None
+    except InvalidInstance as error:
+        raise click.BadParameter(error.reason, param_hint="'--host'") from None
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
     if options["linger"] > MAX_LINGER_S:
         raise click.BadParameter("must be at most 1h", param_hint="'--linger'")
     site = Site(options["host"], socket.gethostname(), allows_local_addresses=options["local_addresses"])

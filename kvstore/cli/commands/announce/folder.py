@@ -108,11 +108,11 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
     except click.MissingParameter as missing:
         name = missing.param.opts[0].removeprefix("--") if missing.param else "a word"
         raise InvalidServiceFile(service.line, f"there is no '{name}'") from None
-    except click.UsageError as problem:
-        named = problem.param.opts[0] if isinstance(problem, click.BadParameter) and problem.param else ""
-        raise _mistake(service, named, problem.message) from None
-    except InvalidCheck as problem:
-        raise _mistake(service, "check", str(problem)) from None
+    except click.UsageError as error:
+        named = error.param.opts[0] if isinstance(error, click.BadParameter) and error.param else ""
+        raise _mistake(service, named, error.message) from None
+    except InvalidCheck as error:
+        raise _mistake(service, "check", str(error)) from None
     return plan
 
 

@@ -162,10 +162,10 @@ def announce(settings: Settings, /, service: str, command: tuple[str, ...], **op
     plan = make_plan(settings, service, command, options)
     try:
         return asyncio.run(run(plan, client_maker(settings)))
-    except (InvalidCheck, ValueError) as problem:
-        raise click.UsageError(str(problem)) from None
-    except CommandNotStarted as problem:
-        raise CommandFailed(str(problem), problem.exit_status) from None
+    except (InvalidCheck, ValueError) as error:
+        raise click.UsageError(str(error)) from None
+    except CommandNotStarted as error:
+        raise CommandFailed(str(error), error.exit_status) from None
 
 
 def make_plan(settings: Settings, service: str, command: tuple[str, ...], options: dict[str, Any]) -> Plan:
@@ -197,8 +197,8 @@ def make_plan(settings: Settings, service: str, command: tuple[str, ...], option
             host=local_host(settings.endpoints[0]) if address.startswith(":") else LOOPBACK,
             **plan_fields(options),
         )
-    except ValueError as problem:
-        raise click.UsageError(str(problem)) from None
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
 
 
 def _traefik_route(instance: Instance, options: dict[str, Any]) -> Route | None:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     "  kvctl archive recover file:///backup/kv app/ --prefix --at 3h --dry-run\n"
     "  kvctl archive recover file:///backup/kv app/db --revision 1233\n"
     "  kvctl archive recover s3://backups/kv app/ --prefix --at 2026-12-20T14:00:00Z --delete-extra --yes\n\n"
-    "Guide: docs/recover-keys.md.",
+    "Guide: docs/how-to/recover-keys.md.",
 )
 @takes("URL KEY", "archive recover requires the URL of an archive and a key as its arguments")
 @switch("--prefix", "Recover all keys that start with KEY.")
@@ -136,13 +136,13 @@ def _plan(
                 raise CommandFailed(
                     f"no archived key matches {_named(selection)} at revision {reached.revision}: {hint}"
                 )
-    except archives.NotArchived as problem:
-        raise CommandFailed(str(problem)) from None
-    except OSError as problem:
-        if problem.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+    except archives.NotArchived as error:
+        raise CommandFailed(str(error)) from None
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
             raise
         raise CommandFailed(
-            f"{folder} has no room for a temporary copy of the database ({problem.strerror}): "
+            f"{folder} has no room for a temporary copy of the database ({error.strerror}): "
             "choose another directory with --temp-dir"
         ) from None
     return plan, reached
@@ -221,7 +221,7 @@ def _write(settings: Settings, selection: Selection, changes: Sequence[Change], 
 
 def _explained(error: aio.ClientError, settings: Settings) -> str:
     if isinstance(error, aio.NoSpace):
-        return f"{error.message}: free space first, as docs/recovery.md describes"
+        return f"{error.message}: free space first, as docs/how-to/recovery.md describes"
     if isinstance(error, aio.QuotaExceeded):
         return f"{error.message}: raise the limit with `kvctl quota set`, or delete keys"
     return error.message if isinstance(error, aio.OutcomeUnknown) else explain(error, settings)

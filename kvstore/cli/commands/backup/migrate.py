@@ -99,8 +99,8 @@ def _live(settings: Settings, source: str, flags: dict[str, Any]) -> None:
 
     try:
         equal = with_client(settings, do)
-    except (MigrationFailed, BadJournal) as problem:
-        raise CommandFailed(str(problem)) from None
+    except (MigrationFailed, BadJournal) as error:
+        raise CommandFailed(str(error)) from None
     except (asyncio.CancelledError, KeyboardInterrupt):
         raise CommandFailed(
             "interrupted; run the same command again to resume", INTERRUPTED_BY_SIGINT

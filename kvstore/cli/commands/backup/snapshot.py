@@ -68,8 +68,8 @@ def save(settings: Settings, path: str, data_dir: str | None, wal_dir: str, keep
     try:
         for removed in remove_old(path, keep):
             click.echo(f"Removed {removed}")
-    except OSError as problem:
-        raise CommandFailed(f"{problem.filename}: {problem.strerror}", INTERRUPTED) from None
+    except OSError as error:
+        raise CommandFailed(f"{error.filename}: {error.strerror}", INTERRUPTED) from None
 
 
 def next_path(directory: str, now: datetime) -> str:
@@ -104,8 +104,8 @@ def _save(settings: Settings, path: str, data_dir: str | None, wal_dir: str) -> 
 
     try:
         with_client(settings, do)
-    except OSError as problem:
-        raise CommandFailed(f"{path}: {problem.strerror}", INTERRUPTED) from None
+    except OSError as error:
+        raise CommandFailed(f"{path}: {error.strerror}", INTERRUPTED) from None
     except CommandFailed as failed:
         raise CommandFailed(failed.message, INTERRUPTED) from None
     click.echo(f"Snapshot saved at {path}")
@@ -114,8 +114,8 @@ def _save(settings: Settings, path: str, data_dir: str | None, wal_dir: str) -> 
 def _check_may_replace(path: str) -> None:
     try:
         is_allowed = etcd_files.may_replace(path)
-    except OSError as problem:
-        raise CommandFailed(f"{path}: {problem.strerror}", INTERRUPTED) from None
+    except OSError as error:
+        raise CommandFailed(f"{path}: {error.strerror}", INTERRUPTED) from None
     if not is_allowed:
         raise CommandFailed(f"{path} exists and is not a snapshot: it is not overwritten", INTERRUPTED)
 
@@ -129,8 +129,8 @@ def _save_offline(data_dir: str, path: str, wal_dir: str) -> None:
             warning = run(
                 data_dir, path, wal_dir, lambda what, done, whole: advance(f"Reading {what}", done, whole)
             )
-    except SaveFailed as problem:
-        raise CommandFailed(str(problem)) from None
+    except SaveFailed as error:
+        raise CommandFailed(str(error)) from None
     if warning:
         click.echo(f"Warning: {warning}", err=True)
     click.echo(f"Snapshot saved at {path}")
@@ -162,10 +162,10 @@ def status(settings: Settings, path: str) -> None:
             etcd_files.verify_digest(path, lambda done: advance("Checking", done, size))
         with progress(of_bytes=False) as advance:
             found = etcd_files.status(path, lambda done: advance("Reading", done, 0))
-    except BadDatabase as problem:
-        raise CommandFailed(str(problem)) from None
-    except OSError as problem:
-        raise CommandFailed(f"stat {path}: {(problem.strerror or str(problem)).lower()}") from None
+    except BadDatabase as error:
+        raise CommandFailed(str(error)) from None
+    except OSError as error:
+        raise CommandFailed(f"stat {path}: {(error.strerror or str(error)).lower()}") from None
     numbers = (found.hash, found.revision, found.total_keys, found.total_size)
     if settings.write_out == "fields":
         names = ("Hash", "Revision", "Keys", "Size")
@@ -275,8 +275,8 @@ def run_restore(source: str | point_in_time.Moment, flags: dict[str, Any]) -> re
             return restoring.restore(
                 source, config, _choices(flags), lambda what, done, whole: advance(words[what], done, whole)
             )
-    except restoring.RestoreFailed as problem:
-        raise CommandFailed(str(problem)) from None
+    except restoring.RestoreFailed as error:
+        raise CommandFailed(str(error)) from None
 
 
 def _choices(flags: dict[str, Any]) -> restoring.Choices:

@@ -268,8 +268,8 @@ async def _memory(settings: Settings, when: str) -> float:
         text = await asyncio.to_thread(_fetch, url, settings)
         line = next(line for line in text.splitlines() if line.startswith(MEMORY_METRIC + " "))
         return float(line.split()[1])
-    except (OSError, ValueError, urllib.error.URLError, StopIteration) as problem:
-        why = str(problem) or f"no {MEMORY_METRIC} there"
+    except (OSError, ValueError, urllib.error.URLError, StopIteration) as error:
+        why = str(error) or f"no {MEMORY_METRIC} there"
         print(f"{url}: {why}", file=sys.stderr)
         click.echo(f"FAIL: Could not read {MEMORY_METRIC} {when} the put operations.")
         raise CommandFailed(None, ERROR) from None

@@ -33,7 +33,7 @@ LOG_HEAD = ("REVISION", "TIME", "WHO", "CALL", "KEY")
     cls=Command,
     epilog="\b\nExamples:\n  kvctl history app/db\n"
     "  kvctl get app/db --rev 12            # the whole value of a revision\n\n"
-    "Guide: docs/history.md.",
+    "Guide: docs/how-to/history.md.",
 )
 @takes("KEY", "history command needs one key as its argument")
 def history(settings: Settings, name: str) -> None:
@@ -88,7 +88,7 @@ class LogCommand(Command):
     "  kvctl log --user deploy --since 2026-12-20T14:00:00Z\n"
     "  kvctl log -f --prefix app/ -w json\n"
     "  KVCTL_USER=root:PASSWORD kvctl log --user deploy  # log in, and show what deploy did\n\n"
-    "Guide: docs/history.md.",
+    "Guide: docs/how-to/history.md.",
 )
 @flag("--prefix", "Only keys that start with this.  [default: all keys that the user may read]")
 @flag("--since", "Only changes at or after this time, or within an age such as 10m or 7d.", type=MOMENT)

@@ -29,7 +29,7 @@ ALL_ADDRESSES = "0.0.0.0"
     "  kvctl route builtin --service web --listen :443 --tls-cert web.pem --tls-key web.key\n"
     "  kvctl route builtin --service web --listen :8000 --balance least-requests --zone eu-1\n"
     "  kvctl route builtin --service web --listen :8000 --status-listen 127.0.0.1:8001\n\n"
-    "Guide: docs/route-builtin.md.",
+    "Guide: docs/how-to/route-builtin.md.",
 )
 @keep_empty_option
 @service_option
@@ -135,10 +135,10 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
     try:
         trusted = TrustedProxies(options["trust"])
         tls = Certificates(options["tls_cert"], options["tls_key"]).context() if options["tls_cert"] else None
-    except ValueError as problem:
-        refuse("--trust", str(problem))
-    except TlsError as problem:
-        raise CommandFailed(str(problem)) from None
+    except ValueError as error:
+        refuse("--trust", str(error))
+    except TlsError as error:
+        raise CommandFailed(str(error)) from None
     proxy = BuiltinProxy(
         options["service"],
         Options(

@@ -54,8 +54,8 @@ async def dns(
     host, port = listen_address("--listen", listen)
     try:
         served = Zone(zone, service, ttl_s=ttl, random=random.SystemRandom())
-    except ValueError as problem:
-        raise click.UsageError(str(problem)) from None
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
     server = DnsServer(served.answer, host, port)
     try:
         updates = {name: with_resolved(served.services[name.lower()].update) for name in service}

@@ -54,8 +54,8 @@ def route_command(
 def _check_service(_: click.Context, __: click.Parameter, value: str) -> str:
     try:
         return check_name("service", value)
-    except InvalidInstance as problem:
-        raise click.BadParameter(problem.reason) from None
+    except InvalidInstance as error:
+        raise click.BadParameter(error.reason) from None
 
 
 def check_services(
@@ -127,9 +127,9 @@ async def start_server(server: Server, where: str, label: str = "listening on") 
     """Starts the server and prints its address. where: the address as the user gave it. Raises CommandFailed."""
     try:
         await server.start()
-    except OSError as problem:
-        what = problem.filename or f"cannot listen on {where}"  # or a certificate that cannot be read
-        raise CommandFailed(f"{what}: {problem.strerror or problem}") from None
+    except OSError as error:
+        what = error.filename or f"cannot listen on {where}"  # or a certificate that cannot be read
+        raise CommandFailed(f"{what}: {error.strerror or error}") from None
     click.echo(f"{label} {server.address}")
 
 
@@ -190,5 +190,5 @@ async def following(
                     task.cancel()
         except ExceptionGroup as failed:  # of the tasks
             raise failed.exceptions[0] from None
-        except ValueError as problem:  # an endpoint that cannot be parsed
-            raise CommandFailed(str(problem)) from None
+        except ValueError as error:  # an endpoint that cannot be parsed
+            raise CommandFailed(str(error)) from None

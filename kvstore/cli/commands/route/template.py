@@ -109,8 +109,8 @@ async def template(
         updater = TemplateUpdater(template_path, output, service, prefixes, **options)
         if not prefixes:  # else the keys would be missing
             render(load(template_path), service, [], {})  # reports a mistake before the start
-    except TemplateFailed as problem:
-        raise CommandFailed(str(problem)) from None
+    except TemplateFailed as error:
+        raise CommandFailed(str(error)) from None
 
     async def follow_keys(client: Client, prefix: str) -> None:
         backoff = RetryBackoff(f"the keys {prefix} stay as they are until then")
@@ -121,8 +121,8 @@ async def template(
                     updater.set_keys(prefix, _texts(view))
                     async for _ in view.changes():
                         updater.set_keys(prefix, _texts(view))
-            except Exception as problem:
-                await backoff.failed(problem)
+            except Exception as error:
+                await backoff.failed(error)
 
     keys = [partial(follow_keys, prefix=prefix) for prefix in prefixes]
     if not once:

@@ -35,7 +35,7 @@ Examples:
   kvctl route xds-bootstrap grpc --server 127.0.0.1:18000 > grpc.json
   GRPC_XDS_BOOTSTRAP=grpc.json ./client xds:///web
 
-Guides: docs/route-envoy.md, docs/route-grpc.md."""
+Guides: docs/how-to/route-envoy.md, docs/how-to/route-grpc.md."""
 
 log = logging.getLogger("kvstore.services.routing.xds")
 
@@ -101,8 +101,8 @@ def _listeners(options: dict[str, Any], services: list[str]) -> list[EnvoyListen
     for text in options["listeners"]:
         try:
             listener = parse_listener(text)
-        except ValueError as problem:
-            refuse("--envoy-listener", str(problem))
+        except ValueError as error:
+            refuse("--envoy-listener", str(error))
         address = listener.name.partition("@")[2]
         if listener.service not in services:
             refuse("--envoy-listener", f"{text!r}: there is no --service {listener.service}")

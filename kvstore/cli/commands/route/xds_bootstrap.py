@@ -18,8 +18,8 @@ def _check_addresses(_: click.Context, __: click.Parameter, value: Any) -> Any:
     try:
         for address in filter(None, [value] if isinstance(value, str) else value):
             split_address(address)
-    except InvalidInstance as problem:
-        raise click.BadParameter(problem.reason) from None
+    except InvalidInstance as error:
+        raise click.BadParameter(error.reason) from None
     return value
 
 

@@ -189,8 +189,8 @@ class AuthService:
 
         try:
             self._passwords.check(name, hashed, password, checked, lambda: not call.cancelled)
-        except errors.StoreError as problem:
-            fail(call, problem)
+        except errors.StoreError as error:
+            fail(call, error)
 
     def _grant(self, call: UnaryCall, identity: Identity) -> None:
         context, tokens = self._context, self._context.guard.tokens

@@ -114,7 +114,7 @@ class DelayedProposals:
     Writing a log entry wakes two threads of every member, for which a router and its proxy on the same machine would
     have to wait: on two cores READY=1 → first answer takes 4.0 ms without the delay, and 2.8 ms with it. Where members
     have machines of their own it changes nothing, since notified routers do not wait for the log
-    (docs/decisions/0007-hints.md)."""
+    (docs/explanation/decisions/0007-hints.md)."""
 
     def __init__(self, driver: Driver, call_later: Callable[[float, Callable[[], None]], object]) -> None:
         self._driver = driver

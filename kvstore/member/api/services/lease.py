@@ -166,8 +166,8 @@ class KeepAliveStream:
                 self._identity = guard.stream_identity(self._call, self._identity)
                 for request in requests:  # the caller has to be allowed to write the keys of each lease
                     guard.check_identity(self._identity, request)
-        except DecodeError as problem:
-            self._finish(*status_of(errors.MalformedRequest(problem)))
+        except DecodeError as error:
+            self._finish(*status_of(errors.MalformedRequest(error)))
             return
         except errors.StoreError as refusal:
             self._finish(*status_of(refusal))

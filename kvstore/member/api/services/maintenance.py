@@ -8,7 +8,7 @@ from functools import partial
 from kvstore import errors
 from kvstore.errors import fail
 from kvstore.member.api.context import Context, Reply
-from kvstore.member.commands import ALARM_LEVELS, Kind
+from kvstore.member.commands import ALARM_VERSIONS, Kind
 from kvstore.member.replication.leaderless import log_end
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Methods, Status, UnaryCall, UnaryMethod
@@ -144,7 +144,7 @@ class MaintenanceService:
 
     def downgrade(self, call: UnaryCall, request: pb.DowngradeRequest) -> None:
         """Refused: no earlier version could read this one's data. To go back to etcd, restore a snapshot
-        (docs/backup.md)."""
+        (docs/how-to/backup.md)."""
         if request.action == pb.DowngradeRequest.CANCEL:
             raise errors.NoDowngrade
         if request.action not in (pb.DowngradeRequest.VALIDATE, pb.DowngradeRequest.ENABLE):
@@ -162,7 +162,7 @@ def change_alarm(context: Context, call: UnaryCall, request: pb.AlarmRequest) ->
         call.fail(Status.INVALID_ARGUMENT, f"kvstore: there is no alarm {request.alarm}")
         return
     if request.action == pb.AlarmRequest.ACTIVATE:
-        context.require_level(ALARM_LEVELS.get(request.alarm, 0))
+        context.require_feature_version(ALARM_VERSIONS.get(request.alarm, 0))
     context.writes.submit(call, Kind.ALARM, request.SerializeToString(), Reply(context, call))
 
 

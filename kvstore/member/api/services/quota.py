@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore import errors
 from kvstore.member.api.context import Context, Reply
-from kvstore.member.commands import NEEDS_LEVEL, Kind
+from kvstore.member.commands import REQUIRED_VERSIONS, Kind
 from kvstore.member.state.apply.deletions import Selection
 from kvstore.member.state.apply.quota_commands import check_prefix, count
 from kvstore.member.state.encoding.key_ranges import prefix_range
@@ -31,7 +31,7 @@ class QuotaService:
         applied."""
         context, machine = self._context, self._context.machine
         check_prefix(request.prefix)
-        context.require_level(NEEDS_LEVEL[Kind.QUOTA_SET])
+        context.require_feature_version(REQUIRED_VERSIONS[Kind.QUOTA_SET])
         if context.auth.enabled:
             context.guard.check_root(call)
         request.DiscardUnknownFields()  # they could be a count
@@ -46,7 +46,7 @@ class QuotaService:
 
     def remove(self, call: UnaryCall, request: pb.QuotaRemoveRequest) -> None:
         context = self._context
-        context.require_level(NEEDS_LEVEL[Kind.QUOTA_REMOVE])
+        context.require_feature_version(REQUIRED_VERSIONS[Kind.QUOTA_REMOVE])
         context.writes.submit(call, Kind.QUOTA_REMOVE, request.SerializeToString(), Reply(context, call))
 
     def get(self, call: UnaryCall, request: pb.QuotaGetRequest) -> None:

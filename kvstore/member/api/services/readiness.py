@@ -21,7 +21,7 @@ from kvstore.errors import status_of
 from kvstore.member.api.context import Context
 from kvstore.member.api.guard import decoded
 from kvstore.member.api.services.hints import DelayedProposals, Hints
-from kvstore.member.commands import TAKE_OVER_LEVEL, Kind
+from kvstore.member.commands import TAKE_OVER_VERSION, Kind
 from kvstore.member.replication.lease_manager import LeaseManager
 from kvstore.member.replication.proposals import Done
 from kvstore.member.state.apply.applier import Outcome
@@ -163,7 +163,7 @@ class AnnounceStream:
         if context.machine.space.is_over_quota and context.machine.lessor.get(request.lease_id) is None:
             raise errors.NoSpace
         if request.take_over:
-            context.require_level(TAKE_OVER_LEVEL)
+            context.require_feature_version(TAKE_OVER_VERSION)
         self._key, self._lease_id = request.key, request.lease_id
         self._wanted_ttl_ms = request.ttl_ms or TTL_DEFAULT_MS
         self._grace_ms = request.grace_ms if request.HasField("grace_ms") else GRACE_DEFAULT_MS

@@ -73,11 +73,11 @@ class SnapshotService:
                     value = await self._exports.hash()
                 finally:
                     self._context.machine.release_dead_readers()
-        except ExportFailed as problem:
-            call.fail(Status.INTERNAL, f"kvstore: hash: {problem}")
+        except ExportFailed as error:
+            call.fail(Status.INTERNAL, f"kvstore: hash: {error}")
             return
-        except Exception as problem:
-            log.unexpected(problem)
+        except Exception as error:
+            log.unexpected(error)
             fail(call, errors.Internal())
             return
         self._context.reply(call, HashResponse(hash=value))
@@ -141,11 +141,11 @@ class SnapshotStream(ServerStream[SnapshotRequest]):
         except TimeoutError:  # TimeoutError is an OSError too
             log.warn("a client has stopped reading its database snapshot", stalled_s=STALL_S)
             self._call.finish(Status.DEADLINE_EXCEEDED, "kvstore: snapshot: the client reads nothing")
-        except ExportFailed as problem:
-            log.warn("a database snapshot failed", error=str(problem))
-            self._call.finish(Status.INTERNAL, f"kvstore: snapshot: {problem}")
-        except Exception as problem:
-            log.unexpected(problem)
+        except ExportFailed as error:
+            log.warn("a database snapshot failed", error=str(error))
+            self._call.finish(Status.INTERNAL, f"kvstore: snapshot: {error}")
+        except Exception as error:
+            log.unexpected(error)
             self._call.finish(*status_of(errors.Internal()))
 
     async def _send(self, snapshot: Snapshot, size: int) -> None:

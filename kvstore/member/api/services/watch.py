@@ -214,10 +214,10 @@ class WatchStream:
             return
         try:
             request = WatchRequest.FromString(data)
-        except DecodeError as problem:
+        except DecodeError as error:
             self._close()
             self._ended = True
-            self.call.finish(*status_of(errors.MalformedRequest(problem)))
+            self.call.finish(*status_of(errors.MalformedRequest(error)))
             return
         kind = request.WhichOneof("request_union")
         began = perf_counter()
@@ -288,8 +288,8 @@ class WatchStream:
         try:
             self._identity = guard.stream_identity(self.call, self._identity)
             return guard.access(self._identity)
-        except errors.StoreError as problem:
-            return problem
+        except errors.StoreError as error:
+            return error
 
     def _refusal(self, key: bytes, range_end: bytes) -> errors.StoreError | None:
         """Why the user may not watch this range; None if they may."""

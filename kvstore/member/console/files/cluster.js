@@ -109,7 +109,7 @@ export function problems({ members, leader, alarms }) {
     found.push({
       level: "bad",
       title: "There is no leader",
-      text: "Writes wait until a majority of the members can reach one another. Start the members that are down; if a majority is lost for good, restore from a snapshot or force a new cluster (docs/recovery.md).",
+      text: "Writes wait until a majority of the members can reach one another. Start the members that are down; if a majority is lost for good, restore from a snapshot or force a new cluster (docs/how-to/recovery.md).",
     });
   }
   for (const alarm of alarms) {
@@ -117,7 +117,7 @@ export function problems({ members, leader, alarms }) {
       found.push({
         level: "bad",
         title: `The data of ${alarm.memberID ? name(alarm.memberID) : "some member"} differ from the others'`,
-        text: "All members refuse writes. Stop this member, move its data directory away, replace it (docs/recovery.md), then end the alarm:",
+        text: "All members refuse writes. Stop this member, move its data directory away, replace it (docs/how-to/recovery.md), then end the alarm:",
         command: "kvctl alarm disarm",
       });
     } else if (alarm.alarm === "NOSPACE") {
@@ -135,7 +135,7 @@ export function problems({ members, leader, alarms }) {
       found.push({
         level: "warn",
         title: `${member.name} cannot be reached`,
-        text: `Is it running, and can the other members connect to it? Its address: ${member.urls.join(", ") || "unknown"}. If it is lost for good, replace it (docs/members.md).`,
+        text: `Is it running, and can the other members connect to it? Its address: ${member.urls.join(", ") || "unknown"}. If it is lost for good, replace it (docs/how-to/members.md).`,
       });
       continue;
     }
@@ -165,7 +165,7 @@ export function problems({ members, leader, alarms }) {
       found.push({
         level: "warn",
         title: `${member.name} has replaced a damaged database`,
-        text: "It is whole again. If this happens more than once, replace its disk or its memory (docs/recovery.md).",
+        text: "It is whole again. If this happens more than once, replace its disk or its memory (docs/how-to/recovery.md).",
       });
     }
     if (most - member.applied > BEHIND) {
@@ -181,7 +181,7 @@ export function problems({ members, leader, alarms }) {
     found.push({
       level: "warn",
       title: `The members have different versions: ${[...versions].sort().join(", ")}`,
-      text: "That is meant for the time of an upgrade. Upgrade the others, too (docs/upgrade.md).",
+      text: "That is meant for the time of an upgrade. Upgrade the others, too (docs/how-to/upgrade.md).",
     });
   }
   return found;

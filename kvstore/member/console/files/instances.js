@@ -1,4 +1,4 @@
-// What /kvstore/services/ says: instances with their state, and what has changed. docs/announce.md describes the keys.
+// What /kvstore/services/ says: instances with their state, and what has changed. docs/how-to/announce.md describes the keys.
 
 import { bytes, escaped, text } from "./store.js";
 

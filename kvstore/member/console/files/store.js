@@ -1,4 +1,4 @@
-// The store, from a browser: etcd's v3 API as JSON (docs/http.md). Keys and values are bytes (Uint8Array); bytes() and
+// The store, from a browser: etcd's v3 API as JSON (docs/reference/http.md). Keys and values are bytes (Uint8Array); bytes() and
 // text() convert. Revisions are numbers. Lease ids are texts, because they are larger than a number can hold.
 //
 //   await store.range({prefix: "/a/", limit: 100})      {kvs, count, more, revision}

@@ -5,7 +5,7 @@ would hold OpenSSL, which is 5 MiB. Both functions have to run before these modu
 
 A module that is imported late comes from the files as they are then, which an upgrade may have replaced. So only what
 stands alone is imported late: modules of the standard library, packages that the member has used nothing of before, and
-tables of constants. Our own modules are imported at the start (docs/architecture.md).
+tables of constants. Our own modules are imported at the start (docs/explanation/architecture.md).
 """
 
 from __future__ import annotations

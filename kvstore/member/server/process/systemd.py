@@ -62,5 +62,5 @@ def notify(message: bytes, environment: Mapping[str, str] = os.environ, flags: i
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         try:
             sock.sendto(message, flags, address)
-        except OSError as problem:
-            log.warn("cannot notify the service manager", error=str(problem))
+        except OSError as error:
+            log.warn("cannot notify the service manager", error=str(error))

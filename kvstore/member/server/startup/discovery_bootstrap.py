@@ -71,8 +71,8 @@ async def _join(registry: Registry, own: Registration) -> str:
             backoff.reset()
         except ConfigError:
             raise
-        except registry.errors as problem:
-            text = str(problem) or "no answer in time"
+        except registry.errors as error:
+            text = str(error) or "no answer in time"
             pause_s = backoff.next_s()
             log.warn("the discovery service does not answer", error=text, retry_in_s=round(pause_s, 1))
             await asyncio.sleep(pause_s)

@@ -23,12 +23,12 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.member.commands import (
-    ALARM_LEVELS,
+    ALARM_VERSIONS,
     AT_MS_BYTES,
     AUTHORS,
     AUTHORS_COUNTS_TAG,
     MEMBERS_OWN,
-    NEEDS_LEVEL,
+    REQUIRED_VERSIONS,
     SIGNED,
     Kind,
     UnknownCommand,
@@ -47,7 +47,7 @@ from kvstore.member.state.mvcc.compaction import Compaction
 from kvstore.member.state.mvcc.keyspace import Keyspace
 from kvstore.member.state.mvcc.quotas import Quotas
 from kvstore.member.state.storage.space import Space
-from kvstore.member.state.storage.tables import ALARM, ID, LEVEL_KEY
+from kvstore.member.state.storage.tables import ALARM, FEATURE_VERSION_KEY, ID
 from kvstore.member.state.storage.write_buffer import WriteBuffer
 from kvstore.pb.etcdserverpb_pb2 import (
     AlarmMember,
@@ -64,7 +64,7 @@ Outcome = tuple[int, Body] | errors.StoreError
 """(revision after the command, body of the reply), or why it was refused."""
 Authorize = Callable[[AuthStore, Lessor, AuthorizedCommand], None]
 """Raises a StoreError if the command's user may not do this."""
-AUTHORS_LEVEL: Final = NEEDS_LEVEL[Kind.AUTHORS]
+AUTHORS_VERSION: Final = REQUIRED_VERSIONS[Kind.AUTHORS]
 CHANGING: Final = (
     *(Kind.PUT, Kind.DELETE_RANGE, Kind.TXN, Kind.COMPACT),
     *(Kind.LEASE_GRANT, Kind.LEASE_REVOKE, Kind.LEASE_EXPIRE, Kind.ANNOUNCE, Kind.ANNOUNCE_END),
@@ -99,7 +99,7 @@ class Applier:
         self._alarms = alarms
         self._auth = auth
         self._space = space
-        self.level = level
+        self.feature_version = level
         self._commands: Sequence[tuple[int, bytes]] = ()
         """Of the current entry."""
         self._refused_kinds: list[int] = []
@@ -124,27 +124,27 @@ class Applier:
             **self._auth_commands.effects(),
             **QuotaCommands(quotas, keyspace, write_buffer).effects(),
         }
-        for kind, needed in NEEDS_LEVEL.items():
+        for kind, needed in REQUIRED_VERSIONS.items():
             if kind in self._effects:
-                self._effects[kind] = self._recording_level(needed, self._effects[kind])
+                self._effects[kind] = self._recording_version(needed, self._effects[kind])
         self._effects_without_alarms = dict(self._effects)
         self._alarms_changed()
 
-    def _recording_level(self, level: int, effect: Effect) -> Effect:
+    def _recording_version(self, level: int, effect: Effect) -> Effect:
         """An effect that also records the level of commands that readers of this state must know."""
 
         def apply(payload: bytes) -> bytes | Job[Body]:
             reply = effect(payload)
-            self.record_level(level)
+            self.record_feature_version(level)
             return reply
 
         return apply
 
-    def record_level(self, level: int) -> None:
+    def record_feature_version(self, level: int) -> None:
         """The state has something that members below this level would misread."""
-        if level > self.level:
-            self.level = level
-            self._write_buffer.filling.operations[META, LEVEL_KEY] = ID.pack(level)
+        if level > self.feature_version:
+            self.feature_version = level
+            self._write_buffer.filling.operations[META, FEATURE_VERSION_KEY] = ID.pack(level)
 
     def begin(self, commands: list[tuple[int, bytes]], index: int, term: int) -> list[Outcome] | None:
         """Applies the commands of the log entry at this index. Returns None if proceed() has to go on with them. Who
@@ -268,8 +268,8 @@ class Applier:
         elif filling.named_to == before and filling.authors[-1] == payload:
             filling.named_to = revision  # the same client goes on
             return
-        if self.level < AUTHORS_LEVEL:
-            self.record_level(AUTHORS_LEVEL)
+        if self.feature_version < AUTHORS_VERSION:
+            self.record_feature_version(AUTHORS_VERSION)
         for memtable in self._write_buffer.numbered(filling.number):
             memtable.add_authors(before, revision, payload)
 
@@ -291,7 +291,7 @@ class Applier:
         """Called before the first command of the cluster that took etcd's place. Makes equal what members know only if
         they followed etcd's log from early on."""
         self._auth_commands.forget_changes()
-        self.record_level(NEEDS_LEVEL[Kind.LOGGED_BY_ETCD])
+        self.record_feature_version(REQUIRED_VERSIONS[Kind.LOGGED_BY_ETCD])
 
     # Alarms
 
@@ -309,8 +309,8 @@ class Applier:
                 Kind.ANNOUNCE: self._lease_commands.announce_without_space,
             }
         self.is_cut_over = AlarmType.CUTOVER in raised
-        if levels := [ALARM_LEVELS[alarm] for alarm in raised if alarm in ALARM_LEVELS]:
-            self.record_level(max(levels))
+        if levels := [ALARM_VERSIONS[alarm] for alarm in raised if alarm in ALARM_VERSIONS]:
+            self.record_feature_version(max(levels))
             self._effects |= dict.fromkeys(CHANGING, partial(_refuse, errors.ReadOnly))
         if AlarmType.CORRUPT in raised:
             self._effects |= dict.fromkeys(CHANGING, partial(_refuse, errors.Corrupt))

@@ -141,13 +141,13 @@ def check_database(env: Any, tables: list[Any], progress: Progress) -> None:
     with open(os.devnull, "wb") as nowhere:  # LMDB's list of free pages is in no sum: only a copy reads it
         try:
             env.copyfd(nowhere.fileno(), compact=True)
-        except lmdb.Error as problem:
-            raise Damaged(f"it cannot be copied: {problem}") from None
+        except lmdb.Error as error:
+            raise Damaged(f"it cannot be copied: {error}") from None
     with env.begin() as txn:
         try:
             found, unchecked, has_all = _sums_of_all(txn, tables, env.info()["last_pgno"], progress)
-        except (lmdb.BadValsizeError, IndexError, ValueError, struct.error) as problem:
-            raise Damaged(f"an entry has an impossible size: {problem}") from None
+        except (lmdb.BadValsizeError, IndexError, ValueError, struct.error) as error:
+            raise Damaged(f"an entry has an impossible size: {error}") from None
         stored = txn.get(SUMS_KEY, db=tables[META])
         position = txn.get(APPLIED_KEY, default=b"", db=tables[META])
     if stored is not None:

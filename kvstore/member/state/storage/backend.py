@@ -203,8 +203,8 @@ class ProcessBackend:
                     self._channel.sendall(frame)
                 del frame
                 reply: int | Exception = self._reply()
-            except Exception as problem:  # whatever it is, the member must stop
-                reply = problem
+            except Exception as error:  # whatever it is, the member must stop
+                reply = error
             self._replies.put(reply)
             with contextlib.suppress(RuntimeError):  # the loop is closed; drain() still gets the reply
                 self._call_soon(self.poll)
@@ -223,9 +223,9 @@ class ProcessBackend:
         """Waits for the process's reply. Raises StorageFailed."""
         try:
             return _read_reply(self._channel, self._path)
-        except StorageFailed as problem:
+        except StorageFailed as error:
             if isinstance(self._process.stop(CLOSE_TIMEOUT_S), ChildFoundCorruption):
-                raise DatabaseDamaged(str(problem)) from None
+                raise DatabaseDamaged(str(error)) from None
             raise
 
 
@@ -233,8 +233,8 @@ def _start(path: str, options: BackendOptions) -> tuple[socket.socket, ChildProc
     """Starts the storage process. Raises DatabaseDamaged if the file differs from its checksum."""
     try:
         is_whole = file_checksum.is_unchanged(path)
-    except Damaged as problem:
-        raise DatabaseDamaged(f"{path}: {problem}") from None
+    except Damaged as error:
+        raise DatabaseDamaged(f"{path}: {error}") from None
     near, far = socket.socketpair()
     with far:
         arguments = (

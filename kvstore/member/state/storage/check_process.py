@@ -27,5 +27,5 @@ def main() -> None:
         # A copy from an older version gets its missing tables and checksums here.
         check_database(env, open_tables(env, create=not is_in_use, is_whole=True), lambda what, percent: None)
         env.close()
-    except DAMAGE as problem:
-        exit_with(str(problem), is_corruption=True)
+    except DAMAGE as error:
+        exit_with(str(error), is_corruption=True)

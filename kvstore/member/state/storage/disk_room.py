@@ -23,9 +23,9 @@ def is_full(folder: str) -> int:
         finally:
             os.close(handle)
             os.unlink(path)
-    except OSError as problem:
-        if problem.errno in (errno.ENOSPC, errno.EDQUOT):
-            return problem.errno
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            return error.errno
     return 0
 
 
@@ -34,8 +34,8 @@ def lmdb_errors(folder: str) -> Iterator[None]:
     """Raises LMDB's errors in this folder as OSError, with their real cause."""
     try:
         yield
-    except lmdb.Error as problem:
+    except lmdb.Error as error:
         full = is_full(folder)
         raise OSError(
-            full or getattr(problem, "code", 0), os.strerror(full) if full else str(problem), folder
+            full or getattr(error, "code", 0), os.strerror(full) if full else str(error), folder
         ) from None

@@ -186,8 +186,8 @@ class Storage:
     def _unmap(self) -> None:
         try:
             mapped_pages.unmap(os.path.join(self._directory, DATABASE))
-        except (OSError, ImportError) as problem:
-            log.warn("cannot release the memory of the database's pages", error=str(problem))
+        except (OSError, ImportError) as error:
+            log.warn("cannot release the memory of the database's pages", error=str(error))
         finally:
             self.map_lock.release()
 

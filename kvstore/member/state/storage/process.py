@@ -1,9 +1,9 @@
 """The storage process: the only writer of LMDB. Receives batches of packed bytes, and commits each in one transaction.
 
 It is a process and not a thread, because py-lmdb releases and reacquires the GIL for every put: beside a busy event
-loop a thread stored nothing until the loop stopped (docs/decisions/0003). It imports very little (no typing, no
-socket, no signal), which saves 2 MiB for each member. Its signals are blocked, so only SIGKILL ends it; else it exits
-when its socket is closed, after the current batch. It keeps the inherited descriptors open, including the data
+loop a thread stored nothing until the loop stopped (docs/explanation/decisions/0003). It imports very little (no
+typing, no socket, no signal), which saves 2 MiB for each member. Its signals are blocked, so only SIGKILL ends it; else
+it exits when its socket is closed, after the current batch. It keeps the inherited descriptors open, including the data
 directory's lock, so no second member can open the directory meanwhile.
 
     frame := number u64 | counts 4 x u32 | lengths u32 * | records | drops 12 * | forgets | operations
@@ -201,8 +201,8 @@ def sync_directory(path: str) -> None:
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
-    except OSError as problem:
-        problem.filename = path
+    except OSError as error:
+        error.filename = path
         raise
     finally:
         os.close(descriptor)
@@ -245,10 +245,10 @@ def main() -> None:
     _lower_priority()
     try:
         serve(int(channel), path, map_bytes=int(map_bytes), sync=sync == "1", is_whole=is_whole == "1")
-    except Exception as problem:  # report any error to the member, which must stop
-        kind = "" if isinstance(problem, lmdb.Error | OSError) else f"{type(problem).__name__}: "
-        text = f"{kind}{problem}".encode()[:4096]
-        status = DAMAGED if isinstance(problem, DAMAGE) else FAILED
+    except Exception as error:  # report any error to the member, which must stop
+        kind = "" if isinstance(error, lmdb.Error | OSError) else f"{type(error).__name__}: "
+        text = f"{kind}{error}".encode()[:4096]
+        status = DAMAGED if isinstance(error, DAMAGE) else FAILED
         try:
             _send(int(channel), REPLY.pack(status, 0, len(text)) + text)
         except OSError:

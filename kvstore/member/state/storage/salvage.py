@@ -47,7 +47,7 @@ MAP_BYTES: Final = 1 << 40
 MADE_AGAIN: Final = {HISTORY, KEYS, LEASE_KEYS}
 
 
-def mend(damaged: str, target: str, *, may_lose: bool) -> bool:
+def salvage(damaged: str, target: str, *, may_lose: bool) -> bool:
     """Writes the database to a new file `target`. may_lose: if the history is damaged, or the log of who changed what,
     leaves it out; for the history that is a compaction. Returns whether it had to. Raises Damaged if more is lost."""
     source = open_environment(damaged, map_bytes=MAP_BYTES, sync=False, read_only=True)
@@ -169,9 +169,9 @@ def main() -> None:
     """argv: the damaged file, the new one, and anything if it may lose the history, else "". Fails with one line."""
     damaged, target, may_lose = sys.argv[1:4]
     try:
-        mend(damaged, target, may_lose=bool(may_lose))
-    except (lmdb.Error, ValueError, IndexError) as problem:
-        sys.exit(str(problem))
+        salvage(damaged, target, may_lose=bool(may_lose))
+    except (lmdb.Error, ValueError, IndexError) as error:
+        sys.exit(str(error))
 
 
 if __name__ == "__main__":

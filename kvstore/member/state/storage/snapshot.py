@@ -16,7 +16,13 @@ from kvstore.member.state.encoding.records import META, TABLES
 from kvstore.member.state.storage import file_checksum
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.process import lock_folder, sync_directory
-from kvstore.member.state.storage.tables import APPLIED, APPLIED_KEY, LEVEL_KEY, Applied, known_level
+from kvstore.member.state.storage.tables import (
+    APPLIED,
+    APPLIED_KEY,
+    FEATURE_VERSION_KEY,
+    Applied,
+    known_feature_version,
+)
 
 UNCONFIRMED = ".unconfirmed"
 """The suffix of a marker file for a database that was copied from another member and has not been compared since."""
@@ -65,10 +71,10 @@ def read_value(path: str, number: int, key: bytes) -> bytes | None:
             table = env.open_db(TABLES[number], txn=transaction, create=False)
             stored: bytes | None = transaction.get(key, db=table)
             return stored
-    except lmdb.NotFoundError as problem:
-        raise NoTables(f"{path}: {problem}") from problem
-    except lmdb.Error as problem:
-        raise BadSnapshot(f"{path}: {problem}") from problem
+    except lmdb.NotFoundError as error:
+        raise NoTables(f"{path}: {error}") from error
+    except lmdb.Error as error:
+        raise BadSnapshot(f"{path}: {error}") from error
 
 
 def install(directory: str, path: str, *, is_copy: bool = True) -> None:
@@ -77,7 +83,7 @@ def install(directory: str, path: str, *, is_copy: bool = True) -> None:
 
     `is_copy` says that the file comes from another member, which marks the database as UNCONFIRMED."""
     read_applied(path)
-    known_level(read_meta(path, LEVEL_KEY), "the snapshot")
+    known_feature_version(read_meta(path, FEATURE_VERSION_KEY), "the snapshot")
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -27,7 +27,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.member.commands import LEVEL, UnknownState
+from kvstore.member.commands import FEATURE_VERSION, UnknownState
 from kvstore.member.state.encoding.checksums import APPLIED_KEY as APPLIED_KEY
 from kvstore.member.state.encoding.checksums import SUMS_KEY
 from kvstore.member.state.encoding.records import (
@@ -47,7 +47,7 @@ batch_key = partial(struct.Struct(">7sQ").pack, BATCHES_PREFIX)
 """Of the last batch from an origin."""
 CONF_KEY: Final = b"conf"
 KEY_COUNT_KEY: Final = b"keys"
-LEVEL_KEY: Final = b"level"
+FEATURE_VERSION_KEY: Final = b"level"
 REMOVED_PREFIX: Final = b"removed"
 APPLIED: Final = struct.Struct(">QQQQQ")
 BATCH_MARK: Final = struct.Struct(">QQ")
@@ -95,10 +95,10 @@ def load_key_count(store: Tables) -> int:
     return store.count_keys() if stored is None else int.from_bytes(stored, "big")
 
 
-def known_level(stored: bytes | None, where: str) -> int:
+def known_feature_version(stored: bytes | None, where: str) -> int:
     """The stored level of commands. Raises UnknownState if this version does not know that level."""
     level = 0 if stored is None else int(ID.unpack(stored)[0])
-    if level > LEVEL:
+    if level > FEATURE_VERSION:
         raise UnknownState(where, level)
     return level
 

@@ -31,8 +31,8 @@ class HttpProbe(NetworkProbe):
         try:
             parts = urlsplit(url)
             port = parts.port
-        except ValueError as problem:
-            raise InvalidCheck(f"check {without_password(url)!r}: {problem}") from None
+        except ValueError as error:
+            raise InvalidCheck(f"check {without_password(url)!r}: {error}") from None
         if not parts.hostname:
             raise InvalidCheck(f"check {without_password(url)!r} has no host")
         is_tls = parts.scheme == "https"

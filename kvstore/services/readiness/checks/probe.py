@@ -59,12 +59,12 @@ class Probe:
         try:
             async with asyncio.timeout(self._timeout_s):
                 return await self._ask()
-        except NotReady as problem:
-            return Answer(False, str(problem))
+        except NotReady as error:
+            return Answer(False, str(error))
         except TimeoutError:
             return Answer(False, self._timeout_reason())
-        except Exception as problem:  # the next check may succeed
-            return Answer(False, f"the check cannot be done: {problem!r}")
+        except Exception as error:  # the next check may succeed
+            return Answer(False, f"the check cannot be done: {error!r}")
 
     async def _ask(self) -> Answer:
         raise NotImplementedError

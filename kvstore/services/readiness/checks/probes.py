@@ -94,8 +94,8 @@ class CommandProbe(Probe):
                     stdout=output,
                     stderr=output,
                 )
-            except CommandNotStarted as problem:
-                return Answer(False, str(problem))
+            except CommandNotStarted as error:
+                return Answer(False, str(error))
             try:
                 status = await asyncio.shield(child.exited)
             finally:
@@ -163,8 +163,8 @@ def make_network_probe(check: str, address: str, timeout_s: float, *, verify: bo
 
             other_address, _, service = rest.partition("/")
             return GrpcProbe(other_address or address, service, timeout_s)
-    except InvalidInstance as problem:
-        raise InvalidCheck(f"check {check!r}: {problem.reason}") from None
+    except InvalidInstance as error:
+        raise InvalidCheck(f"check {check!r}: {error.reason}") from None
     if kind in ("http", "https") and rest.startswith("//") and len(rest) > 2:
         return HttpProbe(check, timeout_s, verify=verify)
     raise InvalidCheck(f"check {without_password(check)!r} is not one of: {', '.join(KINDS)}")

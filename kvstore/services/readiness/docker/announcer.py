@@ -80,8 +80,8 @@ async def _prepare(client: Client, containers: Containers) -> None:
     while True:
         try:
             await take_over(client, containers, await _locate_store(client, containers))
-        except ClientError as problem:
-            await backoff.failed(problem)
+        except ClientError as error:
+            await backoff.failed(error)
         else:
             backoff.succeeded()
             return
@@ -114,9 +114,9 @@ class ContainerPlans:
             try:
                 validate(plan)
                 plans[key] = plan
-            except InvalidCheck as problem:
+            except InvalidCheck as error:
                 name = f"{one.instance.service}/{one.instance.id}"
-                lines.append(f"{name} is not announced: kvstore.{problem}")
+                lines.append(f"{name} is not announced: kvstore.{error}")
         for name, remarks in sorted(self._containers.unknown_labels().items()):
             lines += [f"container {name}: {line}" for line in remarks]
         for line in lines:

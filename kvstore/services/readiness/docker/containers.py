@@ -120,8 +120,8 @@ def read_container(
             exclusion=exclusion(document),
             runs_another_command=runs_another_command(document, image),
         )
-    except (KeyError, TypeError, AttributeError, ValueError) as problem:
-        raise ValueError(f"cannot parse the engine's description: {problem!r}") from None
+    except (KeyError, TypeError, AttributeError, ValueError) as error:
+        raise ValueError(f"cannot parse the engine's description: {error!r}") from None
 
 
 def _started_at(state: Mapping[str, Any]) -> datetime:
@@ -228,9 +228,9 @@ class Containers:
             return True
         try:
             found = read_container(document, network, image)
-        except ValueError as problem:
+        except ValueError as error:
             self._containers.pop(container_id, None)
-            self._invalid[container_id] = str(problem)
+            self._invalid[container_id] = str(error)
             return True
         known = self._containers.get(container_id)
         if known is not None and known.started_at != found.started_at and container_id in self._missed_events:
@@ -263,8 +263,8 @@ class Containers:
                 continue
             try:
                 one = self._desired_instance(container, container.state)
-            except (InvalidLabel, InvalidInstance) as problem:
-                problems[container.name] = str(problem)
+            except (InvalidLabel, InvalidInstance) as error:
+                problems[container.name] = str(error)
                 continue
             instance = one.instance
             if other := wanted.get(instance.key):

@@ -181,8 +181,8 @@ async def _describe(docker: Docker, container_id: str) -> dict[str, Any] | None:
     """None if there is no such container."""
     try:
         found: dict[str, Any] = await docker.containers.container(container_id).show()
-    except DockerError as problem:
-        if problem.status != 404:
+    except DockerError as error:
+        if error.status != 404:
             raise
         return None
     return found
@@ -192,8 +192,8 @@ async def _optional(request: Awaitable[Any]) -> Any:
     """Returns the response, or None if the object is gone or a proxy in front of the socket forbids the request."""
     try:
         return await request
-    except DockerError as problem:
-        if problem.status not in (403, 404):
+    except DockerError as error:
+        if error.status not in (403, 404):
             raise
         return None
 

@@ -49,8 +49,8 @@ def read_labels(labels: Mapping[str, str]) -> Labels:
 
     try:
         check_name(SERVICE, text("service"))
-    except InvalidInstance as problem:
-        raise InvalidLabel(str(problem)) from None
+    except InvalidInstance as error:
+        raise InvalidLabel(str(error)) from None
     check = text("check")
     if check.partition(":")[0] in LOCAL_CHECKS:
         raise InvalidLabel(

@@ -34,9 +34,9 @@ def parse_hcl(text: str) -> Node:
     )
     try:
         return _node(hcl2.loads(text, serialization_options=options), 1)
-    except LarkError as problem:
-        where = max(1, getattr(problem, "line", 1))
-        raise InvalidServiceFile(where, f"this is not HCL: {str(problem).splitlines()[0]}") from None
+    except LarkError as error:
+        where = max(1, getattr(error, "line", 1))
+        raise InvalidServiceFile(where, f"this is not HCL: {str(error).splitlines()[0]}") from None
 
 
 def _node(value: Any, line: int) -> Node:

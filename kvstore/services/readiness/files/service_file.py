@@ -85,15 +85,15 @@ def _parse(content: bytes, *, is_json: bool, is_hcl: bool) -> Node | None:
             json.loads(text)
             text = text.replace("\t", " ")  # YAML has no tabs there, and JSON none inside of strings
         return yaml.compose(text, TextLoader)
-    except InvalidText as problem:
-        raise InvalidServiceFile(problem.line, problem.reason) from None
-    except json.JSONDecodeError as problem:
-        raise InvalidServiceFile(problem.lineno, f"this is not JSON: {problem.msg}") from None
-    except yaml.MarkedYAMLError as problem:
-        line = problem.problem_mark.line + 1 if problem.problem_mark else 1
-        raise InvalidServiceFile(line, f"this is not YAML: {problem.problem}") from None
-    except (yaml.YAMLError, RecursionError) as problem:
-        raise InvalidServiceFile(1, f"this is not YAML: {problem}") from None
+    except InvalidText as error:
+        raise InvalidServiceFile(error.line, error.reason) from None
+    except json.JSONDecodeError as error:
+        raise InvalidServiceFile(error.lineno, f"this is not JSON: {error.msg}") from None
+    except yaml.MarkedYAMLError as error:
+        line = error.problem_mark.line + 1 if error.problem_mark else 1
+        raise InvalidServiceFile(line, f"this is not YAML: {error.problem}") from None
+    except (yaml.YAMLError, RecursionError) as error:
+        raise InvalidServiceFile(1, f"this is not YAML: {error}") from None
 
 
 def _refuse_others(top: Mapping[str, tuple[int, Node]], name: str) -> None:
@@ -128,8 +128,8 @@ def _command(node: Node) -> tuple[str, ...]:
     if not isinstance(node, SequenceNode):
         try:
             words = tuple(shlex.split(words[0]))
-        except ValueError as problem:
-            raise InvalidServiceFile(line_of(node), f"command: {str(problem).lower()}") from None
+        except ValueError as error:
+            raise InvalidServiceFile(line_of(node), f"command: {str(error).lower()}") from None
     if not words or not words[0]:
         raise InvalidServiceFile(line_of(node), "command: it is empty")
     return words

@@ -68,8 +68,8 @@ class ServiceFolder:
         problems: list[str] = []
         try:
             names = os.listdir(self.path)
-        except OSError as problem:
-            self._report([f"{self.path}: {_reason(problem)}; nothing changes until it can be read"])
+        except OSError as error:
+            self._report([f"{self.path}: {_reason(error)}; nothing changes until it can be read"])
             return self._wanted
         names = sorted(name for name in names if name.endswith(ENDINGS) and not name.startswith("."))
         self._files = {name: self._files.get(name) or _File() for name in names}
@@ -97,10 +97,10 @@ class ServiceFolder:
             file.plans = self._read(path)
         except InvalidServiceFile as mistake:
             file.mistake = f"{path}:{mistake.line}: {mistake.text}"
-        except OSError as problem:
-            file.mistake = f"{path}: {_reason(problem)}"
-        except Exception as problem:  # the other services go on
-            file.mistake = f"{path}: it cannot be read: {problem!r}"
+        except OSError as error:
+            file.mistake = f"{path}: {_reason(error)}"
+        except Exception as error:  # the other services go on
+            file.mistake = f"{path}: it cannot be read: {error!r}"
 
     def _by_key(self, problems: list[str]) -> dict[bytes, Plan]:
         """If two files have the same service, that of the first counts."""

@@ -102,8 +102,8 @@ class RequestBody:
                 self._buffer = await self._request.read()
         except TimeoutError:
             raise RequestFailed(408, "the body did not come in time") from None
-        except web.RequestPayloadError as problem:
-            raise RequestFailed(400, f"the body cannot be read: {problem}") from None
+        except web.RequestPayloadError as error:
+            raise RequestFailed(400, f"the body cannot be read: {error}") from None
 
     def restart_idle_timeout(self) -> None:
         """Called when data has moved in either direction."""
@@ -174,10 +174,10 @@ class Exchange:
                 return await self._forward(upstream, on_status)
             async with asyncio.timeout(None) as self.body.idle_timeout:
                 return await self._forward(upstream, on_status)
-        except (aiohttp.ClientError, OSError, TimeoutError) as problem:
+        except (aiohttp.ClientError, OSError, TimeoutError) as error:
             if self._started is None:
-                raise self._classify(problem) from problem
-            log.warning("%s failed in the middle of an answer: %s", upstream.instance.id, _text(problem))
+                raise self._classify(error) from error
+            log.warning("%s failed in the middle of an answer: %s", upstream.instance.id, _text(error))
             if self.request.transport is not None:
                 self.request.transport.abort()
             return self._started

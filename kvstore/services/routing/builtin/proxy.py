@@ -111,8 +111,8 @@ class BuiltinProxy:
         try:
             await exchange.body.buffer()
             return await self._try_instances(exchange)
-        except RequestFailed as problem:
-            response = error_response(problem.status, str(problem))
+        except RequestFailed as error:
+            response = error_response(error.status, str(error))
             response.force_close()
             return response
 
@@ -126,15 +126,15 @@ class BuiltinProxy:
             tried.append(instance_id)
             try:
                 return await self._try(exchange, upstream)
-            except UpstreamFailed as problem:
-                last_failure = f"{instance_id}: {problem.fault}: {problem}"
-                reset_count += problem.fault is Fault.RESET
+            except UpstreamFailed as error:
+                last_failure = f"{instance_id}: {error.fault}: {error}"
+                reset_count += error.fault is Fault.RESET
                 method, is_replayable = exchange.request.method, exchange.body.is_replayable
-                may = may_retry(problem.fault, method, is_body_replayable=is_replayable)
+                may = may_retry(error.fault, method, is_body_replayable=is_replayable)
                 if not may or reset_count > MAX_RESETS:
-                    return self._failed(STATUS[problem.fault], last_failure)
+                    return self._failed(STATUS[error.fault], last_failure)
                 if not self.retry_budget.try_withdraw(time.monotonic()):
-                    return self._failed(STATUS[problem.fault], f"{last_failure}; the retry budget is used up")
+                    return self._failed(STATUS[error.fault], f"{last_failure}; the retry budget is used up")
         if not tried:
             return error_response(503, f"no instance of {self.service} is ready")
         return self._failed(503, f"none of {len(tried)} instances of {self.service} answered; {last_failure}")
@@ -153,10 +153,10 @@ class BuiltinProxy:
         upstream.in_flight_count += 1
         try:
             return await exchange.forward(upstream, answered)
-        except UpstreamFailed as problem:
-            upstream.faults[problem.fault] += 1
-            is_connected = problem.fault is not Fault.CONNECT_FAILED
-            self._record_failure(upstream, f"{problem.fault}: {problem}", is_connected)
+        except UpstreamFailed as error:
+            upstream.faults[error.fault] += 1
+            is_connected = error.fault is not Fault.CONNECT_FAILED
+            self._record_failure(upstream, f"{error.fault}: {error}", is_connected)
             raise
         finally:
             upstream.end_request()

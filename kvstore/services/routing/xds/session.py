@@ -84,9 +84,9 @@ class Session:
         try:
             await self._write(reading, wake)
             await reading
-        except Malformed as problem:
-            log.warning("%s: %s", self._client, problem)
-            await self._context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(problem))
+        except Malformed as error:
+            log.warning("%s: %s", self._client, error)
+            await self._context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except TooManyNames:
             text = f"more than {MAX_NAMES} names of one kind"
             log.warning("%s subscribes to %s", self._client, text)
@@ -111,8 +111,8 @@ class Session:
         request = self._variant.REQUEST()
         try:
             request.ParseFromString(data)
-        except DecodeError as problem:
-            raise Malformed(f"the request cannot be read: {problem}") from None
+        except DecodeError as error:
+            raise Malformed(f"the request cannot be read: {error}") from None
         kind, node = request.type_url, request.node
         if not kind:
             raise Malformed("the request has no type_url")

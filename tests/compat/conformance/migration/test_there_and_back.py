@@ -1,5 +1,5 @@
 """A cluster of etcd becomes kvstore, and etcd again, while programs write and watch, and something dies at any moment:
-docs/from-etcd.md both ways.
+docs/how-to/from-etcd.md both ways.
 
 DEPTH=100 tries a hundred. The number of each is in its name, and decides what dies, and when. MEGABYTES=1000 has them
 carry so much data, in values of 10 kB. Each prints how long writes paused, in s (pytest -s).

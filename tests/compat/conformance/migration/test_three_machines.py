@@ -1,4 +1,4 @@
-"""The commands of docs/from-etcd.md for three machines with TLS and users, pasted as they stand there, while a
+"""The commands of docs/how-to/from-etcd.md for three machines with TLS and users, pasted as they stand there, while a
 program writes."""
 
 import contextlib
@@ -109,7 +109,7 @@ class Machine:
 
 def change(folder):
     """To kvstore and back."""
-    text = (ROOT / "docs" / "from-etcd.md").read_text().partition(HEADING)[2]
+    text = (ROOT / "docs/how-to/from-etcd.md").read_text().partition(HEADING)[2]
     settings, follow, status, end, save, restore, cut_over, settle = blocks(text)
     authority = Authority(folder / "ca")
     client = authority.issue("client")

@@ -5,9 +5,9 @@ from google.protobuf.message import DecodeError
 
 from kvstore import errors
 from kvstore.errors import NotLeader
-from kvstore.member.commands import NOTHING, READ_ONLY_LEVEL, Kind, UnknownCommand, encode_batch
+from kvstore.member.commands import NOTHING, READ_ONLY_VERSION, Kind, UnknownCommand, encode_batch
 from kvstore.member.state.encoding.records import META
-from kvstore.member.state.storage.tables import ID, LEVEL_KEY
+from kvstore.member.state.storage.tables import FEATURE_VERSION_KEY, ID
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import Announce, AuthorizedCommand, LeaseCheckpoint, LeaseExpire, MemberRecord
 from tests.unit.state.harness import open_machine
@@ -195,14 +195,14 @@ def test_older_versions_refuse_a_state_with_a_read_only_member(tmp_path):
     machine = open_machine(str(tmp_path))
     reader = MemberRecord(member=pb.Member(ID=9, peerURLs=["http://h:9"]), read_only=True)
     machine.apply_config(1, 1, b"of it", members=(9,), added=[reader])
-    assert machine.level == READ_ONLY_LEVEL
+    assert machine.feature_version == READ_ONLY_VERSION
     machine.flush()
-    machine.storage.write_buffer.filling.operations[META, LEVEL_KEY] = None
+    machine.storage.write_buffer.filling.operations[META, FEATURE_VERSION_KEY] = None
     machine.apply_config(2, 1, b"of it", members=(9,), added=[])
     for _ in range(2):
         machine.flush_and_close()
         machine = open_machine(str(tmp_path))
-        assert machine.level == READ_ONLY_LEVEL
+        assert machine.feature_version == READ_ONLY_VERSION
     machine.flush()
-    assert machine.storage.reader.get(META, LEVEL_KEY) == ID.pack(READ_ONLY_LEVEL)
+    assert machine.storage.reader.get(META, FEATURE_VERSION_KEY) == ID.pack(READ_ONLY_VERSION)
     machine.abandon()
