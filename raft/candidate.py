@@ -1,5 +1,4 @@
-"""The behaviour of candidates, and of pre-candidates, which only ask whether they could win an election (thesis
-9.6)."""
+"""The behavior of candidates, and of pre-candidates, which only ask whether they could win an election (thesis 9.6)."""
 
 from __future__ import annotations
 
@@ -46,7 +45,7 @@ def start_election(raft: Raft, *, force: bool = False) -> None:
 
 
 def record_vote(raft: Raft, node: int, *, granted: bool) -> None:
-    """Counts the first answer of each node. Ends the election if it is won or lost."""
+    """Counts the first response of each node. Ends the election if it is won or lost."""
     raft.votes.setdefault(node, granted)
     result = membership.vote_result(raft.conf, raft.votes)
     if result is True:

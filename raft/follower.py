@@ -1,4 +1,4 @@
-"""The behaviour of followers, which get entries, snapshots and commit indexes from the leader of their term."""
+"""The behavior of followers, which get entries, snapshots and commit indexes from the leader of their term."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raft.types import EntriesLost, Role
 if TYPE_CHECKING:
     from raft.raft import Raft
 
-HEARTBEATS_MIN = 50  # heard from a leader before its silence means anything
+HEARTBEATS_MIN = 50  # heartbeat intervals to observe a leader before its silence can start an early election
 WINDOW_HEARTBEATS = 3000  # a gap is remembered for one to two windows: five to ten minutes by default
 
 
@@ -59,8 +59,8 @@ def heard_from_leader(raft: Raft, leader_id: int) -> None:
 
 
 def append(raft: Raft, message: AppendEntries) -> None:
-    """Adds the leader's entries (thesis 3.5). A rejection carries a hint that skips all entries of the conflicting
-    terms at once."""
+    """Appends the leader's entries (thesis 3.5). A rejection carries a hint that skips all entries of the conflicting
+    terms in one round trip."""
     log = raft.log
     if not _is_well_formed(message):
         return
@@ -122,7 +122,7 @@ def _learn_commit(raft: Raft, index: int) -> None:
     acknowledged, so a shorter log means that the node has lost entries. Raises EntriesLost."""
     if index > raft.log.last_index:
         raise EntriesLost(index, raft.log.last_index)
-    # Only then is this log sure to be the leader's. Any other one is still sent entries, with the commit index.
+    # Only then is this log known to match the leader's. Otherwise the commit index arrives with the next entries.
     if raft.log.last_term == raft.term:
         commit(raft, index)
 
@@ -165,31 +165,30 @@ def _finish_read(raft: Raft, message: ReadIndexResponse) -> None:
 
 
 class LeaderSilence:
-    """Tells when missing heartbeats mean that the leader is gone, before the election timeout says so. Counts in ticks.
+    """Detects a failed leader from missing heartbeats, before the election timeout expires. All times are in ticks.
 
-    A machine that vanishes closes no connection, so only its silence tells. Silence is judged by how regularly this
-    leader was heard from: the limit is a little over twice the longest gap of the last minutes, and never below half
-    the election timeout. So where the network or the machines pause now and then, elections start no earlier than the
-    timeout says."""
+    A host that vanishes does not close its connections, so silence is the only sign. The limit depends on how regularly
+    heartbeats have arrived: it is a little over twice the longest gap of the last few minutes, and never below half the
+    election timeout. If the network or the hosts stall now and then, elections therefore wait for the full timeout."""
 
     def __init__(self, election_ticks: int, heartbeat_ticks: int) -> None:
         self._election_ticks = election_ticks
         self._least = max(election_ticks // 2, 4 * heartbeat_ticks)
         self._window_ticks = WINDOW_HEARTBEATS * heartbeat_ticks
         self._ticks_min = HEARTBEATS_MIN * heartbeat_ticks
-        self._longest = self._longest_before = 0  # gap in this window, and in the one before
+        self._longest = self._longest_before = 0  # longest gaps in the current and previous window
         self._window_elapsed = 0
-        self._followed = 0  # ticks since this node follows the leader
+        self._followed = 0  # ticks since this node began to follow the leader
 
     def __repr__(self) -> str:
         return f"<LeaderSilence limit={self.limit}>"
 
     def follow_another(self) -> None:
-        """Gaps are remembered, because they may be this node's own."""
+        """Starts observing a new leader. Earlier gaps are kept, because this node may have caused them."""
         self._followed = 0
 
     def heard(self, gap: int) -> None:
-        """gap: ticks since the leader was heard from before."""
+        """Records a message from the leader. `gap` is the number of ticks since the previous one."""
         if gap > self._longest:
             self._longest = gap
 
@@ -202,7 +201,7 @@ class LeaderSilence:
 
     @property
     def limit(self) -> int:
-        """Ticks of silence after which the leader is taken for gone. 0: only the election timeout counts."""
+        """The ticks of silence after which the leader is presumed dead, or 0 if only the election timeout applies."""
         if self._followed < self._ticks_min:
             return 0
         limit = max(self._least, 2 * max(self._longest, self._longest_before) + 1)

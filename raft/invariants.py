@@ -9,8 +9,8 @@ and ClusterHistory all nodes together. A failure names the invariant, the node a
  I6  a new leader holds every entry that was committed in an earlier term (leader completeness). Entries of later terms
      do not count: a candidate whose own vote was slow to reach its disk may still win a term that is over
  I7  terms never decrease along a log
- I8  the majorities of successive configurations overlap. Where a leader appends one, at most the last is uncommitted,
-     or the last two if the second reverts the voters that the first added. Later it may know of fewer commits
+ I8  the quorums of successive configurations overlap. When a leader appends one, at most the last is uncommitted, or
+     the last two if the second reverts the voters that the first added. A later leader may know of fewer commits
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def check_state(raft: Raft) -> None:
         if raft.leader_id != raft.id:
             raise InvariantViolated(f"I4 {_name(raft)}: a leader that follows n{raft.leader_id}")
         *others, known = log.possible_confs()
-        # What is older than its term was checked on the leader that appended it, which knew of more commits.
+        # A configuration from an earlier term was checked on the leader that appended it, which knew of more commits.
         is_own = log.term(log.conf_index) == raft.term
         if is_own and not (len(others) < 2 or (len(others) == 2 and others[0].voters == known.voters)):
             raise InvariantViolated(

@@ -1,8 +1,8 @@
-"""What a leader does: it replicates its log, commits what a quorum has written, answers reads, and steps down when it
-does not hear from a quorum.
+"""The behavior of the leader: it replicates its log, commits what a quorum has written, serves reads, and steps down
+when it does not hear from a quorum.
 
-step() and propose() send no entries. flush(), which has_ready() calls, sends each follower what it lacks. So a turn of
-the driver's loop costs one message per follower, however many proposals and answers it handled.
+step() and propose() send no entries. flush(), which has_ready() calls, sends each follower the entries that it lacks.
+One pass of the driver therefore costs one message per follower, however many proposals and responses it handled.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ def fail_pending_reads(raft: Raft) -> None:
 
 
 def change_config(raft: Raft, changes: Sequence[Change], context: bytes) -> EntryID:
-    """Appends a new configuration. Raises ProposalDropped while another change is not committed, or before an entry of
-    this term is: an older leader may have appended a different change to the same configuration, and the majorities of
-    the two results need not overlap (the single-server bug that raft-dev reported in 2015)."""
+    """Appends a new configuration. Raises ProposalDropped while another change is uncommitted, or until an entry of
+    this term is committed: an earlier leader may have appended a different change to the same configuration, and the
+    quorums of the two results need not overlap (the single-server membership bug reported on raft-dev)."""
     log = raft.log
     if log.conf_index > log.committed or raft.conf.voters_outgoing:
         raise ProposalDropped(raft.leader_id, "another change of membership is under way")
@@ -74,7 +74,7 @@ def _append_config(raft: Raft, conf: ConfState, context: bytes) -> EntryID:
             if node == raft.id:
                 progress.match = raft.log.durable
         if node not in old_voters:
-            raft.progress[node].recent_active = True  # it has an election timeout to answer
+            raft.progress[node].recent_active = True  # gives it one election timeout to respond
     for node in [node for node in raft.progress if node not in members]:
         del raft.progress[node]
     if raft.transfer_to not in conf.voters:
@@ -111,7 +111,7 @@ def tick(raft: Raft) -> None:
     if raft.transfer_to:
         raft.transfer_elapsed += 1
         if raft.transfer_elapsed >= raft.config.election_ticks:
-            raft.transfer_to = NOBODY  # the transfer failed, so this node goes on leading
+            raft.transfer_to = NOBODY  # the transfer failed, so this node remains the leader
             if raft.id not in raft.conf.voters and raft.log.conf_index <= raft.log.committed:
                 raft.become_follower(raft.term, NOBODY)
                 return
@@ -127,8 +127,8 @@ def tick(raft: Raft) -> None:
 
 
 def _heard_from_quorum(raft: Raft) -> bool:
-    """Whether a quorum has answered since the last check (thesis 6.2). If the newest configuration adds a voter that
-    does not answer, a quorum of the configuration before it is enough, and the addition is reverted."""
+    """Returns whether a quorum has responded since the last check (thesis 6.2). If the newest configuration adds a
+    voter that does not respond, a quorum of the previous configuration is enough, and the addition is reverted."""
     heard = {raft.id, *(node for node, progress in raft.progress.items() if progress.recent_active)}
     for progress in raft.progress.values():
         progress.recent_active = False
@@ -136,8 +136,8 @@ def _heard_from_quorum(raft: Raft) -> bool:
 
 
 def _revert_added_voters(raft: Raft, heard: Collection[NodeID]) -> bool:
-    """Makes voters learners again if the uncommitted configuration that adds them needs them and they do not answer.
-    Returns whether it did. DESIGN.md says why this is safe although the earlier change is not committed."""
+    """Demotes newly added voters to learners if their uncommitted configuration has no quorum because they do not
+    respond. Returns whether it did. DESIGN.md explains why this is safe although the earlier change is uncommitted."""
     log, new = raft.log, raft.conf
     if log.conf_index <= log.committed or log.term(log.committed) != raft.term:
         return False
@@ -225,7 +225,8 @@ def _committed(voters: Collection[NodeID], match: Callable[[NodeID], Index]) -> 
 
 
 def committed_index(conf: ConfState, match: Callable[[NodeID], Index]) -> Index:
-    """The highest index that a majority of each set of voters has reached. match: the last index a node holds."""
+    """Returns the highest index that a majority of each set of voters has reached. `match` returns the last index that
+    a node holds."""
     if not conf.voters_outgoing:
         return _committed(conf.voters, match) or 0
     halves = [_committed(conf.voters, match), _committed(conf.voters_outgoing, match)]
@@ -242,8 +243,8 @@ def _handle_read_acknowledgement(raft: Raft, message: HeartbeatResponse) -> None
 
 
 def followers(raft: Raft) -> list[tuple[NodeID, Progress]]:
-    """All other members of the configuration in force and their progress, by ascending id. The list is cached until
-    either is replaced, because it is needed several times for each put."""
+    """Returns the other members of the current configuration and their progress, by ascending ID. The list is needed
+    several times per put, so it is cached until the configuration or the progress table is replaced."""
     conf, progress = raft.log.conf, raft.progress
     if raft.followers_of[0] is not conf or raft.followers_of[1] is not progress:
         raft.followers_of = (conf, progress)
@@ -307,7 +308,7 @@ def _send_appends(raft: Raft, node: NodeID, progress: Progress) -> bool:
             _read_stored(raft, node, progress)
             break
         else:
-            entries = []  # whether the follower has the entry before does not depend on them
+            entries = []  # a probe only tests the preceding entry, so it needs no entries from disk
         _send_entries(raft, node, progress, prev_term, entries)
         sent = True
     return sent
@@ -333,7 +334,7 @@ def _read_stored(raft: Raft, node: NodeID, progress: Progress) -> None:
 
 
 def send_stored(raft: Raft, wanted: StoredEntries, entries: list[Entry]) -> None:
-    """Sends entries that the driver has read. None: the disk does not have them any more."""
+    """Sends entries that the driver has read. `entries` is empty if they are no longer on disk."""
     progress, log = raft.progress.get(wanted.follower), raft.log
     if progress is None or progress.reading != wanted.first:
         return
@@ -349,7 +350,7 @@ def send_stored(raft: Raft, wanted: StoredEntries, entries: list[Entry]) -> None
 
 def _check_for_loss(raft: Raft, node: NodeID, progress: Progress) -> None:
     """Sends an empty append that follows the last entry sent. A follower that did not receive all of them rejects it,
-    and is probed. If that last entry is compacted, the leader probes at once: the probe finds out whether the follower
+    and is probed. If that last entry is compacted, the leader probes immediately to find out whether the follower
     needs a snapshot."""
     if progress.state != ProgressState.REPLICATE:
         return
@@ -362,8 +363,7 @@ def _check_for_loss(raft: Raft, node: NodeID, progress: Progress) -> None:
 
 
 def _send_snapshot(raft: Raft, node: NodeID, progress: Progress) -> bool:
-    """Asks the driver to send a snapshot. Returns False if the follower does not answer: then it would be made in
-    vain."""
+    """Asks the driver to send a snapshot. Returns False if the follower is unresponsive, to avoid wasted work."""
     if not progress.recent_active:
         return False
     term = raft.log.term(raft.log.applied)
@@ -382,8 +382,9 @@ def transfer_to_longest_log(raft: Raft) -> None:
 
 
 def transfer(raft: Raft, to: NodeID) -> None:
-    """Transfers leadership to a voter as soon as it has the whole log (thesis 3.10). Proposals are refused
-    meanwhile. If another voter was already told to campaign, nothing changes: two candidates would split the votes."""
+    """Transfers leadership to a voter as soon as it has the entire log (thesis 3.10). Proposals are rejected during the
+    transfer. Does nothing if another voter was already told to campaign, because two candidates would split the
+    vote."""
     progress = raft.progress.get(to)
     if progress is None or to == raft.id or to not in raft.conf.voters:
         return

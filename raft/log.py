@@ -2,10 +2,10 @@
 
     base ≤ applied ≤ applying ≤ committed ≤ last            base ≤ durable ≤ writing ≤ last
 
-Entries up to `stored` are only on the disk, to save memory. They are applied and durable, so only followers still need
-them, for whom the driver reads them.
+Entries up to `stored` are only on disk, to save memory. They are applied and durable, so only followers still need
+them. The driver reads them on request.
 
-committed may be ahead of durable: a majority has the entry on disk, and this node need not be part of it.
+committed may be ahead of durable: a quorum has the entry on disk, and this node need not be part of that quorum.
 Invariants: indices have no gaps, terms never decrease, and no entry up to committed is ever truncated.
 
 Classes that are created for every put have a handwritten __init__. mypyc compiles it, but would run the one that
@@ -23,8 +23,8 @@ from itertools import islice
 from raft import membership
 from raft.types import NOBODY, ConfState, Index, NodeID, Term
 
-FREED_AT_ONCE = 1_000  # entries
-ENTRY_BYTES = 150  # in memory, besides its data
+FREED_AT_ONCE = 1_000  # the maximum number of entries that one free_memory() call evicts
+ENTRY_BYTES = 150  # the memory overhead of an entry, excluding its data
 
 
 class EntryKind(IntEnum):
@@ -82,6 +82,8 @@ class HardState:
 
 
 class RaftLog:
+    """Holds a node's entries and configurations, and tracks how far they are written, committed and applied."""
+
     __slots__ = (
         "_bytes",
         "_entries",
@@ -108,8 +110,8 @@ class RaftLog:
         conf_index: Index,
         terms: Terms | None = None,
     ) -> None:
-        """conf: the configuration as of conf_index, which is at least base. Later CONFIG entries replace it. terms: of
-        the entries after base that are only on the disk."""
+        """`conf` is the configuration as of `conf_index`, which is at least `base`. Later CONFIG entries replace it.
+        `terms` has the terms of the entries after `base` that are only on disk."""
         self.base = base  # the last index that the snapshot covers; the first entry is at base + 1
         self.base_term = base_term
         self._terms = terms or Terms()  # from base + 1 to stored
@@ -137,7 +139,7 @@ class RaftLog:
 
     @property
     def conf_index(self) -> Index:
-        """The index of the entry that brought conf."""
+        """The index of the entry that introduced the current configuration."""
         return self.configs[-1][0]
 
     def conf_at(self, index: Index) -> ConfState:
@@ -186,7 +188,7 @@ class RaftLog:
         return self._terms.at(index) if self.base < index <= self.stored else None
 
     def last_stored_of_term(self, index: Index) -> Index:
-        """The last entry that has the same term as that at index, of those that are only on the disk."""
+        """Returns the index of the last disk-only entry that has the same term as the entry at `index`."""
         return self._terms.last_of(index)
 
     def entry(self, index: Index) -> Entry:
@@ -210,7 +212,7 @@ class RaftLog:
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Adds entries at the end. A configuration among them is in force at once."""
+        """Adds entries at the end. A configuration among them takes effect immediately."""
         self._entries.extend(entries)
         self._bytes += _size_of(entries)
         self._add_configs(entries)
@@ -256,7 +258,7 @@ class RaftLog:
         return (index, self._terms.at(index)) if index > self.base else (self.base, self.base_term)
 
     def commit_to(self, index: Index) -> bool:
-        """Raises committed to index, which must be in the log. Returns False if it was that high already."""
+        """Advances `committed` to `index`, which must be in the log. Returns False if it was already that high."""
         if index <= self.committed:
             return False
         assert index <= self.last_index, f"commit {index} is beyond the last entry {self.last_index}"
@@ -266,13 +268,13 @@ class RaftLog:
     # Progress of the driver's writing and applying
 
     def next_unwritten(self) -> list[Entry]:
-        """Returns the entries that the driver has not been given to write yet, and raises `writing`."""
+        """Returns the entries that the driver has not been given to write yet, and advances `writing`."""
         entries = self._entries[self.writing - self.stored :]
         self.writing = self.last_index
         return entries
 
     def next_committed(self, *, bytes_max: int) -> list[Entry]:
-        """Returns committed entries that the driver has not been given to apply yet, and raises `applying`."""
+        """Returns committed entries that the driver has not been given to apply yet, and advances `applying`."""
         if self.applying >= self.committed:
             return []
         entries = self.slice(self.applying + 1, self.committed, bytes_max=bytes_max)
@@ -309,14 +311,14 @@ class RaftLog:
         self.durable = max(self.durable, index)
 
     def is_backlogged(self, bytes_max: int) -> bool:
-        """Whether the entries in memory take more than bytes_max while committed entries wait to be applied or written.
-        That state ends without any message. Uncommitted entries alone never cause it: committing them may require more
-        entries."""
+        """Returns whether the entries in memory exceed `bytes_max` while committed entries wait to be applied or
+        written. Such a backlog clears without further messages. Uncommitted entries alone never count as a backlog,
+        because committing them may require more entries."""
         return self._bytes > bytes_max and min(self.applied, self.durable) < self.committed
 
     def free_memory(self, bytes_max: int) -> None:
-        """If the entries in memory take more than bytes_max, removes the oldest ones from it, down to half of that: as
-        far as they are applied and durable, and FREED_AT_ONCE in each call."""
+        """If the entries in memory exceed `bytes_max`, evicts the oldest ones, down to half of that limit. Evicts only
+        entries that are applied and durable, and at most FREED_AT_ONCE per call."""
         if self._bytes <= bytes_max:
             return
         last, size = self.stored, self._bytes
@@ -328,7 +330,7 @@ class RaftLog:
         self._remove_to(last)
 
     def _remove_to(self, index: Index) -> None:
-        """Removes entries from the memory."""
+        """Evicts the entries up to and including `index` from memory."""
         removed = self._entries[: index - self.stored]
         self._bytes -= _size_of(removed)
         del self._entries[: index - self.stored]
@@ -346,7 +348,7 @@ class RaftLog:
 
 
 def _size_of(entries: Iterable[Entry]) -> int:
-    """In memory."""
+    """Returns the memory that the entries use, in bytes."""
     return sum([len(entry.data) + ENTRY_BYTES for entry in entries])
 
 
@@ -361,11 +363,11 @@ class Terms:
 
     @property
     def last_index(self) -> Index:
-        """0 if there are none."""
+        """The index of the last entry, or 0 if there are no entries."""
         return self._lasts[-1] if self._lasts else 0
 
     def add(self, last: Index, term: Term) -> None:
-        """The entries after the last one known, up to `last`, are of this term."""
+        """Records that the entries after `last_index`, up to `last`, belong to this term."""
         if self._terms and self._terms[-1] == term:
             self._lasts[-1] = last
         else:
@@ -376,7 +378,7 @@ class Terms:
         return self._terms[bisect_left(self._lasts, index)]
 
     def last_of(self, index: Index) -> Index:
-        """The last index of the term that the entry at index has."""
+        """Returns the last index that has the same term as the entry at `index`."""
         return self._lasts[bisect_left(self._lasts, index)]
 
     def last_up_to(self, term: Term) -> Index:

@@ -1,8 +1,8 @@
 """Cluster configurations, their majorities, and the changes between them (thesis 4).
 
-A CONFIG entry holds a whole configuration, and a context that only the driver reads. A node uses the newest
-configuration in its log as soon as the entry is appended, committed or not (thesis 4.1), and returns to the one before
-if the entry is truncated; raft/log.py keeps the list. The majorities of two successive configurations always overlap:
+A CONFIG entry holds a complete configuration, and a context that only the driver reads. A node uses the newest
+configuration in its log as soon as the entry is appended, committed or not (thesis 4.1), and reverts to the previous
+one if the entry is truncated; raft/log.py keeps the list. The quorums of two successive configurations always overlap:
 
     add or remove one voter           C_old ─────────────► C_new
     change several voters             C_old ─► C_old,new ─► C_new      (joint; left as soon as it is committed)
@@ -38,7 +38,7 @@ class ChangeKind(IntEnum):
 
 @dataclass(slots=True, frozen=True)
 class Change:
-    """ADD_VOTER promotes a learner, ADD_LEARNER demotes a voter."""
+    """One membership change. ADD_VOTER also promotes a learner, and ADD_LEARNER also demotes a voter."""
 
     kind: ChangeKind
     node: NodeID
@@ -99,7 +99,7 @@ def leave_joint(conf: ConfState) -> ConfState:
 def overlap(old: ConfState, new: ConfState) -> bool:
     """Whether `new` may follow `old`: every majority of one shares a node with every majority of the other."""
     if not old.voters:
-        return True  # old is EMPTY_CONF, of a node that joins
+        return True  # old is the EMPTY_CONF of a joining node
     if old.voters_outgoing:
         return new == leave_joint(old)
     if new.voters_outgoing:
@@ -109,8 +109,8 @@ def overlap(old: ConfState, new: ConfState) -> bool:
 
 @lru_cache(maxsize=64)
 def peers(conf: ConfState, node: NodeID) -> tuple[NodeID, ...]:
-    """All members but node, ascending."""
-    return tuple(each for each in members_of(conf) if each != node)
+    """Returns all members except `node`, in ascending order."""
+    return tuple(member for member in members_of(conf) if member != node)
 
 
 def encode(conf: ConfState, context: bytes = b"") -> bytes:

@@ -1,7 +1,7 @@
 """The messages between nodes, one class each. All begin with `sender`, `to` and `term`.
 
 `term` is the sender's term. The exceptions are PreVoteRequest and a granted PreVoteResponse: they carry the term that
-the candidate would campaign in, because a pre-vote changes nobody's term.
+the candidate would campaign in, because a pre-vote does not change any node's term.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ class PreVoteResponse:
 
 @dataclass(slots=True)
 class VoteRequest:
-    """Asks for a vote. force: the leader transferred its leadership to the sender, so voters that still hear from that
-    leader answer too."""
+    """Asks for a vote. `force` means that the leader transferred its leadership to the sender, so voters respond even
+    if they still hear from that leader."""
 
     sender: NodeID
     to: NodeID
@@ -120,7 +120,8 @@ class AppendResponse:
 
 @dataclass(slots=True)
 class Heartbeat:
-    """commit is never above what this follower has acknowledged. context is the number of a read round, or 0."""
+    """Asserts leadership. `commit` is never above what this follower has acknowledged. `context` is the number of a
+    read round, or 0."""
 
     sender: NodeID
     to: NodeID
@@ -139,8 +140,8 @@ class HeartbeatResponse:
 
 @dataclass(slots=True, init=False)
 class CommitNotice:
-    """Tells a follower of a new commit index when there are no entries to send. It is not answered. commit is never
-    above what the follower has acknowledged."""
+    """Notifies a follower of a new commit index when there are no entries to send. It has no response. `commit` is
+    never above what the follower has acknowledged."""
 
     sender: NodeID
     to: NodeID
@@ -185,7 +186,7 @@ class ReadIndexResponse:
 
 @dataclass(slots=True)
 class TimeoutNow:
-    """The leader transfers its leadership: the receiver campaigns at once (thesis 3.10)."""
+    """The leader transfers its leadership: the receiver campaigns immediately (thesis 3.10)."""
 
     sender: NodeID
     to: NodeID

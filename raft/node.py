@@ -3,7 +3,7 @@
 The driver calls tick(), step() and propose(), and then (DESIGN.md has the reasons):
   1. While has_ready() returns True, it calls ready().
   2. It installs ready.snapshot, if any, and starts writing hard_state and entries, in this order.
-  3. It sends ready.messages at once, and ready.messages_after_persist when this Ready is written.
+  3. It sends ready.messages immediately, and ready.messages_after_persist when this Ready is written.
   4. It applies ready.committed in order and calls applied_to().
   5. When Ready k and all before it are durable, it calls persisted(k). It may take more Readys before that; each
      entry is returned once.
@@ -43,12 +43,12 @@ class Ready:
     hard_state: HardState | None  # None if it did not change
     entries: list[Entry]  # to write
     snapshot: SnapshotMeta | None  # a received snapshot to install, or None
-    messages: list[Message]  # to send at once
+    messages: list[Message]  # to send immediately
     messages_after_persist: list[Message]  # to send when this Ready is durable
     must_sync: bool  # False if losing this Ready in a crash would do no harm
     committed: list[Entry]  # to apply
     read_states: list[ReadState]  # reads that may be served once their index is applied
-    reads_failed: list[int]  # contexts of reads that have to be asked again
+    reads_failed: list[int]  # contexts of reads that must be retried
     to_read: list[StoredEntries]  # entries that followers need: read them, and call entries_read()
     soft_state: SoftState | None  # None if it did not change
 
@@ -90,7 +90,7 @@ class Status:
 
 
 class _PendingWrite:
-    """A Ready that is being written to disk. last: its last entry, if any."""
+    """A Ready that is being written to disk. `last` identifies its last entry, if any."""
 
     __slots__ = ("hard_state", "last", "number")
 
@@ -101,6 +101,8 @@ class _PendingWrite:
 
 
 class RawNode(Raft):
+    """A Raft node as its driver sees it: accepts input, and returns the resulting work as Ready objects."""
+
     def __init__(
         self,
         config: Config,
@@ -112,9 +114,10 @@ class RawNode(Raft):
         random: Random,
         stored: Terms | None = None,
     ) -> None:
-        """snapshot: where the log begins, index 0 and term 0 in a new cluster; entries follow it. applied: the last
-        index that the state machine has stored, at least snapshot.index. snapshot.conf_state is the configuration as
-        of applied. stored: the terms of the first entries, if those are only on the disk. They must be applied."""
+        """`snapshot` marks where the log begins (index 0 and term 0 in a new cluster), and `entries` follow it.
+        `applied` is the last index that the state machine has stored, at least `snapshot.index`. `snapshot.conf_state`
+        is the configuration as of `applied`. `stored` has the terms of the first entries if those are only on disk;
+        they must already be applied."""
         commit = max(hard_state.commit, applied)
         super().__init__(
             config,
@@ -169,14 +172,15 @@ class RawNode(Raft):
             leader.transfer_to_longest_log(self)
 
     def report_unreachable(self, node_id: NodeID) -> None:
-        """Messages to this follower may have been lost, so the leader waits for an answer before it sends more."""
+        """Reports that messages to this follower may have been lost. The leader waits for a response before it sends
+        more."""
         progress = self.progress.get(node_id)
         if progress is not None and progress.state == ProgressState.REPLICATE and node_id != self.id:
             progress.become_probe()
 
     def report_snapshot(self, node_id: NodeID, ok: bool) -> None:
-        """The transfer of a snapshot ended. A follower that installed it acknowledges that itself. In any case the
-        leader probes the follower after its next heartbeat response."""
+        """Reports that a snapshot transfer has ended. A follower that installed the snapshot acknowledges it
+        separately. In any case, the leader probes the follower after its next heartbeat response."""
         progress = self.progress.get(node_id)
         if progress is None or progress.state != ProgressState.SNAPSHOT:
             return
@@ -186,8 +190,8 @@ class RawNode(Raft):
         progress.probe_sent = True
 
     def entries_read(self, wanted: StoredEntries, entries: list[Entry]) -> None:
-        """The driver has read entries of Ready.to_read: the first of them, as many as it likes. None if the disk does
-        not have them any more."""
+        """Delivers entries that the driver has read for Ready.to_read. `entries` may be any prefix of the requested
+        entries, and is empty if they are no longer on disk."""
         if self.role == Role.LEADER:
             leader.send_stored(self, wanted, entries)
 
@@ -248,7 +252,7 @@ class RawNode(Raft):
         return ready
 
     def persisted(self, number: int) -> None:
-        """Ready `number` and all before it are on disk."""
+        """Reports that Ready `number` and all earlier ones are on disk."""
         while self._pending_writes and self._pending_writes[0].number <= number:
             writing = self._pending_writes.popleft()
             if writing.last is not None:
@@ -290,7 +294,8 @@ class RawNode(Raft):
         return self.log.last_index
 
     def matches(self) -> list[tuple[NodeID, Index]]:
-        """On the leader: each follower, and the index up to which it is known to have the log."""
+        """Returns each follower with the index up to which its log is known to match. Empty unless this is the
+        leader."""
         if self.role != Role.LEADER:
             return []
         return [(node, progress.match) for node, progress in leader.followers(self)]

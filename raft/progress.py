@@ -1,6 +1,6 @@
 """What the leader knows about one follower, and whether it may send to it.
 
-    PROBE      next is a guess. One message is sent at a time, until an answer confirms it.
+    PROBE      next is a guess. One message is sent at a time, until a response confirms it.
     REPLICATE  next is confirmed. Entries are sent before earlier ones are acknowledged, within a window.
     SNAPSHOT   the follower needs entries that the log no longer holds. Nothing is sent until it has the snapshot.
 
@@ -22,6 +22,8 @@ class ProgressState(IntEnum):
 
 
 class Progress:
+    """The leader's replication state and send window for one follower."""
+
     __slots__ = (
         "_inflight",
         "commit_sent",
@@ -42,13 +44,13 @@ class Progress:
         # The first entry to send next.
         self.next: Index = next_index
         self.state = ProgressState.PROBE
-        # In PROBE: a message is on its way, so nothing is sent until an answer or a heartbeat response arrives.
+        # In PROBE: a message is in flight, so nothing is sent until its response or a heartbeat response arrives.
         self.probe_sent = False
         # The follower has answered since the leader last checked that it has a quorum.
         self.recent_active = False
         # In SNAPSHOT: the index of the snapshot that is being sent. Otherwise 0.
         self.pending_snapshot: Index = 0
-        # The highest commit index that the follower was told.
+        # The highest commit index that was sent to the follower.
         self.commit_sent: Index = 0
         # The follower answered a heartbeat but lacks entries. If they were sent, they may have been lost.
         self.needs_loss_check = False
@@ -71,7 +73,7 @@ class Progress:
         return self.reading > 0 or len(self._inflight) >= messages_max or self.inflight_bytes >= bytes_max
 
     def sent(self, last: Index, size_bytes: int) -> None:
-        """An AppendEntries whose last entry is `last` was sent."""
+        """Records that an AppendEntries whose last entry is `last` was sent."""
         if self.state == ProgressState.REPLICATE:
             self.next = last + 1
             self._inflight.append((last, size_bytes))
@@ -80,7 +82,7 @@ class Progress:
             self.probe_sent = True
 
     def accepted(self, index: Index) -> bool:
-        """The follower holds the leader's entries up to index. Returns whether match grew."""
+        """Records that the follower holds the leader's entries up to `index`. Returns whether `match` increased."""
         self.next = max(self.next, index + 1)
         inflight = self._inflight
         while inflight and inflight[0][0] <= index:

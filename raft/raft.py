@@ -1,4 +1,5 @@
-"""The state of one node, its changes of role and its votes. follower, candidate and leader hold what each role does.
+"""The state of one node, its role changes and its votes. The modules follower, candidate and leader implement the
+roles.
 
 Every message enters through step(), which compares terms first: a higher term makes this node a follower, and a lower
 term is answered only so that its sender learns the current one. Peers' messages are untrusted: an invalid one is
@@ -32,7 +33,7 @@ from raft.types import NOBODY, ConfState, EntriesLost, Index, NodeID, Role, Snap
 
 @dataclass(frozen=True)
 class Config:
-    """Times are in ticks; the driver decides how long a tick is. The inflight bounds apply to each follower."""
+    """The settings of a node. Times are in ticks, whose length the driver chooses. Inflight limits are per follower."""
 
     id: NodeID
     election_ticks: int = 10
@@ -44,20 +45,20 @@ class Config:
     max_inflight_bytes: int = 64 << 20
     max_uncommitted_bytes: int = 256 << 20
     max_committed_bytes_per_ready: int = 8 << 20
-    # Less needs a driver that reads entries from its disk (Ready.to_read).
+    # A lower limit requires a driver that reads entries from its disk (Ready.to_read).
     max_log_bytes_in_memory: int = 1 << 62
     # With more than this in memory, a node takes no new entries until it has applied and written the committed ones.
     log_backpressure_bytes: int = 1 << 62
 
     def __post_init__(self) -> None:
         if self.id <= 0:
-            raise ValueError(f"a node id is positive, not {self.id}")
+            raise ValueError(f"invalid node ID {self.id}: expected a positive number")
         if not 0 < self.heartbeat_ticks < self.election_ticks:
             raise ValueError(f"heartbeat {self.heartbeat_ticks} must be below election {self.election_ticks}")
 
 
 class Raft:
-    """The whole state of one node. A driver uses node.RawNode, which adds what there is to write, send and apply."""
+    """The complete state of one node. A driver uses node.RawNode, which adds the work to write, send and apply."""
 
     def __init__(
         self,
@@ -73,7 +74,7 @@ class Raft:
         self.config = config
         self.id = config.id
         self.random = random
-        self.trace: Callable[[str], None] | None = None  # is told what changes, a line each
+        self.trace: Callable[[str], None] | None = None  # receives one line per state change
         commit = max(hard_state.commit, snapshot.index)
         self.log = RaftLog(
             base=snapshot.index,
@@ -88,7 +89,7 @@ class Raft:
         self.vote: NodeID = hard_state.vote if self.term == hard_state.term else NOBODY
         self.role = Role.FOLLOWER
         self.leader_id: NodeID = NOBODY
-        self.durable_term: Term = hard_state.term  # the newest term the driver said is on disk
+        self.durable_term: Term = hard_state.term  # the newest term that the driver has reported as durable
         self.silence = follower.LeaderSilence(config.election_ticks, config.heartbeat_ticks)
         self.election_elapsed = 0
         self.heartbeat_elapsed = 0
@@ -97,7 +98,7 @@ class Raft:
         self.progress: dict[NodeID, Progress] = {}
         self.followers: list[tuple[NodeID, Progress]] = []
         self.followers_of: tuple[ConfState | None, dict[NodeID, Progress] | None] = (None, None)
-        """Both are a cache of leader.followers()."""
+        """`followers` and `followers_of` cache the result of leader.followers()."""
         self.reads = LeaderReads()
         self.uncommitted_bytes = 0
         self.transfer_to: NodeID = NOBODY
@@ -126,14 +127,14 @@ class Raft:
     # Sending
 
     def send(self, message: Message) -> None:
-        """Sends a message that depends only on the term. It goes out at once if the term is on disk."""
+        """Sends a message that depends only on the term. It goes out immediately if the term is on disk."""
         if self.durable_term == self.term:
             self.messages.append(message)
         else:
             self.messages_after_persist.append(message)
 
     def send_after_persist(self, message: Message) -> None:
-        """Sends a message that promises something this node writes, such as a vote: it waits for the write."""
+        """Sends a message after the pending write, because the message promises durable state such as a vote."""
         self.messages_after_persist.append(message)
 
     def emit(self, text: str) -> None:
@@ -155,8 +156,8 @@ class Raft:
             self.emit(f"{old.name.lower()} => {role.name.lower()} leader={leader_id}")
 
     def _reset(self, term: Term) -> None:
-        """Clears the state of the role that ends. The vote is cleared only with a new term, or this node could vote
-        twice in one (a bug that redpanda had)."""
+        """Clears the state of the previous role. The vote is cleared only with a new term; otherwise this node could
+        vote twice in one term (a bug that Redpanda had)."""
         if self.role == Role.LEADER:
             leader.fail_pending_reads(self)
         if term != self.term:
@@ -216,11 +217,11 @@ class Raft:
             self.election_elapsed = 0
             self.campaign()
         elif self.leader_id:
-            # It cannot campaign, but it forgets the leader. Otherwise it would go on refusing votes to others.
+            # This node cannot campaign, but it must forget the leader, or it would keep rejecting vote requests.
             self.become_follower(self.term, NOBODY)
 
     def campaign(self, *, force: bool = False) -> None:
-        """Starts an election. force: the leader asked for it, so the pre-vote is skipped."""
+        """Starts an election. `force` means that the leader requested it, so the pre-vote is skipped."""
         if self.role == Role.LEADER or not self._may_campaign():
             return
         if self.config.pre_vote and not force:
@@ -229,17 +230,17 @@ class Raft:
             candidate.start_election(self, force=force)
 
     def report_process_ended(self, node_id: NodeID) -> None:
-        """The node's process seems to have ended: it closed its connection, and its port refuses new ones. If it led,
-        the election need not wait for the timeout."""
+        """Reports that a node's process seems to have exited: it closed its connection, and its port refuses new ones.
+        If that node was the leader, the election starts without waiting for the timeout."""
         if node_id != NOBODY and node_id == self.leader_id:
             self._elect_without_leader(wait_ticks=0)
 
     def _elect_without_leader(self, wait_ticks: int) -> None:
-        """Forgets the leader and starts an election after wait_ticks: 1 if the other voters may notice a tick later.
+        """Forgets the leader and starts an election. `wait_ticks` is 1 if the other voters may notice a tick later.
 
-        This is only a guess. If it is wrong, followers that still hear from the leader refuse the pre-vote, and its
-        next heartbeat makes this node a follower again. The voters campaign one tick apart, so that they do not split
-        the votes."""
+        The leader's failure is only a guess. If it is wrong, followers that still hear from the leader reject the
+        pre-vote, and the next heartbeat makes this node a follower again. The voters campaign one tick apart, so that
+        they do not split the vote."""
         gone = self.leader_id
         if self.role != Role.FOLLOWER:
             return
@@ -254,8 +255,8 @@ class Raft:
             self.election_timeout = turn + 1  # one more, because the current tick may be nearly over
 
     def _may_campaign(self) -> bool:
-        """Whether this node is a voter, also if its removal is in the log but not known to be committed: its log may be
-        longer than those of all remaining voters, and then only this node can win (thesis 4.2.2)."""
+        """Returns whether this node is a voter. That includes a node whose removal is in the log but not known to be
+        committed: its log may be longer than those of all remaining voters, and then only it can win (thesis 4.2.2)."""
         return any(self.id in membership.voters_of(conf) for conf in self.log.possible_confs())
 
     # Messages
@@ -324,7 +325,7 @@ class Raft:
         self.emit(f"{'grants' if granted else 'refuses'} n{request.sender} its vote")
 
     def _answer_pre_vote(self, request: PreVoteRequest) -> None:
-        """A grant carries the requested term, a refusal this node's own. The candidate drops any other answer."""
+        """A grant carries the requested term, and a rejection this node's term. The candidate drops other responses."""
         free = (
             request.term > self.term
             or self.vote == request.sender

@@ -1,4 +1,4 @@
-"""The words of Raft: what its log, state and messages are made of, and the errors that RawNode raises.
+"""The basic types of Raft's log, state and messages, and the errors that RawNode raises.
 
 Notation in traces and assertions: `n2@4` is node 2 in term 4, `10@4` is the entry at index 10 with term 4.
 """

@@ -1,2 +1,2 @@
-"""One member of a cluster: everything between a client's connection and the disk. Nothing here needs what surrounds a
-member, such as the client, kvctl or backups."""
+"""One member of a cluster: everything between a client's connection and the disk. This package does not depend on the
+client, kvctl or the backup code."""

@@ -1,5 +1,5 @@
-"""Puts a member together, around its disk, its clock and its network. The server and the simulator of whole members use
-the same function, so that what is simulated is what runs.
+"""Assembles a member from its disk, clock and network. The server and the member simulator call the same function, so
+the simulator tests the code that runs in production.
 
     client ─► wire ─► guard ─► a service of api/ ─► driver ─► log, other members ─► driver ─► state ─► service ─► wire
 """
@@ -53,18 +53,18 @@ from raft import InstallSnapshot, RawNode, SnapshotMeta
 
 @dataclass(frozen=True, slots=True)
 class Clock:
-    """The time, in s, and the timers of the event loop."""
+    """The clocks and timers of the event loop. All times are in seconds."""
 
-    now: Callable[[], float]  # monotonic, of the current turn
-    precise: Callable[[], float]  # monotonic, for differences
-    wall_s: Callable[[], float]  # since 1970
+    now: Callable[[], float]  # monotonic time of the current iteration
+    precise: Callable[[], float]  # monotonic time, for measuring durations
+    wall_s: Callable[[], float]  # Unix time
     call_soon: Callable[[Callable[[], None]], object]
     call_later: Callable[[float, Callable[[], None]], object]
-    scheduled_s: Callable[[], tuple[float, float]]  # how long the thread has run, and waited for a processor
+    scheduled_s: Callable[[], tuple[float, float]]  # the thread's CPU time, and its time waiting for a CPU
 
 
 class Snapshots(Protocol):
-    """Sends the state to a member that is far behind, and installs what was received."""
+    """Sends snapshots to members that are far behind, and installs received snapshots."""
 
     def send(self, message: InstallSnapshot) -> None: ...
 
@@ -73,7 +73,7 @@ class Snapshots(Protocol):
 
 @dataclass(slots=True)
 class Member:
-    """The parts of a member that are the same wherever it runs."""
+    """The components of a member that the server and the simulator have in common."""
 
     driver: Driver
     lease_manager: LeaseManager
@@ -106,14 +106,14 @@ class Member:
         }
 
     def methods(self, more: Methods) -> Methods:
-        """What clients can call: the services, and more."""
+        """Returns the RPC methods that clients can call: those of the built-in services, plus `more`."""
         methods = {**self.services, **more}
         methods |= ReflectionService(methods).methods()
         return self.context.guard.wrap(self.require_leader.wrap(methods))
 
     def begin(self) -> None:
-        """A single voter elects itself at once. Others start two ticks before an election, as in etcd; if there is a
-        leader already, pre-vote keeps that from disturbing it."""
+        """Starts Raft. A single voter elects itself immediately. Other members start two ticks before an election, as
+        in etcd; pre-vote keeps this from disrupting an existing leader."""
         self.driver.outbox.all_know_authors = self._all_know_authors
         node = self.driver.node
         if node.conf.voters == (self.driver.member_id,):
@@ -124,8 +124,8 @@ class Member:
         self.driver.tick()
 
     def tick(self, late_s: float) -> None:
-        """To be called once in each heartbeat interval. late_s: how much later than planned."""
-        self.driver.outbox.names_authors = False  # the next batch asks again
+        """Must be called once per heartbeat interval. `late_s` is the delay of this call, in seconds."""
+        self.driver.outbox.names_authors = False  # the next batch checks the members' versions again
         self.driver.tick()
         self.lease_manager.tick()
         self.watches.tick()
@@ -135,7 +135,7 @@ class Member:
         self.comparison.tick()
 
     def _all_know_authors(self) -> bool:
-        """Whether all members know Kind.AUTHORS. Founders that have not started yet may not."""
+        """Returns whether all members support Kind.AUTHORS. An initial member that has never started might not."""
         machine, node, own = self.context.machine, self.driver.node, {self.driver.member_id}
         started = {member_id for member_id, record in machine.cluster.members.items() if record.data_id}
         older = set(machine.cluster.members_older_than(REQUIRED_VERSIONS[Kind.AUTHORS]))
@@ -177,8 +177,11 @@ def assemble(
     fail: Callable[[Exception], None],
     on_different: Callable[[list[int]], None],
 ) -> Member:
-    """Each part is given those that it calls. start: what the log held. background: runs work that takes long.
-    tokens: None for simple ones. report, fail: see Driver. on_different: see StateComparison."""
+    """Creates the components of a member and connects them.
+
+    `start` is the state recovered from the write-ahead log. `background` runs slow work outside the event loop.
+    `tokens` is None for simple tokens. Driver describes `report` and `fail`, and StateComparison describes
+    `on_different`."""
     own, timeout_s = start.metadata, options.request_timeout_s
     node = RawNode(
         RaftConfig(

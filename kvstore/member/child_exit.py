@@ -1,4 +1,4 @@
-"""How a child process reports a failure to its member (child_process.py). Imports little, to keep children small."""
+"""Reports a child process's failure to its member (child_process.py). Imports little, to keep child processes small."""
 
 import sys
 from typing import Final, NoReturn

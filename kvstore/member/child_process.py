@@ -14,7 +14,7 @@ from typing import IO, Final
 from kvstore.member.child_exit import CORRUPT
 
 _CRASHES: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE)
-"""The signals that end a process when LMDB follows a corrupt page."""
+"""The signals that kill a process when LMDB reads a corrupt page."""
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _ROOT: Final = os.path.abspath(__file__ + "/../../..")
 _REASON_CHARACTERS_MAX: Final = 500
@@ -29,7 +29,8 @@ class ChildFoundCorruption(ChildFailed):
 
 
 class ChildProcess:
-    """Runs the main() of one of our modules. As an async context manager, it kills a process that is left running."""
+    """Runs the main() of a kvstore module in a new process. As an async context manager, it kills the process on
+    exit."""
 
     def __init__(
         self,
@@ -41,11 +42,11 @@ class ChildProcess:
         is_service: bool = False,
         is_minimal: bool = False,
     ) -> None:
-        """Raises OSError.
+        """Starts the process. Raises OSError.
 
-        A service ignores the signals that a terminal or systemd sends to all of a member's processes, because it must
-        finish its work when the member stops; it exits when its input is closed. Its stderr is the member's. A minimal
-        process imports nothing but its module, and has no output pipe."""
+        With `is_service`, the process ignores the signals that a terminal or systemd sends to all of a member's
+        processes, because it must finish its work when the member stops. It exits when its input is closed, and shares
+        the member's stderr. With `is_minimal`, the process imports only its module and has no output pipe."""
         paths = [*filter(None, sys.path), _ROOT]
         code = f"import sys; sys.path[:] = {paths!r}; from {module} import main; main()"
         # The child inherits the mask, so the signals are blocked from its start.
@@ -109,7 +110,7 @@ class ChildProcess:
 
 
 async def run_child(module: str, *arguments: str) -> bytes:
-    """Runs a child process to its end, and returns its output. Raises ChildFailed or OSError."""
+    """Runs a child process to completion, and returns its output. Raises ChildFailed or OSError."""
     async with ChildProcess(module, *arguments) as child:
         return await child.finish()
 

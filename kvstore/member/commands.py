@@ -7,9 +7,9 @@ the batch once, and the same bytes go to the leader, the write-ahead log and eve
     batch   := origin u64 | incarnation u64 | sequence u64 | count u32 | command * count        (big-endian)
     command := kind u8 | length u32 | payload
 
-A member may send a batch again to a new leader, and still it is applied at most once. `origin` is the member's id,
-`incarnation` grows with each of its starts, `sequence` with each batch. State ignores a batch whose (incarnation,
-sequence) is not above the last one from the same origin.
+A member may resend a batch to a new leader, but the batch is applied at most once. `origin` is the member's ID,
+`incarnation` increases each time the member starts, and `sequence` increases with each batch. The state machine ignores
+a batch whose (incarnation, sequence) is not above the last one from the same origin.
 
 A payload is the client's encoded request, unless the member has to add something to it.
 """
@@ -32,16 +32,16 @@ COMMAND_SIZE: Final = COMMAND.size
 _AUTHORS_HEAD: Final = struct.Struct(">BIB")
 _AT_MS_TAG: Final = 0x09
 AT_MS_BYTES: Final = 9
-"""Of the field Authors.at_ms with its tag. It is the first."""
+"""The size of the field Authors.at_ms, including its tag. This field is always encoded first."""
 AUTHORS_COUNTS_TAG: Final = 0x1A
-"""Follows the time if a batch has several authors."""
+"""The tag of Authors.counts, which follows the timestamp if a batch has several authors."""
 
 
 class Kind(IntEnum):
-    """What a command does; the comments name the payload's type. Numbers are in logs: never reuse one.
+    """The type of a command. The comments give the payload type. The numbers are stored in logs: never reuse one.
 
-    A member stops at a kind that it does not know (UnknownCommand), but ignores fields that it does not know. So a
-    change of what a command does needs a new kind, or a level (see FEATURE_VERSION)."""
+    A member stops when it meets an unknown kind (UnknownCommand), but ignores unknown fields. A change to the effect of
+    a command therefore needs a new kind or a new FEATURE_VERSION."""
 
     PUT = 1  # etcdserverpb.PutRequest
     DELETE_RANGE = 2  # etcdserverpb.DeleteRangeRequest
@@ -71,7 +71,7 @@ class Kind(IntEnum):
     LEASE_CHECKPOINT = 32  # kvstore.internal.LeaseCheckpoint
     QUOTA_SET = 40  # kvstore.v1.QuotaSetRequest
     QUOTA_REMOVE = 41  # kvstore.v1.QuotaRemoveRequest
-    # kvstore.internal.AuthorizedCommand: from the log of the etcd whose place this cluster took.
+    # kvstore.internal.AuthorizedCommand: from the log of the etcd cluster that this cluster replaced.
     LOGGED_BY_ETCD = 50
     AUTHORS = 60  # kvstore.internal.Authors: who sent the other commands of the batch; always the last
 
@@ -81,9 +81,9 @@ FEATURE_VERSION: Final = 6
 """Version number of the set of commands. It grows by one with each release that adds a kind, or a field that changes
 what a command does.
 
-Members publish their levels. A command above the lowest of them is not proposed, because it would stop the members
-that do not know it. State stores the highest level of all commands that changed it, and a member with a lower level
-refuses to open it (Applier._recording_version)."""
+Members publish their feature versions. A command that needs more than the lowest of them is not proposed, because it
+would stop the members that do not support it. The state records the highest feature version of all commands that
+changed it, and a member with a lower feature version refuses to open it (Applier._recording_version)."""
 REQUIRED_VERSIONS: Final = {
     Kind.LEASE_CHECKPOINT: 1,
     Kind.QUOTA_SET: 1,
@@ -102,27 +102,28 @@ MEMBERS_OWN: Final = frozenset(
         *(Kind.AUTHORIZED, Kind.TOKEN_GRANT, Kind.ANNOUNCE_END, Kind.LOGGED_BY_ETCD),
     )
 )
-"""Kinds that only members propose. While authentication is enabled, every other kind is refused unless it comes as
-AUTHORIZED: a member that has not applied AUTH_ENABLE yet still accepts requests without a user."""
+"""Kinds that only members propose. While authentication is enabled, every other kind is rejected unless it is wrapped
+in AUTHORIZED, because a member that has not applied AUTH_ENABLE yet still accepts requests without a user."""
 
 SIGNED: Final = Kind.AUTHORIZED, Kind.LOGGED_BY_ETCD
-"""Kinds that hold another command, and who sent it."""
+"""Kinds that wrap another command together with the user who sent it."""
 
 ETCD_ORIGIN: Final = 0
-"""The `origin` of batches from the log of an etcd whose place this cluster took. Members have other ids."""
+"""The `origin` of batches from the log of the etcd cluster that this cluster replaced. No member has this ID."""
 NOTHING: Final = Kind.TXN, b""
 """A command that changes nothing."""
 
 
 def own_command(kind: Kind, payload: bytes) -> tuple[Kind, bytes]:
-    """Wraps a command that a member proposes by itself, so that no user's permissions apply. For kinds that clients
-    can request as well."""
+    """Wraps a command that the member itself initiates, so that no user's permissions apply. This is needed for kinds
+    that clients can also request."""
     command = AuthorizedCommand(member=True, kind=kind, payload=payload)
     return Kind.AUTHORIZED, command.SerializeToString()
 
 
 def authors_command(authors: Sequence[bytes], at_ms: int) -> bytes:
-    """The last command of a batch, encoded. authors: of each other command (shared/author.py). at_ms: Unix time."""
+    """Encodes the AUTHORS command that ends a batch. `authors` has the encoded author of each other command
+    (shared/author.py), and `at_ms` is the Unix time in milliseconds."""
     fields = authors[0]
     if authors.count(fields) != len(authors):
         runs = [(author, len(list(run))) for author, run in groupby(authors)]
@@ -152,8 +153,8 @@ class BatchHeader:
 
 
 class FromNewerMember(Exception):
-    """The data was written by a newer version. This member must stop: if it ignored them, its state would differ from
-    the others'."""
+    """The data was written by a newer version. This member must stop: if it ignored the data, its state would diverge
+    from that of the other members."""
 
     def __init__(self, what: str) -> None:
         super().__init__(
@@ -186,7 +187,7 @@ def encode_batch(
     sequence: int,
     authors: bytes = b"",
 ) -> bytes:
-    """Encodes (kind, payload) pairs as one entry. authors: an authors_command() to follow them."""
+    """Encodes (kind, payload) pairs as one entry. `authors` is empty or an authors_command(), which is appended."""
     pack = COMMAND.pack
     parts = [BATCH.pack(origin, incarnation, sequence, len(commands) + bool(authors))]
     for kind, payload in commands:

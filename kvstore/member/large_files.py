@@ -1,7 +1,7 @@
-"""Deletes large files, such as snapshots, without holding up others. It takes a second or more for each GB.
+"""Deletes large files, such as snapshots, without stalling other disk writes. This takes at least one second per GB.
 
-The space is freed in steps. When ext4 freed 1.5 GB at once, syncs of other files waited for up to 290 ms, and the
-write-ahead log is one of those; with steps it was 26 ms.
+The space is freed in steps. On ext4, freeing 1.5 GB in one operation delays the syncs of other files, including the
+write-ahead log, by up to 290 ms. Freeing it in steps reduces the delay to 26 ms.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ PAUSE_S: Final = 0.005
 
 
 def delete(path: str) -> None:
-    """Deletes a file. Blocking: to be called in a thread."""
+    """Deletes a file. Blocks, so call it in a worker thread."""
     free(_without_name(path))
 
 
 def delete_in_background(paths: Iterable[str]) -> None:
-    """For the start of a member. Returns when the names are gone; a thread frees the space."""
+    """Unlinks the files, and frees their space in a background thread. Used when a member starts."""
     descriptors = [_without_name(path) for path in paths]
 
     def free_all() -> None:
@@ -34,7 +34,7 @@ def delete_in_background(paths: Iterable[str]) -> None:
 
 
 def free(descriptor: int) -> None:
-    """Closes a file that has no name any more. Blocking: to be called in a thread."""
+    """Frees the space of an unlinked file and closes it. Blocks, so call it in a worker thread."""
     try:
         for size in range(os.fstat(descriptor).st_size - STEP_BYTES, 0, -STEP_BYTES):
             os.ftruncate(descriptor, size)

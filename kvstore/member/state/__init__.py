@@ -1,1 +1,1 @@
-"""The replicated state machine: apply, MVCC, watch hub, lessor, alarms, LMDB. Knows no network."""
+"""The replicated state machine: commands, MVCC, watches, leases, alarms and LMDB. It does not use the network."""

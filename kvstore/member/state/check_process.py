@@ -1,4 +1,4 @@
-"""A member that was started before an upgrade launches the check of its database from here."""
+"""The former entry point of the database check, for a member that was started before its files were upgraded."""
 
 from kvstore.member.state.storage.check_process import main
 

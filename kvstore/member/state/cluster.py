@@ -41,8 +41,8 @@ class Cluster:
         self.conf = into.operations[META, CONF_KEY] = conf
 
     def members_older_than(self, level: int) -> list[int]:
-        """Ids of the members that do not know all commands of this level. Members that have never started are not
-        counted: if one has an older version, it stops at the first unknown command."""
+        """Returns the IDs of the members whose feature version is below `level`. Members that have never started are
+        not included: if such a member runs an older version, it stops at the first unknown command."""
         return [
             member_id
             for member_id, record in sorted(self.members.items())

@@ -13,7 +13,8 @@ CallLater = Callable[[float, Callable[[], None]], object]
 
 
 class Housekeeping:
-    """Runs between log entries, because a compaction's removals are committed together with the entries' writes."""
+    """Runs compaction and flushes between log entries, because a compaction's removals are committed together with the
+    entries' writes."""
 
     def __init__(
         self,
@@ -25,7 +26,7 @@ class Housekeeping:
         wake: Callable[[], None],
         uniform: Callable[[float, float], float],
     ) -> None:
-        """The arguments are described at StateMachine."""
+        """See StateMachine for the arguments."""
         self._storage = storage
         self._now = now
         self._call_later = call_later

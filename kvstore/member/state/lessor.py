@@ -1,13 +1,13 @@
 """Leases and their keys (replicated), and on the leader their expiry (not replicated).
 
-Pure: `now` in seconds is passed in. Only the methods that apply.py calls change the replicated part. These have no
-clock, so a lease granted while this member leads starts to run at the next schedule() or tick(). Invariants:
-  1. While this member does not lead, no lease has a deadline. promote() gives each the remaining time of its checkpoint
-     (LeaseCheckpoints), or its whole TTL without one, because the old leader may have renewed it.
+Pure: `now` in seconds is passed in. Only the methods that apply/ calls change the replicated part. These methods have
+no clock, so the timer of a lease granted on the leader starts at the next schedule() or tick(). Invariants:
+  1. Leases have deadlines only on the leader. promote() gives each lease the remaining time of its checkpoint
+     (LeaseCheckpoints), or its full TTL if it has none, because the old leader may have renewed it.
   2. Each lease with a deadline has exactly one valid heap entry, `queued`, at or before the deadline. A renewal moves
-     only the deadline. When the entry comes up too early, it is queued again.
+     only the deadline. If the entry becomes due before the deadline, it is queued again.
   3. A lease whose deadline has passed is never renewed: it waits to be revoked, or for the next leader.
-  4. No renewal is promised while a checkpoint of the lease is in the log, or is being proposed.
+  4. No renewal is acknowledged while a checkpoint of the lease is in the log or is being proposed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from kvstore.shared.sorting import Sorted
 NO_LEASE: Final = 0
 """renew() returns this in place of a TTL if there is no such lease."""
 EXPIRED: Final = -1
-"""renew() returns this for a lease that has expired and is not revoked yet: ask again later."""
+"""renew() returns this for a lease that has expired but is not revoked yet. The caller should retry later."""
 HAS_CHECKPOINT: Final = -2
 """renew() returns this for a lease whose checkpoint must be cleared first."""
 EXPIRE_AGAIN_S: Final = 3.0
@@ -37,35 +37,37 @@ STEP_SHARE: Final = 0.1
 STEP_MIN_S: Final = 2.0
 RENEWED_SHARE: Final = 0.5
 CHECKPOINTS_MAX: Final = 200
-"""The largest number of checkpoints in one log entry. Further ones follow CHECKPOINTS_PAUSE_S later."""
+"""The maximum number of checkpoints in one log entry. The remaining ones follow CHECKPOINTS_PAUSE_S later."""
 CHECKPOINTS_PAUSE_S: Final = 0.02
 CHECKPOINTS_BESIDE_RENEWALS: Final = CHECKPOINTS_MAX // 10
-"""The same while renewals clear checkpoints: each new one might be the next to be cleared."""
+"""The lower maximum that applies while renewals are clearing checkpoints, because new ones may soon be cleared too."""
 
 
 @dataclass(slots=True)
 class Lease:
+    """A lease, its keys and, on the leader, its timers."""
+
     id: int
     ttl_ms: int
     keys: dict[bytes, None] = field(default_factory=dict)
-    """A dictionary, because the garbage collector does not visit it."""
+    """The attached keys. This is a dict because the garbage collector would traverse a set."""
     lowest: bytes = b""
     highest: bytes = b""
-    """No key is below or above these; only bounds, after keys were detached."""
-    session: int = 0  # of an announced instance: the stream that holds the lease
-    grace_ms: int = 0  # set when that stream has broken: the lease then has this time instead of its TTL
-    remaining_ms: int = 0  # replicated: its last checkpoint; 0: none
+    """Lower and upper bounds of the keys. They are not narrowed when keys are detached."""
+    session: int = 0  # for an announced instance: the stream that holds the lease
+    grace_ms: int = 0  # set when that stream has broken; replaces the TTL
+    remaining_ms: int = 0  # replicated: the last checkpoint, or 0
     grant_index: int = 0
-    checkpoint_ms: int = 0  # on the leader: its checkpoint, logged or being proposed
-    clearing: int = 0  # proposals to clear the checkpoint that are under way
-    renewed: bool = False  # a client has renewed it, as far as this leader knows
-    checkpoint_at: float | None = None  # when its entry in LeaseCheckpoints comes up
-    deadline: float | None = None  # seconds; valid while this member leads; None before schedule()
-    queued: float | None = None  # when its entry in the heap comes up
+    checkpoint_ms: int = 0  # on the leader: the checkpoint that is logged or being proposed
+    clearing: int = 0  # the number of pending proposals to clear the checkpoint
+    renewed: bool = False  # a client has renewed the lease, as far as this leader knows
+    checkpoint_at: float | None = None  # when the lease's entry in LeaseCheckpoints is due
+    deadline: float | None = None  # seconds; valid only on the leader; None before schedule()
+    queued: float | None = None  # when the lease's heap entry is due
 
     @property
     def span_s(self) -> float:
-        """How long it lives without a renewal."""
+        """The lifetime of the lease without a renewal, in seconds."""
         return (self.grace_ms or self.ttl_ms) / 1000
 
 
@@ -89,13 +91,13 @@ class Lessor:
         self.unscheduled: list[int] = []  # on the leader: leases that schedule() will give a deadline
         self.leading = False
         self._starting: list[int] | None = None
-        """While this member becomes leader: those that have no deadline yet."""
+        """While this member is being promoted: the IDs of the leases that have no deadline yet."""
         self._checkpoints = LeaseCheckpoints(self._leases.get)
 
     # Replicated
 
     def grant(self, lease_id: int, ttl_ms: int) -> Lease:
-        """Raises LeaseExists, and LeaseNotFound for id 0 as etcd does."""
+        """Creates a lease. Raises LeaseExists, or LeaseNotFound for ID 0, as etcd does."""
         if not lease_id:
             raise errors.LeaseNotFound
         if self.exists(lease_id):
@@ -113,14 +115,14 @@ class Lessor:
         return lease
 
     def claim(self, lease_id: int, session: int) -> Lease:
-        """A stream announces the instance of this lease: it holds the lease now, which gets its whole TTL."""
+        """Assigns the lease to the stream that announces its instance, and restores the lease's full TTL."""
         lease = self._leases[lease_id]
         lease.session, lease.grace_ms = session, 0
         self._restart_clock(lease)
         return lease
 
     def begin_grace(self, lease_id: int, grace_ms: int) -> Lease:
-        """The stream has broken: the lease has its grace period left, or the rest of its TTL if that is shorter."""
+        """Starts the grace period after the stream has broken. The lease keeps its remaining TTL if that is shorter."""
         lease = self._leases[lease_id]
         lease.grace_ms = min(grace_ms, lease.ttl_ms)
         self._restart_clock(lease)
@@ -177,14 +179,14 @@ class Lessor:
     # The leader's clock
 
     def promote(self, now: float) -> bool:
-        """This member becomes leader: every lease gets its remaining time, as far as that is known. Returns False if
-        some are left for the next call."""
+        """Starts the lease timers after this member has become leader, using the last known remaining times. Returns
+        False if leases remain for another call."""
         if self._starting is None:
             self.demote()
             self._starting = list(self._leases)
-        some = self._starting[-self._budget.items :]
+        batch = self._starting[-self._budget.items :]
         del self._starting[-self._budget.items :]
-        for lease in filter(None, map(self._leases.get, some)):
+        for lease in filter(None, map(self._leases.get, batch)):
             left_s = min(lease.span_s, lease.remaining_ms / 1000) if lease.remaining_ms else lease.span_s
             lease.deadline = lease.queued = now + left_s
             lease.checkpoint_ms, lease.renewed = lease.remaining_ms, not lease.remaining_ms
@@ -197,7 +199,7 @@ class Lessor:
         return True
 
     def demote(self) -> None:
-        """This member does not lead any more: leases do not expire here."""
+        """Stops the lease timers, because this member is no longer the leader."""
         self.leading, self._starting = False, None
         self._scheduler.free([self._heap, self._checkpoints.heap])
         self._heap, self._checkpoints.heap = [], []
@@ -238,8 +240,8 @@ class Lessor:
             self._end_at(lease, due)
 
     def tick(self, now: float) -> list[int]:
-        """Ids of expired leases, the longest overdue first. Each is returned again only after EXPIRE_AGAIN_S. If many
-        come up at the same time, next_deadline() is in the past afterwards."""
+        """Returns the IDs of expired leases, the longest overdue first. An ID is returned again only after
+        EXPIRE_AGAIN_S. If more leases are due than one call handles, next_deadline() stays in the past."""
         if not self.leading:
             return []
         self.schedule(now)
@@ -248,9 +250,9 @@ class Lessor:
         for _ in range(self._budget.items):
             if not heap or heap[0][0] > now:
                 break
-            came_up, lease_id = heap[0]
+            queued_at, lease_id = heap[0]
             lease = self._leases.get(lease_id)
-            if lease is None or lease.deadline is None or came_up != lease.queued:
+            if lease is None or lease.deadline is None or queued_at != lease.queued:
                 heapq.heappop(heap)
                 continue
             if lease.deadline <= now:
@@ -262,7 +264,7 @@ class Lessor:
         return due
 
     def next_deadline(self) -> float | None:
-        """The earliest time at which tick() may return something. None: nothing is scheduled."""
+        """Returns the earliest time at which tick() may return a lease, or None if nothing is scheduled."""
         return self._heap[0][0] if self._heap else None
 
     def is_expired(self, lease_id: int, now: float) -> bool:
@@ -290,20 +292,20 @@ class Lessor:
         return found
 
     def due_checkpoints(self, now: float, count_max: int = CHECKPOINTS_MAX) -> list[tuple[Lease, int]]:
-        """(lease, remaining milliseconds) for each checkpoint that should be proposed now, at most count_max."""
+        """Returns (lease, remaining milliseconds) for up to `count_max` checkpoints that should be proposed now."""
         if not self.leading:
             return []
         self.schedule(now)
         return self._checkpoints.due(now, count_max)
 
     def clear_checkpoint(self, lease: Lease) -> None:
-        """Called when clearing the checkpoint is proposed. The lease gets no other one until checkpoint_cleared()."""
+        """Records a proposal to clear the checkpoint. The lease gets no new checkpoint until checkpoint_cleared()."""
         lease.clearing += 1
         lease.renewed = True
 
     def checkpoint_cleared(self, lease: Lease, *, done: bool) -> None:
-        """done: whether the checkpoint has been cleared. Does nothing for a lease from before this member became
-        leader."""
+        """Records the outcome of that proposal: `done` is whether the checkpoint was cleared. Does nothing if the
+        proposal was made before this member's current leadership."""
         if not lease.clearing or self._leases.get(lease.id) is not lease:
             return
         lease.clearing -= 1
@@ -313,8 +315,8 @@ class Lessor:
             self._checkpoints.schedule(lease)
 
     def remaining_ms(self, lease_id: int, now: float) -> int | None:
-        """Remaining milliseconds, 0 if overdue; None if there is no such lease; the whole TTL while this member does
-        not lead."""
+        """Returns the remaining milliseconds: 0 if the lease is overdue, the full TTL if this member is not the leader,
+        and None if the lease does not exist."""
         lease = self._leases.get(lease_id)
         if lease is None:
             return None
@@ -324,42 +326,40 @@ class Lessor:
 
 
 class LeaseCheckpoints:
-    """Lease checkpoints: the remaining time of leases is logged now and then, so that a new leader need not restart
-    them.
+    """Schedules checkpoints, which log the remaining time of leases so that a new leader need not restart their timers.
 
-    After a change of leader a lease gets the remaining time of its last checkpoint, not its whole TTL. A renewal gives
-    the whole TTL again, which a new leader would not know if it only had the checkpoint. So the renewal of a lease with
-    a checkpoint, or with one that is being proposed, is answered only after the checkpoint has been cleared in the log.
-    To make that rare, a lease that is being renewed gets no checkpoint in the first half of its TTL; clients renew
-    after a third.
+    After a leader change, a lease gets the remaining time of its last checkpoint, not its full TTL. A renewal restores
+    the full TTL, which a new leader could not tell from the checkpoint. If a lease has a logged or proposed checkpoint,
+    a renewal is therefore acknowledged only after the checkpoint has been cleared in the log. To make that rare, a
+    lease that is being renewed gets no checkpoint in the first half of its TTL; clients renew after a third.
 
-    A lease that nobody renews gets a checkpoint after each STEP_SHARE of its TTL, at least STEP_MIN_S apart. A change
-    of leader prolongs it by no more than that. Announced instances get none: their TTLs are short, and their streams
-    reconnect."""
+    A lease that is not renewed gets a checkpoint after each STEP_SHARE of its TTL, at least STEP_MIN_S apart. A leader
+    change extends the lease by at most that interval. Announced instances get no checkpoints, because their TTLs are
+    short and their streams reconnect."""
 
     def __init__(self, get: Callable[[int], Lease | None]) -> None:
         self._get = get
         self.heap: list[tuple[float, int]] = []  # (time of the next check, lease id)
 
     def schedule(self, lease: Lease) -> None:
-        """Schedules the next checkpoint, after a new deadline too. An entry that comes up too early is scheduled
-        again."""
+        """Schedules the lease's next checkpoint. Call it after each new deadline; due() reschedules premature
+        entries."""
         due = _due(lease)
         if due is not None and (lease.checkpoint_at is None or due < lease.checkpoint_at):
             lease.checkpoint_at = due
             heapq.heappush(self.heap, (due, lease.id))
 
     def due(self, now: float, count_max: int = CHECKPOINTS_MAX) -> list[tuple[Lease, int]]:
-        """(lease, remaining milliseconds) for each checkpoint that is due, at most count_max. The leases count as
-        having it from now on."""
-        taken: list[tuple[Lease, int]] = []
+        """Returns (lease, remaining milliseconds) for up to `count_max` checkpoints that are due. From now on, these
+        leases count as having a checkpoint."""
+        checkpoints: list[tuple[Lease, int]] = []
         heap = self.heap
         for _ in range(2 * CHECKPOINTS_MAX):
-            if not heap or heap[0][0] > now or len(taken) >= count_max:
+            if not heap or heap[0][0] > now or len(checkpoints) >= count_max:
                 break
-            came_up, lease_id = heapq.heappop(heap)
+            queued_at, lease_id = heapq.heappop(heap)
             lease = self._get(lease_id)
-            if lease is None or lease.checkpoint_at != came_up:
+            if lease is None or lease.checkpoint_at != queued_at:
                 continue
             lease.checkpoint_at = None
             due = _due(lease)
@@ -367,14 +367,14 @@ class LeaseCheckpoints:
                 continue
             if due <= now and not lease.clearing:
                 lease.checkpoint_ms = max(1, round((lease.deadline - now) * 1000))
-                taken.append((lease, lease.checkpoint_ms))
+                checkpoints.append((lease, lease.checkpoint_ms))
             if not lease.clearing:
                 self.schedule(lease)
-        return taken
+        return checkpoints
 
 
 def _due(lease: Lease) -> float | None:
-    """When the next checkpoint is due; None if there is no further one."""
+    """Returns the time of the lease's next checkpoint, or None if it needs no further checkpoint."""
     if lease.deadline is None or lease.session:
         return None
     if lease.renewed and not lease.checkpoint_ms:
@@ -386,7 +386,7 @@ def _due(lease: Lease) -> float | None:
 
 
 def load_leases(store: Tables, scheduler: Scheduler) -> Job[Lessor]:
-    """Reads the leases from a database, which must not change meanwhile."""
+    """Reads the leases from a database, which must not change until the job finishes."""
     lessor = Lessor(scheduler)
     for _, value in store.table(LEASES):
         record = LeaseRecord.FromString(value)
@@ -395,9 +395,9 @@ def load_leases(store: Tables, scheduler: Scheduler) -> Job[Lessor]:
         lease.remaining_ms, lease.grant_index = record.remaining_ms, record.grant_index
         if scheduler.budget.should_yield():
             yield
-    for place, long_key in store.table(LEASE_KEYS):
-        lease_id = int.from_bytes(place[: ID.size], "big", signed=True)
-        lessor.attach(lease_id, long_key or place[ID.size :])
+    for db_key, long_key in store.table(LEASE_KEYS):
+        lease_id = int.from_bytes(db_key[: ID.size], "big", signed=True)
+        lessor.attach(lease_id, long_key or db_key[ID.size :])
         if scheduler.budget.should_yield():
             yield
     return lessor

@@ -2,9 +2,9 @@
 
     apply(entry) ─► Applier ─► Keyspace, Lessor, … ─► the write buffer
     turn()       ─► events to watchers · one slice of a compaction · a part of the write buffer is sent to LMDB
-    committed    ─► it is read from LMDB from now on · durable_index increased
+    committed    ─► reads of that part go to LMDB from now on · durable_index increases
 
-How the write buffer gets to LMDB is in storage.py.
+storage/ describes how the write buffer is flushed to LMDB.
 
 Everything except snapshot_to() runs on the event loop's thread. Invariants (DESIGN.md):
   1. LMDB always holds the state after a complete entry, with that entry's index, written in one transaction.
@@ -64,17 +64,19 @@ from kvstore.shared.scheduler import Job, Scheduler, blocking_scheduler, run_to_
 
 MAP_BYTES: Final = 64 << 30
 REPLACED: Final = ".damaged"
-"""Ends the name of a damaged database, which stays beside the one that has replaced it."""
+"""The filename suffix of a corrupt database that is kept after a repair."""
 CEILING_SHARE: Final = 0.9
-"""Above this share of the map writes are refused even without a quota, because a full map would stop the member."""
+"""Above this fraction of the map, writes are rejected even without a quota, because a full map would stop the
+member."""
 SEAL_RECORDS: Final = 20_000
-"""A memtable of the write buffer with this many records, or above MemoryBudget.commit, is closed, because storing and
-dropping a larger one would take too long."""
+"""A memtable is sealed when it has this many records or exceeds MemoryBudget.commit, because storing and freeing a
+larger one would take too long."""
 
 
 def stored_conf(directory: str) -> bytes:
-    """The raft configuration in a directory's database, read without opening it for writing; b"" if there is none.
-    A member that was ended during its first start may have left an incomplete file, or a database without tables.
+    """Returns the Raft configuration in a directory's database, or b"" if there is none. Opens the database read-only.
+
+    A member that was killed during its first start may have left an incomplete file, or a database without tables.
     Raises BadSnapshot."""
     path = os.path.join(directory, DATABASE)
     if not os.path.exists(path) or os.path.getsize(path) < META_BYTES:
@@ -86,10 +88,10 @@ def stored_conf(directory: str) -> bytes:
 
 
 def is_corrupt(directory: str, member_id: int) -> bool:
-    """Whether the state in a directory has that member's alarm CORRUPT, or cannot be read."""
-    place = tables.ALARM.pack(AlarmType.CORRUPT, member_id)
+    """Returns whether the state in a directory is unreadable or has a CORRUPT alarm for the given member."""
+    alarm_key = tables.ALARM.pack(AlarmType.CORRUPT, member_id)
     try:
-        return snapshot.read_value(os.path.join(directory, DATABASE), ALARMS, place) is not None
+        return snapshot.read_value(os.path.join(directory, DATABASE), ALARMS, alarm_key) is not None
     except snapshot.BadSnapshot:
         return True
 
@@ -107,8 +109,8 @@ def _no_jitter(low: float, high: float) -> float:
     return high
 
 
-def _raise(problem: Exception) -> None:
-    raise problem
+def _raise(error: Exception) -> None:
+    raise error
 
 
 class StateMachine:
@@ -134,19 +136,22 @@ class StateMachine:
         scheduler: Scheduler | None = None,
         change_log: ChangeLogLimits = ChangeLogLimits(),  # noqa: B008  a frozen value
     ) -> None:
-        """Opens or creates the state in an existing directory. Blocks for the start of the storage process.
+        """Opens or creates the state in an existing directory. Blocks until the storage process has started.
 
-        backend: "lmdb" in production, through the storage process; "sync" commits in this process. map_bytes:
-        address space, well above the quota. quota_bytes: 0 or less for none. inherit_fds: held open by the
-        storage process while it lives. on_failure(problem): called if the storage fails; the member must stop.
-        call_soon_threadsafe: runs a call on the loop. now: monotonic seconds; without it every turn stores all it can.
-        wake: requests a turn(). call_later(seconds, call): with it and `now` the rate of compactions is
-        limited; else each turn does a slice. opener: opens the database; simulations have their own. memory_bytes: that
-        the member may use; with little, changes are stored sooner. uniform: as of Random, for the jitter of commits.
-        scheduler: runs long work, and has the budget of a step; by default jobs run to their end immediately.
+        `backend` is "lmdb" in production, which commits through the storage process; "sync" commits in this process.
+        `map_bytes` is the address space to reserve, well above the quota. A `quota_bytes` of 0 or less disables the
+        quota. The storage process keeps `inherit_fds` open until it exits. `opener` opens the database; simulations
+        pass their own. `memory_bytes` is the member's memory limit; a low limit causes earlier flushes.
+
+        `on_failure` is called with the exception if the storage fails; the member must then stop.
+        `call_soon_threadsafe` runs a callback on the event loop, and `wake` requests a call of turn(). `now` returns
+        monotonic seconds; without it, every turn() flushes as much as it can. Compaction is rate-limited if both `now`
+        and `call_later` are given; otherwise each turn() compacts one slice. `uniform` is Random.uniform, used to add
+        jitter to commits. `scheduler` runs long jobs and sets the budget of a step; by default, jobs run to completion
+        immediately.
         """
         if backend not in ("lmdb", "sync"):
-            raise ValueError(f"backend is 'lmdb' or 'sync', not {backend!r}")
+            raise ValueError(f"invalid backend {backend!r}: expected 'lmdb' or 'sync'")
         self.map_bytes = map_bytes
         self.memory_bytes = memory_bytes
         self._directory = directory
@@ -166,7 +171,7 @@ class StateMachine:
         self.on_compared: Callable[[int, bytes], None] | None = None
         """See compare_at()."""
         self._compared_index = 0
-        self._last_term = 0  # of which on_leases() knows
+        self._last_term = 0  # the last term reported to on_leases()
         self.meter = StateMeter()
         self.scheduler = scheduler or blocking_scheduler()
         self.space = Space(quota_bytes, int(map_bytes * CEILING_SHARE), self._unflushed_bytes)
@@ -188,11 +193,11 @@ class StateMachine:
         self._now = now
         self._seal_bytes = MemoryBudget(memory_bytes).commit
         self._broken = False
-        """Applying an entry or the storage has failed: nothing more is applied or stored."""
+        """True after an entry could not be applied or the storage failed. Nothing more is applied or stored."""
         self._apply_seconds = 0.0
-        """For the current entry so far."""
+        """The time spent applying the current entry so far."""
         self.freed_revision = 0
-        """Superseded versions are removed up to here in LMDB, and the space they took is free."""
+        """The revision up to which superseded versions have been removed from LMDB and their space freed."""
         self._housekeeping = Housekeeping(
             self.storage,
             self.scheduler.budget.items,
@@ -217,8 +222,8 @@ class StateMachine:
         """Applies one committed entry. b"" only increases the applied index.
 
         Returns the outcomes of the commands in order, or None if the entry or its batch (commands.py) was applied
-        before. A large entry takes several calls: None, with the applied index still below the entry's, means that
-        more of it remains. Others may read in between.
+        before. A large entry takes several calls: if the result is None and the applied index is still below `index`,
+        call again with the same entry. Reads may run between the calls.
         """
         if index <= self.applied_index:
             return None
@@ -263,8 +268,8 @@ class StateMachine:
     def apply_config(
         self, index: int, term: int, conf: bytes, *, members: Collection[int], added: Sequence[MemberRecord]
     ) -> None:
-        """Applies one committed configuration. conf: its encoding, stored unchanged. added: records of new members.
-        All others that are not in `members` are removed for good."""
+        """Applies one committed configuration. `conf` is its encoding, which is stored unchanged, and `added` has the
+        records of new members. Any member that is not in `members` is removed permanently."""
         if index <= self.applied_index:
             return
         if self._broken:
@@ -280,21 +285,21 @@ class StateMachine:
 
     @property
     def is_cut_over(self) -> bool:
-        """Whether another cluster has taken over: what is here may be out of date."""
+        """Whether another cluster has taken over, in which case this state may be stale."""
         return self._applier.is_cut_over
 
     @property
     def feature_version(self) -> int:
-        """The level of commands that a member must know to read this state."""
+        """The feature version that a member must support to read this state."""
         return self._applier.feature_version
 
     def last_batch(self, origin: int) -> tuple[int, int]:
-        """(incarnation, sequence) of the last applied batch from this member, (0, 0) if there is none."""
+        """Returns (incarnation, sequence) of the last applied batch from `origin`, or (0, 0) if there is none."""
         return self._batches.get(origin, (0, 0))
 
     def turn(self) -> bool:
-        """To be called after each series of apply(): notifies watchers, compacts and stores. True: call it again
-        soon."""
+        """Notifies watchers, compacts and flushes. Call it after each series of apply() calls. Returns True if it
+        should be called again soon."""
         if self._broken:
             return False
         if self.storage.is_committing:
@@ -318,7 +323,7 @@ class StateMachine:
     # Reading
 
     def range(self, request: RangeRequest) -> tuple[int, bytes]:
-        """(current revision, RangeResponse without its header). Raises Compacted, FutureRevision."""
+        """Returns the current revision and a RangeResponse without its header. Raises Compacted or FutureRevision."""
         meter, single = self.meter, not request.range_end
         if not meter.times_read(single):
             return self.keyspace.revision, ranges.answer(self.keyspace, request)
@@ -331,7 +336,7 @@ class StateMachine:
         return answer
 
     def get(self, key: bytes) -> tuple[int, bytes]:
-        """As range(), for a request with this key and nothing else."""
+        """Like range(), for a request that has a key and no options."""
         meter = self.meter
         if not meter.times_read(single=True):
             return self.keyspace.revision, ranges.answer_get(self.keyspace, key)
@@ -348,7 +353,7 @@ class StateMachine:
         return revision, (yield from txn.read_only(keyspace, request))
 
     def hash_for_client(self, revision: int = 0) -> Job[KvHash]:
-        """As hash_versions(), but a compaction to this revision changes nothing."""
+        """Like hash_versions(), but the result stays the same after a compaction to this revision."""
         return hash_versions(self.keyspace, revision, self._compaction.hashes.get(revision or self.revision))
 
     @property
@@ -361,7 +366,7 @@ class StateMachine:
 
     @property
     def physical_compact_revision(self) -> int:
-        """Superseded versions are removed up to here; equal to compact_revision when compaction has finished."""
+        """The revision up to which superseded versions are removed. Equals compact_revision once compaction is done."""
         return self._compaction.progress
 
     @property
@@ -370,7 +375,8 @@ class StateMachine:
 
     @property
     def backlog_bytes(self) -> int:
-        """Memory of what is not in LMDB yet. 0 while an entry is applied in part, because that must go on."""
+        """The memory used by unflushed changes. It is 0 while an entry is partially applied, because backpressure must
+        not keep that entry from finishing."""
         return 0 if self._write_buffer.is_partial else self._write_buffer.byte_count
 
     @property
@@ -391,14 +397,15 @@ class StateMachine:
     def flush(self) -> None:
         """Blocks until everything applied is in LMDB. Raises StorageFailed."""
         storage = self.storage
-        assert not self._write_buffer.is_partial, "an entry is applied in part"
+        assert not self._write_buffer.is_partial, "an entry is partially applied"
         while not self._broken and not storage.is_flushed:
             storage.flush()
             if storage.is_committing:
                 storage.backend.drain()
 
     def flush_and_close(self) -> None:
-        """An entry that is applied in part is left to the log, and so is what the write buffer has besides."""
+        """Flushes and closes the database. If an entry is partially applied, nothing is flushed, and the contents of
+        the write buffer are recovered from the log at the next start."""
         try:
             if not self._write_buffer.is_partial:
                 self.flush()
@@ -422,24 +429,27 @@ class StateMachine:
 
     @staticmethod
     def snapshot_conf(path: str) -> bytes:
-        """The raft configuration in a snapshot. Raises BadSnapshot."""
+        """Returns the Raft configuration in a snapshot. Raises BadSnapshot."""
         return snapshot.read_meta(path, tables.CONF_KEY) or b""
 
     @staticmethod
     def snapshot_feature_version(path: str) -> int:
-        """The level of commands that a member must know to install the snapshot. Raises BadSnapshot."""
+        """Returns the feature version that a member must support to install the snapshot. Raises BadSnapshot."""
         return tables.known_feature_version(snapshot.read_meta(path, tables.FEATURE_VERSION_KEY), path)
 
     def open_snapshot(self, path: str) -> Replacement:
-        """Prepares switch_to(): durably replaces the database's file by a snapshot, and opens that. Nothing may be
-        applied meanwhile; reading goes on. Blocks, but may be called in a thread. Raises BadSnapshot, UnknownState."""
+        """Prepares switch_to(): durably replaces the database file with a snapshot, and opens it. Reads may continue,
+        but no entry may be applied until the switch. Blocks, but may be called in a thread. Raises BadSnapshot or
+        UnknownState."""
         self._is_being_replaced = True
         return self.storage.replace(path)
 
     def switch_to(self, snapshot: Replacement, leases: Lessor | None = None) -> Callable[[], None]:
-        """Replaces the state by that of an opened snapshot. Watchers continue where they were. Leases have no deadline
-        until the next promote(). Returns a function that closes the former database; it blocks, and may be called in a
-        thread. leases: the snapshot's, if the caller has loaded them in a job."""
+        """Replaces the state with that of an opened snapshot. Watchers continue where they were. Leases have no
+        deadline until the next promote(). `leases` are the snapshot's leases, if the caller has already loaded them in
+        a job.
+
+        Returns a function that closes the former database. That function blocks, and may be called in a thread."""
         revision_before, began = self.keyspace.revision, self.meter.clock()
         close_former = self.storage.switch_to(snapshot)
         self._broken = False
@@ -514,12 +524,12 @@ class StateMachine:
             self.storage.seal()
 
     def compare_at(self, index: int) -> None:
-        """Stores the state as of this entry, which is not applied yet, and then calls on_compared(index, sums). The
-        sums are equal on all members with the same state."""
+        """Arranges to store the state as of entry `index`, which must not be applied yet, and then to call
+        on_compared() with the index and the checksums. The checksums are equal on all members with the same state."""
         self._compared_index = index
 
     def _add_position(self, memtable: MemTable) -> None:
-        """Adds the index and revision that a memtable ends at, and counters as of there."""
+        """Adds the index, revision and counters at which a memtable ends."""
         memtable.applied_index = self.applied_index
         memtable.last_revision = self.keyspace.revision
         memtable.compacted_to = self._compaction.progress
@@ -535,7 +545,7 @@ class StateMachine:
             memtable.operations[QUOTAS, prefix] = record
 
     def _committed(self, memtable: MemTable) -> None:
-        """LMDB has this memtable, which is read from there from now on."""
+        """Called when LMDB has committed the memtable. From now on, its records are read from LMDB."""
         self.keyspace.committed_revision = memtable.last_revision
         self.freed_revision = memtable.compacted_to
         self.durable_index = memtable.applied_index
@@ -551,7 +561,7 @@ class StateMachine:
 
     @property
     def path(self) -> str:
-        """The database's file."""
+        """The path of the database file."""
         return os.path.join(self._directory, DATABASE)
 
     @property
@@ -566,15 +576,15 @@ class StateMachine:
 
     @property
     def replaced_at(self) -> float:
-        """When the damaged database was replaced that is still kept, in s since 1970; 0: there is none."""
+        """The Unix time at which the retained corrupt database was replaced, or 0 if there is no such file."""
         try:
             return os.stat(self.path + REPLACED).st_ctime
         except FileNotFoundError:
             return 0.0
 
-    def _storage_failed(self, problem: Exception) -> None:
+    def _storage_failed(self, error: Exception) -> None:
         self._broken = True
-        self._on_failure(problem)
+        self._on_failure(error)
 
     def _unflushed_bytes(self) -> int:
         return self._write_buffer.record_bytes
@@ -590,5 +600,5 @@ class StateMachine:
                 LargeDeletion(deleted.revision, deleted.keys, records, keyspace.replaced_by, view.close)
             )
 
-    def _listen(self, wanted: bool) -> None:
-        self.keyspace.listener = self.hub.written if wanted else None
+    def _listen(self, enabled: bool) -> None:
+        self.keyspace.listener = self.hub.written if enabled else None

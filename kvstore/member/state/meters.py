@@ -18,6 +18,8 @@ SINGLE_READS_PER_SAMPLE: Final = 16
 
 
 class StateMeter:
+    """Collects the counters and latency histograms of the state machine."""
+
     clock = staticmethod(perf_counter)
 
     def __init__(self) -> None:
@@ -26,23 +28,23 @@ class StateMeter:
         self.deletes = 0
         self.ranges = 0
         self.txns = 0
-        self.response_bytes = 0  # memory that range responses have taken, in total (api/long_calls.py)
+        self.response_bytes = 0  # total memory used by range responses (api/long_calls.py)
         self.leases_granted = 0
         self.leases_revoked = 0
         self.lease_ttl_s = Histogram(LEASE_TTL_SECONDS)
         self.slow_apply_s = float("inf")  # --experimental-warning-apply-duration
         self.slow_applies = 0
         self.apply_seconds = defaultdict[tuple[int, bool], Histogram](lambda: Histogram(REQUEST_SECONDS))
-        """By kind, and whether the command was not refused."""
+        """Apply latency by command kind and by whether the command succeeded."""
         self.range_seconds = Histogram(REQUEST_SECONDS), Histogram(REQUEST_SECONDS)  # refused, answered
         self.commit_seconds = Histogram(DISK_SECONDS)
         self.snapshot_seconds = Histogram(LONG_SECONDS)
         self.hash_seconds = Histogram(HASH_SECONDS)  # HashKV
         self.database_hash_seconds = Histogram(HASH_SECONDS)
         self.install_seconds = Histogram(doubling(0.1, 10))
-        self.command_s = 0.0  # to apply each command of the last entry
+        self.command_s = 0.0  # mean time to apply one command of the last entry
         self.compacted_keys = 0
-        self.compaction_last_s = 0.0  # Unix time of the end of the last one
+        self.compaction_last_s = 0.0  # Unix time at which the last compaction finished
         self.compaction_slice_ms = Histogram(COMPACTION_PAUSE_MS)
         self.compaction_total_ms = Histogram(COMPACTION_TOTAL_MS)
         self._compaction_began = 0.0
@@ -68,7 +70,7 @@ class StateMeter:
             self.warn(seconds, "read-only range ", f"key:{key!r} range_end:{range_end!r}")
 
     def compacting(self, seconds: float, keys: int, done: bool) -> None:
-        """Records the time of one slice of a compaction. done: it was the last slice."""
+        """Records the duration of one slice of a compaction. `done` is True for the last slice."""
         self.compacted_keys += keys
         self.compaction_slice_ms.observe(seconds * 1000)
         now = self.clock()

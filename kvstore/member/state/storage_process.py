@@ -1,4 +1,4 @@
-"""A member that was started before an upgrade launches its storage process from here."""
+"""The former entry point of the storage process, for a member that was started before its files were upgraded."""
 
 from kvstore.member.state.storage.process import main
 
