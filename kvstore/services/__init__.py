@@ -1,1 +1,1 @@
-"""From ready to routed: announcing instances of services, and keeping proxies up to date with them."""
+"""Service discovery: announces service instances and keeps proxies up to date with them."""

@@ -1,1 +1,1 @@
-"""The web console at /console: the files of the page, and what a member keeps for its charts. README.md says more."""
+"""The web console at /console: its static files, and the samples that a member keeps for its charts. See README.md."""

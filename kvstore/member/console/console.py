@@ -1,4 +1,4 @@
-"""All of the console that runs in a member: its files, the last hour's samples, and the overview for whoever looks."""
+"""The server side of the console: its static files, the last hour of samples, and the cluster overview."""
 
 from __future__ import annotations
 
@@ -30,6 +30,8 @@ _ORIGIN: Final = re.compile(r"https?://[A-Za-z0-9.:\[\]_-]+")
 
 
 class Console(Overview):
+    """Serves the cluster overview and samples this member's metrics for it."""
+
     def __init__(
         self, context: Context, peers: PeerTransport, log_writer: WalWriter, calls: CallMetrics
     ) -> None:
@@ -43,10 +45,11 @@ class Console(Overview):
 
 
 def console_routes(context: Context) -> list[Route]:
-    """The files of the console. They are read at each request, so that a member keeps nothing of them, and a changed
-    file is there when the page is loaded again. Browsers keep them, and ask each time whether they have changed.
+    """Returns the HTTP routes of the console: /console is the page, and /console/NAME is one of its files.
 
-    /console is the page, /console/NAME one of its files."""
+    Files are read for every request, so they use no memory in the member and edits show up on reload. Browsers cache
+    them and revalidate on every use.
+    """
     if not context.config.enable_grpc_gateway:
 
         async def refuse(query: Query) -> Page:
@@ -55,7 +58,7 @@ def console_routes(context: Context) -> list[Route]:
         return [Route(CONSOLE, refuse)]
 
     async def index(query: Query, folder: str = "console/") -> Page:
-        """The page's links are relative, so that it works below a path of a reverse proxy."""
+        """Serves the page with relative links, so that it works under a path prefix of a reverse proxy."""
         headers = {
             "Content-Security-Policy": policy(client_origins(context.machine)),
             "Referrer-Policy": "no-referrer",
@@ -73,8 +76,8 @@ def console_routes(context: Context) -> list[Route]:
 
 
 def policy(members: list[str]) -> str:
-    """The Content-Security-Policy: nothing from another host, no inline script or style. members: origins with which
-    the page may go on when the member that served it is gone."""
+    """Returns the Content-Security-Policy, which forbids content from other hosts and inline scripts and styles.
+    `members` are the origins to which the page may fail over if the member that served it goes down."""
     reachable = [origin for origin in members if _ORIGIN.fullmatch(origin)]
     connections = ["'self'", *reachable, *(origin.replace("http", "ws", 1) for origin in reachable)]
     rules = {
@@ -102,7 +105,7 @@ def _page(path: Path, headers: dict[str, str]) -> Page:
         text = path.read_text()
     except OSError as error:
         return Page(f"{path.name}: {error.strerror}\n", 500, TEXT)
-    import hashlib  # late, because it loads OpenSSL
+    import hashlib  # imported lazily because it loads OpenSSL
 
     tag = hashlib.sha256(text.encode()).hexdigest()[:20]
     common = {"ETag": f'W/"{tag}"', "Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff"}

@@ -1,4 +1,4 @@
-"""The last hour of a member's figures, for the charts of the console: a sample every 5 seconds, 27 KB in memory."""
+"""The last hour of a member's metrics, for the console's charts: one sample every 5 seconds, 27 KB in total."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class History:
         }
 
     def add(self, at: int, revision: int, figures: Iterable[float]) -> None:
-        """at: Unix time in seconds. figures: in the order of the columns."""
+        """Appends a sample. `at` is the Unix time in seconds, and `figures` are the values in column order."""
         columns: list[array[Any]] = [self._at, self._revision, *self._figures.values()]
         for column, value in zip(columns, (at, revision, *figures), strict=True):
             column.append(value)
@@ -54,7 +54,7 @@ class History:
         return self._at[-1] if self._at else 0
 
     def since(self, at: int) -> Samples:
-        """The samples after this Unix time; 0: all."""
+        """Returns the samples taken after the Unix time `at`, or all samples if `at` is 0."""
         first = bisect_right(self._at, at)
         figures = {name: column[first:] for name, column in self._figures.items()}
         return Samples(at=self._at[first:], revision=self._revision[first:], **figures)
@@ -97,28 +97,28 @@ class Sampler:
 
 
 def total(histograms: Sequence[Histogram]) -> tuple[float, Sequence[int]]:
-    """The sum, and the buckets added up, of histograms with the same bounds."""
-    counts = [sum(column) for column in zip(*(each.counts for each in histograms), strict=True)]
-    return sum(each.sum for each in histograms), counts
+    """Returns the combined sum and bucket counts of histograms that have the same bounds."""
+    counts = [sum(column) for column in zip(*(histogram.counts for histogram in histograms), strict=True)]
+    return sum(histogram.sum for histogram in histograms), counts
 
 
 def latency(
     before: tuple[float, Sequence[int]], after: tuple[float, Sequence[int]], bounds: Sequence[float]
 ) -> tuple[float, float]:
-    """The mean latency of the observations between two states of a histogram, and the 99th percentile, which is
-    interpolated within its bucket: in milliseconds, NOT_MEASURED if there was none."""
+    """Returns the mean and the 99th percentile, in milliseconds, of the observations between two states of a histogram.
+    The percentile is interpolated within its bucket. Both are NOT_MEASURED if there were no observations."""
     earlier = before[1] or [0] * len(after[1])
     counts = [new - old for new, old in zip(after[1], earlier, strict=True)]
     count = sum(counts)
     if not count:
         return NOT_MEASURED, NOT_MEASURED
     mean = 1000 * (after[0] - before[0]) / count
-    wanted, below = 0.99 * count, 0
+    rank, below = 0.99 * count, 0
     for index, in_bucket in enumerate(counts):
-        if below + in_bucket >= wanted:
+        if below + in_bucket >= rank:
             lower = bounds[index - 1] if index else 0.0
             upper = bounds[index] if index < len(bounds) else lower
-            p99 = 1000 * (lower + (upper - lower) * (wanted - below) / in_bucket)
+            p99 = 1000 * (lower + (upper - lower) * (rank - below) / in_bucket)
             return round(mean, 3), round(max(p99, mean), 3)
         below += in_bucket
     raise AssertionError("the buckets hold all that was counted")

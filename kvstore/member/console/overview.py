@@ -1,9 +1,9 @@
-"""kvstore.v1.Overview: the state of all members, for whoever has the console open.
+"""The kvstore.v1.Overview service, which streams the state of all members to open consoles.
 
-    console ─► Watch ─► this member ─┬─ its own figures                 every 2 s, and only while somebody watches
+    console ─► Watch ─► this member ─┬─ local metrics                   every 2 s, only while a console is open
                                      └─ PeerMessage.OVERVIEW ─► every other member
 
-All who watch are sent the same bytes. Nothing is kept of the other members once nobody watches.
+All consoles receive the same encoded response. Data from other members is discarded when the last console closes.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from kvstore.shared.meters import ROUTED_SECONDS, Histogram
 from kvstore.version import VERSION
 
 MARK: Final = b"\1"
-"""The first byte of each answer. Older members, which do not know the request, answer without it."""
+"""The first byte of each peer response. Older members, which do not support the request, respond without it."""
 INTERVAL_S: Final = 2.0
-FIRST_ANSWERS_S: Final = 0.1  # until the other members' figures are sent to the first who watches
+FIRST_ANSWERS_S: Final = 0.1  # delay before the first console receives the other members' metrics
 TIMEOUT_S: Final = 5.0
-SILENT_S: Final = 3 * INTERVAL_S  # a member that has not answered for so long is not reached
+SILENT_S: Final = 3 * INTERVAL_S  # a member that has not responded for this long is shown as unreachable
 UNREAD_BYTES_MAX: Final = 256 << 10
 ROUTED_MAX: Final = 100
 KEY_BYTES_MAX: Final = 512
@@ -42,18 +42,18 @@ _SINCE: Final = struct.Struct(">I")
 
 
 class Other:
-    """The latest figures of another member."""
+    """The latest metrics of another member."""
 
     def __init__(self) -> None:
         self.figures = pb.MemberOverview()
         self.samples = pb.Samples()
-        self.news = pb.Samples()  # that nobody has been sent yet
+        self.news = pb.Samples()  # samples not yet sent to any console
         self.routed: list[pb.RoutedInstance] = []
         self.answered_at = float("-inf")
 
     def answered(self, figures: pb.MemberOverview, now: float) -> None:
-        known = self.samples.at[-1] if self.samples.at else 0
-        if figures.samples.at and figures.samples.at[0] > known:
+        last_at = self.samples.at[-1] if self.samples.at else 0
+        if figures.samples.at and figures.samples.at[0] > last_at:
             self.samples.MergeFrom(figures.samples)
             self.news.MergeFrom(figures.samples)
         for _, column in self.samples.ListFields():
@@ -63,20 +63,22 @@ class Other:
 
 
 class Overview:
+    """Collects the metrics of all members and the routers' reports, and streams them to open consoles."""
+
     def __init__(self, context: Context, peers: PeerTransport, history: History) -> None:
         self._context = context
         self._peers = peers
         self._history = history
         self._now = context.now
         self._started_at = context.now()
-        # Taken when the others are asked, so that their progress can be compared.
+        # Captured when the other members are queried, so that the members' progress is comparable.
         self._own = pb.MemberOverview()
         self._watching: dict[WatchStream, None] = {}
         self._others: dict[int, Other] = {}
         self._pings: dict[int, tuple[int, float, float]] = {}  # peer -> count and sum of its pings, last mean
         self._sent_to = 0  # time of this member's last sample that was sent
         self._due = 0.0
-        self._routed: dict[tuple[bytes, int], pb.RoutedInstance] = {}  # as routers told this member
+        self._routed: dict[tuple[bytes, int], pb.RoutedInstance] = {}  # reported to this member by routers
         self._sent_routed: list[pb.RoutedInstance] = []
         self.ready_to_routed = Histogram(ROUTED_SECONDS)
 
@@ -86,7 +88,7 @@ class Overview:
             "/kvstore.v1.Overview/Routed": self._context.unary(pb.RoutedRequest, self.routed),
         }
 
-    # Those who watch
+    # Open consoles
 
     def join(self, stream: WatchStream) -> None:
         if not self._watching:
@@ -106,7 +108,7 @@ class Overview:
             return
         self._due = now + INTERVAL_S
         news = self._response(
-            self._history.since(self._sent_to), {key: one.news for key, one in self._others.items()}
+            self._history.since(self._sent_to), {key: peer.news for key, peer in self._others.items()}
         )
         routed = self._all_routed()
         if routed != self._sent_routed:
@@ -125,7 +127,7 @@ class Overview:
 
     def _everything(self) -> pb.OverviewResponse:
         response = self._response(
-            self._history.since(0), {key: one.samples for key, one in self._others.items()}
+            self._history.since(0), {key: other.samples for key, other in self._others.items()}
         )
         response.routed.extend(self._all_routed())
         return response
@@ -136,19 +138,19 @@ class Overview:
         response = pb.OverviewResponse(leader=context.driver.leader_id, alarms=context.machine.alarms)
         response.MergeFromString(context.headers.encode(context.machine.revision))
         for member in listed_members(context.machine):
-            found = response.members.add()
+            entry = response.members.add()
             if member.ID == context.member_id:
-                found.CopyFrom(self._own)
-                found.samples.CopyFrom(own)
+                entry.CopyFrom(self._own)
+                entry.samples.CopyFrom(own)
             elif member.ID in self._others:
                 other = self._others[member.ID]
-                found.CopyFrom(other.figures)
-                found.samples.CopyFrom(others[member.ID])
-                found.is_reached = now - other.answered_at < SILENT_S and self._peers.connected(member.ID)
+                entry.CopyFrom(other.figures)
+                entry.samples.CopyFrom(others[member.ID])
+                entry.is_reached = now - other.answered_at < SILENT_S and self._peers.connected(member.ID)
             else:
-                found.is_reached = self._peers.connected(member.ID)
-            found.id, found.name, found.is_learner = member.ID, member.name, member.isLearner
-            found.client_urls[:] = member.clientURLs
+                entry.is_reached = self._peers.connected(member.ID)
+            entry.id, entry.name, entry.is_learner = member.ID, member.name, member.isLearner
+            entry.client_urls[:] = member.clientURLs
         return response
 
     def own_figures(self) -> pb.MemberOverview:
@@ -172,7 +174,7 @@ class Overview:
         )
 
     def _ping_ms(self, peer: int) -> float:
-        """The mean round trip since this was last asked, 0 if there was none yet."""
+        """Returns the mean round-trip time in milliseconds since the previous call, or 0 before the first ping."""
         histogram = self._peers.meter(peer).round_trip
         count, seconds, mean = self._pings.get(peer, (0, 0.0, 0.0))
         if histogram.count > count:
@@ -192,8 +194,8 @@ class Overview:
             del self._others[gone]
 
     def _ask(self, peer: int) -> None:
-        def answered(payload: bytes | None, problem: Exception | None) -> None:
-            if problem is not None or not payload or not payload.startswith(MARK) or not self._watching:
+        def answered(payload: bytes | None, error: Exception | None) -> None:
+            if error is not None or not payload or not payload.startswith(MARK) or not self._watching:
                 return
             try:
                 response = pb.OverviewResponse.FromString(payload[len(MARK) :])
@@ -210,7 +212,7 @@ class Overview:
         )
 
     def serve_peer(self, payload: bytes, reply: Callable[[bytes | None], None]) -> None:
-        """Answers PeerMessage.OVERVIEW."""
+        """Handles a PeerMessage.OVERVIEW request."""
         if len(payload) != _SINCE.size:
             reply(None)
             return
@@ -218,54 +220,54 @@ class Overview:
         figures.samples.CopyFrom(self._history.since(_SINCE.unpack(payload)[0]))
         reply(MARK + pb.OverviewResponse(members=[figures], routed=self._routed.values()).SerializeToString())
 
-    # What routers tell
+    # Reports from routers
 
     def routed(self, call: UnaryCall, request: pb.RoutedRequest) -> None:
         context = self._context
         for instance in request.instances:
             context.guard.check(call, RangeRequest(key=instance.key))
-        for told in request.instances[:ROUTED_MAX]:
-            if len(told.key) <= KEY_BYTES_MAX:
-                self.ready_to_routed.observe(told.after_ms / 1000)
-                _add(self._routed, told, 1)
+        for report in request.instances[:ROUTED_MAX]:
+            if len(report.key) <= KEY_BYTES_MAX:
+                self.ready_to_routed.observe(report.after_ms / 1000)
+                _add(self._routed, report, 1)
         while len(self._routed) > ROUTED_MAX:
             del self._routed[next(iter(self._routed))]
         call.reply(context.headers.encode(context.machine.revision))
 
     def _all_routed(self) -> list[pb.RoutedInstance]:
-        """Each router tells one member: here all of them together, the newest last."""
-        found: dict[tuple[bytes, int], pb.RoutedInstance] = {}
-        for told in (
+        """Merges the reports of all members, newest last. Each router reports to only one member."""
+        merged: dict[tuple[bytes, int], pb.RoutedInstance] = {}
+        for report in (
             *self._routed.values(),
             *(each for other in self._others.values() for each in other.routed),
         ):
-            _add(found, told, told.routers)
-        return sorted(found.values(), key=lambda one: (one.since_ms, one.key))
+            _add(merged, report, report.routers)
+        return sorted(merged.values(), key=lambda one: (one.since_ms, one.key))
 
 
-def _add(found: dict[tuple[bytes, int], pb.RoutedInstance], told: pb.RoutedInstance, routers: int) -> None:
-    name = told.key, told.since_ms
-    known = found.get(name)
-    if known is None:
-        known = found[name] = pb.RoutedInstance(key=told.key, since_ms=told.since_ms)
-    known.routers += routers
-    known.after_ms = max(known.after_ms, told.after_ms)
+def _add(merged: dict[tuple[bytes, int], pb.RoutedInstance], report: pb.RoutedInstance, routers: int) -> None:
+    name = report.key, report.since_ms
+    entry = merged.get(name)
+    if entry is None:
+        entry = merged[name] = pb.RoutedInstance(key=report.key, since_ms=report.since_ms)
+    entry.routers += routers
+    entry.after_ms = max(entry.after_ms, report.after_ms)
 
 
 class WatchStream(ServerStream[pb.OverviewRequest]):
-    """One console, from its request on."""
+    """The Watch stream of one open console."""
 
     kind = pb.OverviewRequest
 
     def __init__(self, overview: Overview, context: Context, call: StreamCall) -> None:
         super().__init__(call)
-        self.is_behind = False  # it has missed a response, and is sent everything next
+        self.is_behind = False  # a response was skipped, so the next one carries the full state
         self._overview = overview
         self._context = context
         self._identity: Identity | None = None  # the user, identified once
 
     def send(self, response: pb.OverviewResponse, encoded: bytes = b"") -> None:
-        """encoded: the response, if it is encoded already."""
+        """Sends the response unless the console is lagging. `encoded` is its serialized form, if already available."""
         self.is_behind = self._call.buffered_bytes > UNREAD_BYTES_MAX
         if self.is_behind:
             return

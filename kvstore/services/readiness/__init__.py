@@ -7,8 +7,8 @@ kvstore/shared/instance.py describes an instance, its key and its value.
 
 Sources of Plans
   announcer.py         one instance, with its command: `kvctl announce`
-  announcer_pool.py    many instances, for the two packages below
-  files/               the service files of a directory, in our format or Consul's
+  announcer_pool.py    many instances; used by the two packages below
+  files/               the service files in a directory, in kvstore's or Consul's format
   docker/              the containers of a Docker engine
 
 Health checks
@@ -16,18 +16,18 @@ Health checks
 
 Registration
   registration.py      keeps an instance up to date in the store
-  streamed.py          does it for kvstore
-  leased.py            does it for etcd
-  terms.py             what both are given
-  own_address.py       finds the address of this machine
-  taken_names.py       decides what to do about a name that another announcer has
-  retry_backoff.py     pauses between attempts
+  streamed.py          registers with kvstore, over a stream
+  leased.py            registers with etcd, under a lease
+  terms.py             the settings and callbacks that both share
+  own_address.py       detects the address of this host
+  taken_names.py       resolves conflicts with another announcer that uses the same name
+  retry_backoff.py     delays between retries
   traefik.py           adds the keys that Traefik reads (traefik_schema.py)
-  stored.py            reads and follows what is registered
+  stored.py            reads and watches registered instances
 
-The command
-  process.py           starts it and reaps it
-  shutdown.py          decides which signals mean to stop
-  terminal.py          gives it the terminal when it needs it
-  service_manager.py   tells systemd that it is ready
+The child process
+  process.py           starts and reaps the process
+  shutdown.py          decides which signals request a shutdown
+  terminal.py          hands the terminal to the process when it needs it
+  service_manager.py   notifies systemd of readiness
 """

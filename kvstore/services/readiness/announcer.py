@@ -1,8 +1,8 @@
 """Runs one service: starts its command, checks the instance, and announces it while the checks succeed.
 
-To lose no requests, the end has three steps: withdraw the instance, give proxies time to notice, stop the command. If
-the command exits by itself, the instance is withdrawn within one iteration of the event loop. If the store cannot be
-reached, the command goes on, and the announcement is repeated until it succeeds.
+To avoid losing requests, shutdown has three steps: withdraw the instance, give proxies time to notice, and stop the
+command. If the command exits on its own, the instance is withdrawn within one iteration of the event loop. If the store
+is unreachable, the command keeps running and the announcement is retried until it succeeds.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ if TYPE_CHECKING:
     from kvstore.services.readiness.traefik_schema import Route
 
 log = logging.getLogger(__name__)
-# With wait_for_endpoints=False: a store that cannot be reached is logged here, and retried.
+# The client must have wait_for_endpoints=False, because the announcer logs and retries connection failures itself.
 MakeClient = Callable[[], AbstractAsyncContextManager["Client"]]
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to announce, and how. Each way to announce makes such plans: a command's flags, a file, a container's
+    """Describes what to announce and how. Plans are built from command-line flags, service files or container
     labels."""
 
     instance: Instance  # its address may be only :PORT
-    # Decides whether the instance is ready; probes.py lists all values. "": its state is that of `instance`.
+    # Decides whether the instance is ready; checks/probes.py lists the values. If empty, `instance.state` is used.
     check: str = "tcp"
     check_timeout_s: float = 1.0
     verify_check: bool = True  # an https check needs a trusted certificate
@@ -52,28 +52,28 @@ class Plan:
     ttl_ms: int = 2000  # of the lease
     grace_ms: int = 500  # how long the store keeps the instance after its stream broke
     drain_s: float = 0.05  # between withdrawing the instance and stopping the command
-    # Stops the command; None: the signal that this process received.
+    # The signal that stops the command. If None, the signal that this process received is forwarded.
     stop_signal: signal.Signals | None = None
-    stop_timeout_s: float = 10.0  # then the command is killed
+    stop_timeout_s: float = 10.0  # the command is killed after this time
     show_unready: bool = True  # store the instance also while it is starting or has failed
     take_over: bool = False  # take the name from another announcer
     command: Sequence[str] = ()
     traefik: Route | None = None  # None: write no keys for Traefik
-    # The address of this machine for :PORT, as far as it is known without the store.
+    # This host's address, which completes :PORT, as far as it can be determined without the store.
     host: str = field(default=LOOPBACK, compare=False)
 
 
 def validate(plan: Plan) -> None:
-    """Raises InvalidCheck for what Announcer.run() would refuse."""
+    """Raises InvalidCheck if Announcer.run() would reject the plan's check."""
     if plan.check == "notify":
         if not plan.command:
-            raise InvalidCheck("check 'notify' is for a command, and there is none")
+            raise InvalidCheck("check 'notify' requires a command, but none is given")
     elif plan.check:
         _make_probe(plan, plan.host, Children()).close()
 
 
 def _make_probe(plan: Plan, host: str, children: Children, manager: ServiceManager | None = None) -> Probe:
-    """manager: gets the messages of a command that notifies. Raises InvalidCheck."""
+    """Returns the plan's probe. A command's sd_notify messages are forwarded to `manager`. Raises InvalidCheck."""
     watchdog_s = plan.watchdog_s
     if plan.check == "notify" and manager is not None and manager.watchdog_s:
         watchdog_s = min(watchdog_s or manager.watchdog_s, manager.watchdog_s)
@@ -89,12 +89,12 @@ def _make_probe(plan: Plan, host: str, children: Children, manager: ServiceManag
 
 
 async def run(plan: Plan, make_client: MakeClient) -> int:
-    """Runs until the command exits or a signal asks to stop; returns the exit status to end with.
+    """Runs until the command exits or a signal requests a shutdown, and returns the exit status for this process.
 
     Raises CommandNotStarted and InvalidCheck before it announces anything.
     """
     if plan.check == "notify" and not plan.command:
-        raise InvalidCheck("check 'notify' is for a command that is given after --")
+        raise InvalidCheck("check 'notify' requires a command after --")
     with contextlib.closing(Terminal()) as terminal:
         async with Children() as children:
             shutdown = Shutdown(plan.stop_signal, has_terminal=terminal.exists)
@@ -104,7 +104,7 @@ async def run(plan: Plan, make_client: MakeClient) -> int:
 
 
 class Announcer:
-    """Announces one instance until there is a reason to end. A process may have several."""
+    """Checks and announces one instance until shutdown is requested. A process may have several announcers."""
 
     def __init__(
         self,
@@ -120,22 +120,22 @@ class Announcer:
         self._children = children
         self._shutdown = shutdown
         self._manager = manager
-        self._registration: Registration | None = None  # while the instance is announced, with the next two
+        self._registration: Registration | None = None  # this and the next two are set while announcing
         self._group: asyncio.TaskGroup | None = None
         self._checking: asyncio.Task[None] | None = None
-        self._shown: Instance | None = None  # as it was last given to the registration
+        self._shown: Instance | None = None  # the value last passed to the registration
         self._state = State.STARTING
 
     async def run(
         self, on_child: Callable[[Child], None] = lambda child: None, stdin: int | None = None
     ) -> int:
-        """Returns the exit status. on_child: called with the started command. stdin: the command's; None: that of this
-        process."""
+        """Runs until shutdown and returns the exit status. `on_child` is called once the command has started. `stdin`
+        is the command's standard input; if None, it is inherited."""
         plan, manager = self._plan, self._manager
         with contextlib.closing(_make_probe(plan, self._host, self._children, manager)) as probe:
             child = None
             if plan.command:
-                # First, so that the command starts while the client is imported and connects.
+                # Start the command first, so that it boots while the client is imported and connects.
                 environment = {**manager.command_environment(), **probe.environment}
                 child = self._children.start(plan.command, env=environment, stdin=stdin)
                 self._shutdown.watch(child)
@@ -151,8 +151,8 @@ class Announcer:
                     keeping_alive.cancel()
 
     async def _announce_and_stop(self, child: Child | None, probe: Probe) -> int:
-        """Returns the exit status. Announces the instance again if the command survives a signal that stops many
-        others, such as SIGQUIT."""
+        """Returns the exit status. Announces the instance again if the command survives a signal that stops only some
+        programs, such as SIGQUIT."""
         while True:
             if child is not None:
                 probe.started(child)
@@ -164,15 +164,15 @@ class Announcer:
                 return status
             assert self._shutdown.signal is not None, "without a signal, _stop() returns a status"
             log.warning(
-                "the command goes on after %s: announcing it again; --stop-signal TERM passes %s on without "
-                "withdrawing",
+                "the command is still running after %s: announcing it again; use --stop-signal TERM to forward %s "
+                "without withdrawing",
                 self._shutdown.signal.name,
                 self._shutdown.signal.name,
             )
             self._shutdown.reset()
 
     async def _announce(self, probe: Probe) -> None:
-        """Announces the instance until there is a reason to end, and withdraws it."""
+        """Announces the instance until shutdown is requested, and then withdraws it."""
         from kvstore.services.readiness.registration import Registration
         from kvstore.services.readiness.traefik import traefik_keys
 
@@ -200,8 +200,8 @@ class Announcer:
                 self._registration = self._group = None
 
     def update(self, plan: Plan) -> bool:
-        """Announces the instance with other attributes, and checks it in another way, without withdrawing it. Returns
-        False if that is impossible: then it takes another announcer, after the end of this one."""
+        """Applies new attributes and check settings without withdrawing the instance. Returns False if that is
+        impossible, in which case the caller must stop this announcer and start a new one."""
         before = self._plan
         if plan == before:
             return True
@@ -227,14 +227,14 @@ class Announcer:
             self._registration.linger(linger_ms)
 
     def _moved(self, host: str) -> None:
-        """The address of this machine is known, or another one: the instance has to be ready there."""
+        """Handles a newly detected or changed host address. The instance must pass its check at the new address."""
         has_moved = host != self._host and self._plan.instance.address.startswith(":")
         self._host = host
         if has_moved and is_at_address(self._plan.check):
             self._begin_again(has_moved=True)
 
     def _begin_again(self, *, has_moved: bool) -> None:
-        """has_moved: what is known of the instance's state was true at another address."""
+        """Restarts checking. If `has_moved` is true, the current state applied to the old address and is discarded."""
         if self._registration is None or self._shutdown.reason.done():
             return
         if has_moved:
@@ -276,10 +276,10 @@ class Announcer:
             self._manager.notify(b"READY=1")
 
     def _show(self, state: State, answer: str = "", held_s: float = 0.0) -> None:
-        """Has the store hold the instance in this state."""
+        """Registers the instance in this state."""
         since_ms = time.time_ns() // 1_000_000
         if self._shown is not None and self._shown.state is state:
-            since_ms = self._shown.since_ms  # only the reason is another one
+            since_ms = self._shown.since_ms  # only the reason has changed
         self._shown = replace(
             self._plan.instance,
             state=state,
@@ -292,8 +292,8 @@ class Announcer:
         self._registration.want(self._shown)
 
     async def _stop(self, child: Child) -> int | None:
-        """Waits for drain_s, then stops the command. Returns its exit status, or None if it goes on after a signal that
-        does not stop every program."""
+        """Waits for drain_s, then stops the command. Returns its exit status, or None if it survives a signal other
+        than SIGTERM or SIGINT."""
         plan, shutdown = self._plan, self._shutdown
         if not child.exited.done() and plan.drain_s > 0:
             await asyncio.wait([child.exited], timeout=plan.drain_s)

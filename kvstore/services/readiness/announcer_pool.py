@@ -1,4 +1,4 @@
-"""Announces many services at the same time, over one connection to the store: those of a folder, or containers."""
+"""Announces many services, from a directory or from containers, over one connection to the store."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from kvstore.shared.backoff import Backoff
 if TYPE_CHECKING:
     from kvstore.client import Client
 
-FIRST_RESTART_S, MAX_RESTART_S = 1.0, 60.0  # pauses before a command that has ended is started again
+FIRST_RESTART_S, MAX_RESTART_S = 1.0, 60.0  # backoff before restarting a command that has exited
 
 log = logging.getLogger(__name__)
 
 
 @contextlib.asynccontextmanager
 async def announcing_many(make_client: Callable[[], Client]) -> AsyncIterator[tuple[AnnouncerPool, Shutdown]]:
-    """When the block is left, all instances are withdrawn, and the commands are stopped. Its end is the reason of the
-    Shutdown, which signals give."""
+    """Yields a pool and a Shutdown that signals trigger. The block should run until `shutdown.reason` is set. On exit,
+    all instances are withdrawn and their commands are stopped."""
     manager = ServiceManager()
     with contextlib.closing(Terminal()) as terminal:
         shutdown = Shutdown(None, has_terminal=terminal.exists)
@@ -47,7 +47,7 @@ async def announcing_many(make_client: Callable[[], Client]) -> AsyncIterator[tu
 
 
 class AnnouncerPool:
-    """A context manager. When it is left, all instances are withdrawn."""
+    """Runs one announcer per service. As a context manager, it withdraws all instances on exit."""
 
     def __init__(self, client: Client, children: Children) -> None:
         self.client = client
@@ -66,7 +66,7 @@ class AnnouncerPool:
             await asyncio.wait(self._withdrawing.values())
 
     def announce(self, plans: Mapping[bytes, Plan]) -> None:
-        """Sets what is announced, by key. The checks must be valid: see validate()."""
+        """Replaces the set of announced instances, given by key. The plans must have passed validate()."""
         for key in self._services.keys() - plans.keys():
             self._remove(key)
         for key, plan in sorted(plans.items(), key=lambda item: item[0]):
@@ -80,7 +80,7 @@ class AnnouncerPool:
             self._services[key] = service, task
 
     def linger(self, linger_ms: int) -> None:
-        """Makes serving instances stay in the store for this long after the pool is left."""
+        """Keeps serving instances registered for `linger_ms` after the pool exits."""
         self.is_lingering = True
         for service, _ in self._services.values():
             service.linger(linger_ms)
@@ -98,13 +98,13 @@ class AnnouncerPool:
 
 
 class _Service:
-    """Announces one service. If it has a command, that is started again when it ends."""
+    """Announces one service, and restarts its command, if any, whenever the command exits."""
 
     def __init__(self, plan: Plan, make_client: MakeClient, children: Children) -> None:
         self._plan = plan
         self._make_client = make_client
         self._children = children
-        # systemd knows this process, and not each of its services.
+        # systemd supervises this process, not the individual services.
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         self._manager = ServiceManager(environment)
         self._is_stopped = asyncio.Event()
@@ -127,9 +127,11 @@ class _Service:
         self._announcer.linger(linger_ms)
 
     async def run(self, predecessor: asyncio.Task[None] | None = None) -> None:
-        """Goes on until it is cancelled, and then withdraws the instance. predecessor: a task that still withdraws the
-        same key, and would compete for the name. It is waited for even if this one is cancelled meanwhile, because the
-        next one waits only for this one."""
+        """Runs until canceled, and then withdraws the instance.
+
+        `predecessor` is a task that is still withdrawing the same key and would compete for the name. It is awaited
+        even if this task is canceled, because a successor waits only for this task.
+        """
         if predecessor is not None:
             try:
                 await asyncio.wait((predecessor,))
@@ -162,7 +164,7 @@ class _Service:
             if clock() - started_at >= MAX_RESTART_S:
                 backoff.reset()
             pause_s = backoff.next_s()
-            log.warning("the command is started again in %.2g s", pause_s)
+            log.warning("restarting the command in %.2g s", pause_s)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._is_stopped.wait()

@@ -2,7 +2,7 @@
 
     2026-01-31T12:00:00.123456Z announced demo/web-1 at 127.0.0.1:8081 (ready), revision 12
 
-It is the time of the event, not of the output, so that the lines of several programs can be compared.
+The time is that of the event, not of the output, so that the logs of several processes can be compared.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 _LINE = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z) (.*)")
 
 subject: ContextVar[str] = ContextVar("subject", default="")
-"""The instance that the present task is about, if this process has several. Its lines begin with it."""
+"""The instance that the current task handles, if this process has several. It is prefixed to each log line."""
 
 
 class _Formatter(logging.Formatter):
@@ -28,7 +28,7 @@ class _Formatter(logging.Formatter):
 
 
 def configure(verbose: bool = False) -> None:
-    """Sends the log of this process to stderr. verbose: with debug messages."""
+    """Sends the log of this process to stderr, including debug messages if `verbose` is true."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_Formatter())
     logging.basicConfig(level=logging.WARNING, handlers=[handler], force=True)
@@ -36,7 +36,7 @@ def configure(verbose: bool = False) -> None:
 
 
 def parse_line(line: str) -> tuple[float, str] | None:
-    """(Unix time in seconds, text) of a line of this log; None for any other line."""
+    """Returns the Unix time in seconds and the text of a log line, or None if the line has another format."""
     match = _LINE.match(line)
     if match is None:
         return None

@@ -6,9 +6,9 @@ from an earlier run of the same instance (same host and address). etcd cannot no
 withdrawal takes one round trip as well: it revokes the lease, which leaves a key that another announcer has put
 since.
 
-Failed requests are repeated while the instance is wanted. That is safe even if a put may have succeeded, because it
-writes the same value under the same lease. If the lease is lost, because the store was away for longer than the TTL or
-lost its data, the instance is announced again under a new one.
+Failed requests are retried for as long as the instance should be registered. That is safe even if a put may have
+succeeded, because the retry writes the same value under the same lease. If the lease is lost, because the store was
+unavailable for longer than the TTL or lost its data, the instance is announced again under a new lease.
 """
 
 from __future__ import annotations
@@ -49,12 +49,12 @@ class LeaseRegistration:
         self._backoff = RetryBackoff("trying again until it does")
 
     def hold(self, instance: Instance | None) -> None:
-        """Sets what the store should hold; None: nothing."""
+        """Sets the instance to register, or None to withdraw it."""
         self._wanted = instance
         self._changed.set()
 
     async def run(self) -> None:
-        """Goes on until it is cancelled, and then withdraws the instance."""
+        """Runs until canceled, and then withdraws the instance."""
         while True:
             try:
                 async with self._client.lease(-(-self._terms.ttl_ms // 1000)) as lease:
@@ -110,8 +110,8 @@ class LeaseRegistration:
         self._terms.on_lease(lease.id, instance)
 
     async def _follow(self, instance: Instance) -> None:
-        """Has the instance announced again when its key is deleted: another process of this machine that announced the
-        same address has replaced the key, and ended."""
+        """Triggers a new announcement when the key is deleted. That happens if another process on this host announced
+        the same address, replaced the key and then exited."""
         with contextlib.suppress(ClientError):
             await until_free(self._client, instance)
             self.announced = None
@@ -134,19 +134,20 @@ class LeaseRegistration:
                 break
             if done.succeeded:
                 return done.revision
-            (found,) = done.responses
-            assert isinstance(found, RangeResult), "the operation was a get"
-            if not found.kvs:
+            (get_result,) = done.responses
+            assert isinstance(get_result, RangeResult), "the operation was a get"
+            if not get_result.kvs:
                 condition = Compare.version(key) == 0
                 continue
-            there = found.kvs[0]
-            if there.lease != lease.id and not self._take_over:
-                _refuse_taken(instance, there.value)
-            condition = Compare.mod_revision(key) == there.mod_revision
+            existing = get_result.kvs[0]
+            if existing.lease != lease.id and not self._take_over:
+                _refuse_taken(instance, existing.value)
+            condition = Compare.mod_revision(key) == existing.mod_revision
         return (await self._client.put(key, value, lease=lease.id)).revision
 
     async def _wait(self, lease: LeaseSession) -> bool:
-        """Returns False after RECONNECTED_S: the lease may have been renewed on another connection since."""
+        """Waits for a change or the loss of the lease. Returns False after RECONNECTED_S without either, because the
+        client may have reconnected in that time."""
         waits = [asyncio.ensure_future(self._changed.wait()), asyncio.ensure_future(lease.lost.wait())]
         try:
             done, _ = await asyncio.wait(waits, timeout=RECONNECTED_S, return_when=asyncio.FIRST_COMPLETED)
@@ -190,11 +191,14 @@ class LeaseRegistration:
 
 
 def _refuse_taken(instance: Instance, value: bytes) -> None:
-    """Raises InstanceTaken. An earlier run of the same instance looks like another process of this machine: it is
-    replaced, unless it serves and this one does not."""
-    problem, there = name_taken_error(instance, value), holder(instance, value)
-    if isinstance(problem, FreeName):
+    """Raises InstanceTaken unless the existing key may be replaced.
+
+    An earlier run of the same instance is indistinguishable from another process on this host. Its key is replaced
+    unless it is serving and this instance is not.
+    """
+    error, existing = name_taken_error(instance, value), holder(instance, value)
+    if isinstance(error, FreeName):
         return
-    if isinstance(problem, SharedName) and (instance.is_serving or not (there and there.is_serving)):
+    if isinstance(error, SharedName) and (instance.is_serving or not (existing and existing.is_serving)):
         return
-    raise problem
+    raise error

@@ -1,7 +1,7 @@
-"""Finds the address at which other machines reach this one, for instances that are announced as :PORT.
+"""Detects the address at which other hosts reach this host, for instances that are announced as :PORT.
 
-It is the address from which this machine reaches the store. If the store is reached over loopback, where every machine
-finds only itself, it is the one from which this machine reaches the addresses that the members advertise.
+That is the source address of connections to the store. If the store is reached over loopback, which is useless to other
+hosts, the source address for the members' advertised URLs is used instead.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ _ANY_PORT = 9
 
 
 def local_host(endpoint: str) -> str:
-    """The address from which this machine reaches the endpoint, as in HOST:PORT; LOOPBACK if there is no way there.
-    Sends nothing there: connect() on a UDP socket only looks up the route."""
+    """Returns this host's source address for the endpoint, formatted for HOST:PORT, or LOOPBACK if there is no route.
+    No packet is sent: connect() on a UDP socket only looks up the route."""
     try:
         host = urlsplit(endpoint if "://" in endpoint else f"//{endpoint}").hostname or ""
-        family, _, _, _, place = socket.getaddrinfo(host, _ANY_PORT, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, socket.SOCK_DGRAM) as one:
-            one.connect(place)
-            found = str(one.getsockname()[0])
+        family, _, _, _, destination = socket.getaddrinfo(host, _ANY_PORT, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as udp:
+            udp.connect(destination)
+            source = str(udp.getsockname()[0])
     except (OSError, ValueError):
         return LOOPBACK
-    return f"[{found}]" if ":" in found else found
+    return f"[{source}]" if ":" in source else source
 
 
 def is_own_address(ip: str) -> bool:
@@ -54,12 +54,15 @@ async def store_addresses(urls: Iterable[str]) -> tuple[str, ...]:
 
 
 async def own_host(endpoint: str, advertised: Callable[[], Awaitable[Iterable[str]]]) -> str:
-    """The address of this machine, as in HOST:PORT. A loopback one if the members advertise only such addresses: then
-    everything runs on this machine. endpoint: the one that answers. advertised: asks it for the members' URLs."""
-    found = await asyncio.to_thread(local_host, endpoint)
-    if is_loopback(found):
+    """Returns the address of this host, formatted for HOST:PORT.
+
+    `endpoint` is a reachable endpoint, and `advertised` queries it for the members' URLs. The result is a loopback
+    address if the members advertise only loopback addresses, in which case everything runs on this host.
+    """
+    host = await asyncio.to_thread(local_host, endpoint)
+    if is_loopback(host):
         for url in await advertised():
             other = await asyncio.to_thread(local_host, url)
             if not is_loopback(other):
                 return other
-    return found
+    return host

@@ -19,7 +19,8 @@ from typing import Any
 
 
 class CommandNotStarted(Exception):
-    """exit_status: as in a shell, 127 if the program does not exist and 126 if it cannot be executed."""
+    """A command could not be started. As in a shell, `exit_status` is 127 if the program does not exist and 126 if it
+    cannot be executed."""
 
     def __init__(self, program: str, reason: str, exit_status: int) -> None:
         super().__init__(f"cannot run {program!r}: {reason}")
@@ -54,7 +55,7 @@ class Child:
 
 
 class Children:
-    """Starts commands and reaps them. A process can have only one at a time, because it handles SIGCHLD."""
+    """Starts commands and reaps them. Only one instance may be active per process, because it handles SIGCHLD."""
 
     def __init__(self) -> None:
         self._children: dict[int, Child] = {}
@@ -74,7 +75,7 @@ class Children:
         self._loop.remove_signal_handler(signal.SIGCHLD)
 
     def start(self, command: Sequence[str], **options: Any) -> Child:
-        """options: as for subprocess.Popen. Raises CommandNotStarted."""
+        """Starts the command, passing `options` to subprocess.Popen. Raises CommandNotStarted."""
         assert self._loop is not None, "enter the context first"
         try:
             popen = subprocess.Popen(list(command), process_group=0, **options)
@@ -89,12 +90,12 @@ class Children:
     def _reap(self) -> None:
         for pid, child in list(self._children.items()):
             try:
-                found, status = os.waitpid(pid, os.WNOHANG | os.WUNTRACED)
-            except ChildProcessError:  # other code has waited for it, and has its status
-                found, status = pid, 255 << 8
-            if found and os.WIFSTOPPED(status):
+                waited_pid, status = os.waitpid(pid, os.WNOHANG | os.WUNTRACED)
+            except ChildProcessError:  # other code has reaped it, so its status is lost
+                waited_pid, status = pid, 255 << 8
+            if waited_pid and os.WIFSTOPPED(status):
                 child.on_stopped(os.WSTOPSIG(status))
-            elif found:
+            elif waited_pid:
                 del self._children[pid]
                 child.reaped(status)
         if os.getpid() == 1:

@@ -1,9 +1,9 @@
 """Registers one instance in the store, and keeps it up to date there.
 
-kvstore has a service for it (streamed.py). With etcd it takes a lease and a put (leased.py). The first connection shows
-which of them the store is, before anything is announced.
+kvstore provides a dedicated gRPC service for this (streamed.py). With etcd, a lease and a put are used (leased.py).
+The kind of store is detected on the first connection, before anything is announced.
 
-An instance whose address is only :PORT is announced at the address of this machine, which is looked up again on each
+An instance whose address is only :PORT is announced at the address of this host, which is detected again on each
 new connection to the store (own_address.py).
 """
 
@@ -25,7 +25,8 @@ from kvstore.services.readiness.streamed import StreamRegistration
 from kvstore.services.readiness.terms import Terms
 from kvstore.shared.instance import LOOPBACK, Instance, at_host, is_loopback, split_address
 
-# Why an instance is not ready is for people, so the store hears of it late and rarely. Most are ready sooner.
+# The reason why an instance is not ready is only informational, so it is written with a delay and rate-limited. Most
+# instances become ready before the delay has passed.
 UNREADY_SHOWN_AFTER_S = 1.0
 UNREADY_SHOWN_EVERY_S = 10.0
 
@@ -44,7 +45,7 @@ async def advertised_urls(client: Client, endpoint: Endpoint) -> list[str]:
 
 
 class Registration:
-    """want() sets what the store should hold, and run() makes it so. Cancelling run() withdraws the instance."""
+    """Keeps the store in sync with the instance passed to want(). Canceling run() withdraws the instance."""
 
     def __init__(
         self,
@@ -56,19 +57,18 @@ class Registration:
         on_shared: Callable[[], None] = lambda: None,
         take_over: bool = False,
     ) -> None:
-        """See Terms."""
+        """See Terms for the meaning of the arguments."""
         self._client = client
         self._terms = Terms(ttl_ms, grace_ms, take_over, self._connected, on_lease, on_shared)
-        # Called with the address of this machine when it is known and when it has changed, before anything is announced
-        # there.
+        # Called when this host's address is detected or changes, before anything is announced at that address.
         self.on_host: Callable[[str], None] = lambda host: None
         self._host = ""
         self._has_warned = False
         self._backend: StreamRegistration | LeaseRegistration = StreamRegistration(client, self._terms)
         self._wanted: Instance | None = None
-        self._given: Instance | None = None  # to the backend
+        self._given: Instance | None = None  # the value last passed to the backend
         self._given_at = 0.0
-        self._later: asyncio.TimerHandle | None = None  # gives it what is wanted
+        self._later: asyncio.TimerHandle | None = None  # timer for a delayed update of the backend
 
     @property
     def announced(self) -> Instance | None:
@@ -80,7 +80,7 @@ class Registration:
         return self._backend.linger_ms > 0
 
     def want(self, instance: Instance | None) -> None:
-        """instance: None to withdraw it. What changes nothing for its traffic is stored after a while."""
+        """Sets the instance to register, or None to withdraw it. Changes that do not affect traffic are delayed."""
         if self.is_lingering:
             return
         self._wanted = instance
@@ -103,7 +103,7 @@ class Registration:
             instance = at_host(instance, self._host or LOOPBACK)
         self._given = instance
         self._backend.hold(instance)
-        if instance is not None:  # last, because the first request waits for the announcement
+        if instance is not None:  # warn last, so as not to delay the announcement
             self._warn_of_loopback(instance)
 
     def linger(self, linger_ms: int) -> None:
@@ -112,7 +112,7 @@ class Registration:
             self._backend.linger_ms = linger_ms
 
     def withdraw_now(self) -> None:
-        """Sends the withdrawal before it returns, if the store is kvstore. Cancel run() to wait for the answer."""
+        """Sends the withdrawal synchronously if the store is kvstore. Cancel run() to wait for the response."""
         if isinstance(self._backend, StreamRegistration):
             self.want(None)
 
@@ -129,7 +129,7 @@ class Registration:
                 self._later.cancel()
 
     async def _run(self) -> None:
-        # The leader answers announcements faster than other members. The instance is still starting, so there is time.
+        # The leader handles announcements fastest, and there is time to find it while the instance is starting.
         await self._client.prefer_leader()
         try:
             await self._backend.run()
@@ -148,7 +148,7 @@ class Registration:
                 self._give()
 
     def _warn_of_loopback(self, instance: Instance) -> None:
-        """Other machines would find themselves at the address of this instance, if there are others."""
+        """Warns once if the instance has a loopback address although the cluster spans several hosts."""
         host, port = split_address(instance.address)
         if self._has_warned or not self._host or is_loopback(self._host) or not is_loopback(host):
             return

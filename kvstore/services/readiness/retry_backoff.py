@@ -1,4 +1,4 @@
-"""Retries of requests to the store: growing pauses, and log lines that are not repeated for each attempt."""
+"""Exponential backoff for requests to the store, with rate-limited logging of failures."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 
 def store_backoff(ttl_s: float = 0.0) -> Backoff:
-    """Returns the backoff for requests to the store, given the TTL of what would expire meanwhile.
+    """Returns the backoff for requests to the store. `ttl_s` is the TTL of the lease that could expire during retries.
 
     The store grants long TTLs if very many hosts depend on it (kvstore/member/api/services/readiness.py). Those hosts
     then have time to spread their attempts, and do not flood a store that has just recovered.
@@ -30,7 +30,7 @@ class RetryBackoff:
     """Call failed() after each failure and succeeded() after a success."""
 
     def __init__(self, meanwhile: str) -> None:
-        """meanwhile: what happens until the store answers, as the end of the log line."""
+        """`meanwhile` ends each failure's log line and says what happens until the store responds."""
         self._meanwhile = meanwhile
         self._failing_since: float | None = None
         self._is_name_taken = False
@@ -39,8 +39,8 @@ class RetryBackoff:
         self._pauses = store_backoff()
 
     async def failed(self, problem: Exception) -> None:
-        """Logs the problem, at most every LOG_INTERVAL_S, and pauses, for longer each time. One that is no ClientError
-        is unexpected, and logged with its traceback."""
+        """Logs the error, at most once per LOG_INTERVAL_S, and sleeps for an increasing time. Errors other than
+        ClientError are unexpected and are logged with a traceback."""
         now = asyncio.get_running_loop().time()
         is_name_taken = isinstance(problem, InstanceTaken)
         if self._failing_since is None or is_name_taken != self._is_name_taken:
@@ -48,8 +48,8 @@ class RetryBackoff:
             self._logged_at, self._pauses = 0.0, store_backoff(self.ttl_s)
         if self._logged_at == 0.0 or now - self._logged_at >= LOG_INTERVAL_S:
             self._logged_at = now
-            is_away = isinstance(problem, Unreachable | ConnectionLost | RequestTimeout)
-            what = "the store cannot be reached" if is_away else "the store answered"
+            is_unreachable = isinstance(problem, Unreachable | ConnectionLost | RequestTimeout)
+            what = "the store cannot be reached" if is_unreachable else "the store answered"
             if isinstance(problem, ClientError):
                 text = problem.message or type(problem).__name__
                 log.warning("%s; %s", text if is_name_taken else f"{what}: {text}", self._meanwhile)
@@ -58,12 +58,12 @@ class RetryBackoff:
         await asyncio.sleep(self._pauses.next_s())
 
     def reached(self) -> None:
-        """The store can be reached, but has not said yet whether the name is free."""
+        """Records that the store is reachable, although it has not yet confirmed that the name is free."""
         if not self._is_name_taken:
             self.succeeded()
 
     def succeeded(self) -> None:
-        """Logs that the store answers again, if it did not, and resets the pauses."""
+        """Logs the recovery if requests were failing, and resets the backoff."""
         if self._failing_since is not None:
             failing_s = asyncio.get_running_loop().time() - self._failing_since
             what = "the name is free" if self._is_name_taken else "the store answers again"

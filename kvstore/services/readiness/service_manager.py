@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 class ServiceManager:
-    """Does nothing if systemd has not set NOTIFY_SOCKET."""
+    """Sends sd_notify messages to systemd. Does nothing if NOTIFY_SOCKET is not set."""
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
         self._environment = environment
@@ -31,7 +31,7 @@ class ServiceManager:
         self._address = "\0" + path[1:] if path.startswith("@") else path
         microseconds = environment.get("WATCHDOG_USEC", "")
         is_ours = environment.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
-        # Time between two WATCHDOG=1 that systemd allows; 0: no watchdog.
+        # Maximum seconds that systemd allows between two WATCHDOG=1 messages, or 0 without a watchdog.
         self.watchdog_s = int(microseconds) / 1e6 if path and is_ours and microseconds.isdigit() else 0.0
 
     def command_environment(self) -> dict[str, str]:
@@ -52,7 +52,7 @@ class ServiceManager:
                 log.warning("cannot send %s to systemd: %s", message.decode(errors="replace").strip(), error)
 
     def forward(self, message: bytes) -> None:
-        """Passes on a message of the command."""
+        """Forwards the variables of a command's message that also apply to the unit."""
         lines = [
             line for line in message.splitlines() if line.partition(b"=")[0].decode("latin-1") in _FORWARDED
         ]
@@ -60,7 +60,7 @@ class ServiceManager:
             self.notify(b"\n".join(lines))
 
     async def keep_alive(self) -> None:
-        """Sends WATCHDOG=1 until it is cancelled. Returns at once if there is no watchdog."""
+        """Sends WATCHDOG=1 until canceled. Returns immediately if there is no watchdog."""
         while self.watchdog_s:
             self.notify(b"WATCHDOG=1")
             await asyncio.sleep(self.watchdog_s / 2)

@@ -1,6 +1,6 @@
-"""Decides whether a signal to `kvctl announce` means to stop, or is only passed on to the command.
+"""Decides whether a signal to `kvctl announce` requests a shutdown or is only forwarded to the command.
 
-SIGTERM and SIGINT always mean to stop. The meaning of others depends on the command. SIGQUIT stops nginx and php-fpm,
+SIGTERM and SIGINT always request a shutdown. Other signals depend on the command. SIGQUIT stops nginx and php-fpm,
 but makes Java print its threads. SIGWINCH stops Apache, but terminals send it when their window changes size.
 """
 
@@ -18,13 +18,13 @@ HANDLED = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH),
     *(signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2),
 )
-BACKGROUND_S = 5.0  # a program that goes into the background ends sooner
+BACKGROUND_S = 5.0  # a command that exits successfully within this time has probably daemonized
 
 
 def means_stop(
     number: Signals, stop_signal: Signals | None, *, has_command: bool, has_terminal: bool
 ) -> bool:
-    """stop_signal: the value of --stop-signal; None: not given."""
+    """Returns whether the signal requests a shutdown. `stop_signal` is the value of --stop-signal, if given."""
     if number in (signal.SIGTERM, signal.SIGINT, stop_signal):
         return True
     if number == signal.SIGHUP:  # the terminal was closed; for many commands it means to reload
@@ -35,33 +35,33 @@ def means_stop(
 
 
 class Shutdown:
-    """Waits for a reason to end: a signal that means to stop, or the exit of the command."""
+    """Waits for a reason to shut down: a stop signal or the exit of the command."""
 
     def __init__(self, stop_signal: Signals | None, *, has_terminal: bool) -> None:
         # The first reason, for the log.
         self.reason: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        # Called at once, before tasks that wait for the reason.
+        # Called synchronously, before the tasks that await the reason resume.
         self.on_reason: Callable[[], None] = lambda: None
-        self.signal: Signals | None = None  # the last one that means to stop
+        self.signal: Signals | None = None  # the last stop signal received
         self._stop_signal = stop_signal
         self.has_terminal = has_terminal
         self._child: Child | None = None
 
     def watch(self, child: Child) -> None:
-        """Makes the exit of the command a reason to end, and passes signals on to it."""
+        """Shuts down when the command exits, and forwards signals to it."""
         self._child = child
         loop = asyncio.get_running_loop()
         started_at = loop.time()
 
         def exited(done: asyncio.Future[int]) -> None:
-            went_away = done.result() == 0 and loop.time() - started_at < BACKGROUND_S
-            hint = " (if it runs on in the background, start it in the foreground)" if went_away else ""
+            may_be_daemon = done.result() == 0 and loop.time() - started_at < BACKGROUND_S
+            hint = " (if it runs on in the background, start it in the foreground)" if may_be_daemon else ""
             self.end(f"the command exited with status {done.result()}{hint}")
 
         child.exited.add_done_callback(exited)
 
     def reset(self) -> None:
-        """Starts to wait for another reason, because the command has survived this one."""
+        """Clears the reason, because the command has survived the stop signal."""
         self.reason = asyncio.get_running_loop().create_future()
         self.signal = None
 
@@ -96,7 +96,7 @@ class Shutdown:
             self._child.signal(number)
 
     def end(self, reason: str) -> None:
-        """Ends for this reason, if there is none yet."""
+        """Requests a shutdown for this reason, unless one has already been requested."""
         if not self.reason.done():
             self.reason.set_result(reason)
             self.on_reason()

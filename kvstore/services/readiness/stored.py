@@ -1,4 +1,4 @@
-"""Reads and follows the stored instances of one service or of all, with their drains and shares."""
+"""Reads and watches the stored instances of one service or all services, with their drains and traffic splits."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ if TYPE_CHECKING:
 
 
 async def load(client: Client, root: bytes) -> tuple[InstanceTable, int]:
-    found = await client.get(root, prefix=True)
+    result = await client.get(root, prefix=True)
     instances = InstanceTable()
-    instances.replace(Item(kv.key, kv.value) for kv in found.kvs)
-    return instances, found.revision
+    instances.replace(Item(kv.key, kv.value) for kv in result.kvs)
+    return instances, result.revision
 
 
 async def follow(client: Client, root: bytes, on_change: Callable[[InstanceTable], None]) -> None:
@@ -27,5 +27,5 @@ async def follow(client: Client, root: bytes, on_change: Callable[[InstanceTable
         instances.apply(Item(to_bytes(key), value) for key, value in view.items())
         on_change(instances)
         async for changed in view.changes():
-            instances.apply(Item(to_bytes(one.key), one.value) for one in changed)
+            instances.apply(Item(to_bytes(change.key), change.value) for change in changed)
             on_change(instances)

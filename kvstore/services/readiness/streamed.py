@@ -1,7 +1,7 @@
 """Registers an instance through the service kvstore.v1.Readiness: one stream announces it, renews its lease and
 withdraws it.
 
-The stream is opened while the instance is still starting, so that an announcement takes one message and its answer. If
+The stream is opened while the instance is still starting, so that an announcement takes a single round trip. If
 the stream breaks, the instance is announced again under the same lease on a new stream, to another member if possible.
 The store keeps the instance for the grace period, so readers do not notice.
 """
@@ -32,7 +32,7 @@ STANDBY_RETRY_S = 1.0
 """Seconds between the attempts of a second announcer of a container. The store sends no event when the first announcer
 stops and its instance lingers."""
 # All instances of a process are renewed at the same time, so that the store reads and writes once for all of them.
-# Other processes have other times.
+# The phase is random, which spreads the renewals of different processes.
 RENEWAL_PHASE = random.random()
 
 log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ class StreamRegistration:
         self._caller = client.caller
         self._terms = terms
         self._ttl_ms = terms.ttl_ms
-        self._patience = 1  # multiplier of the time limit for an answer
+        self._patience = 1  # multiplier for response timeouts
         self._granted_ttl_ms = terms.ttl_ms  # longer if the store has very many instances to renew
         self._wanted: Instance | None = None
         # The instance as the store holds it; None: it is not announced.
@@ -56,25 +56,25 @@ class StreamRegistration:
         self._changed = False
         self._wants_another = asyncio.Event()
         self._stream: AnnounceStream | None = None
-        # The same on all streams: it shows the store that a new stream continues an old one.
+        # All streams use the same lease ID, by which the store recognizes that a new stream continues an old one.
         self._lease_id = random.SystemRandom().getrandbits(63) | 1
         self._may_be_stored = False  # whether an instance may exist under this lease
         self._stored_key = b""  # its key
         self._is_held = False  # whether it was announced on this stream, and not on an earlier one
-        self._is_idle = False  # no answer is pending, so hold() may send a request
-        self._announcing: Instance | None = None  # an announcement whose answer is pending
-        self._is_withdrawing = False  # the answer to a withdrawal is pending
-        # False after the first success: otherwise two announcers would take the name from each other without end.
+        self._is_idle = False  # no response is pending, so hold() may send a request
+        self._announcing: Instance | None = None  # an announcement whose response is pending
+        self._is_withdrawing = False  # the response to a withdrawal is pending
+        # Cleared after the first success. Otherwise two announcers would take the name from each other forever.
         self._take_over = terms.take_over
         self._has_announced = False
         self._is_standby = False
         self.linger_ms = 0  # how long the instance stays in the store after run() is cancelled
-        self._has_old_login = False  # the user has another password since
+        self._has_old_login = False  # the user's password has changed since the login
         self._backoff = RetryBackoff("trying again until it does")
 
     def hold(self, instance: Instance | None) -> None:
-        """Sets what the store should hold; None: nothing. Sends the request at once if the stream is idle, because
-        waking the task would take half a millisecond on a busy event loop."""
+        """Sets the instance to register, or None to withdraw it. If the stream is idle, the request is sent
+        immediately, because waking the task would take half a millisecond on a busy event loop."""
         self._wanted = instance
         self._changed = True
         self._wants_another.set()
@@ -91,7 +91,7 @@ class StreamRegistration:
         stream.wake()
 
     async def run(self) -> None:
-        """Goes on until it is cancelled, and then withdraws the instance."""
+        """Runs until canceled, and then withdraws the instance."""
         try:
             await self._keep_announced()
         except asyncio.CancelledError:
@@ -101,7 +101,7 @@ class StreamRegistration:
 
     async def _keep_announced(self) -> None:
         while True:
-            problem: ClientError | None = None
+            last_error: ClientError | None = None
             waiting = self._caller.order()
             while waiting:
                 endpoint = await self._caller.take(waiting)
@@ -116,23 +116,24 @@ class StreamRegistration:
                 except FreeName:
                     self._take_over = True
                     break
-                except InstanceTaken as is_taken:  # all members would answer the same
-                    problem = await self._leave_to_the_other(is_taken)
+                except InstanceTaken as is_taken:  # every member would respond the same way
+                    last_error = await self._leave_to_the_other(is_taken)
                     break
                 except ClientError as error:
                     self._caller.note(endpoint, error)
-                    problem = error
+                    last_error = error
                     # Gets a new login token if the old one was rejected.
                     with contextlib.suppress(ClientError):
                         await self._caller.renewed(endpoint, error, token, DIAL_TIMEOUT_S)
-            if problem is not None:
-                await self._backoff.failed(problem)
+            if last_error is not None:
+                await self._backoff.failed(last_error)
 
-    async def _leave_to_the_other(self, is_taken: InstanceTaken) -> ClientError | None:
-        """Waits until this instance can have its name, if that is not urgent. Returns the problem to report."""
+    async def _leave_to_the_other(self, conflict: InstanceTaken) -> ClientError | None:
+        """Handles a name conflict by taking over or waiting for the name, if possible. Returns the error to report, if
+        any."""
         wanted = self._wanted
         retry_s = None
-        if isinstance(is_taken, SharedName) and wanted is not None and wanted.name:
+        if isinstance(conflict, SharedName) and wanted is not None and wanted.name:
             # Another announcer has this container. The newer one takes over, once, so that the older can be stopped.
             if wanted.is_serving and not self._has_announced:
                 self._take_over = True
@@ -140,11 +141,11 @@ class StreamRegistration:
             if not self._is_standby:
                 log.info("another announcer has this container; standing by")
             self._is_standby, retry_s = True, STANDBY_RETRY_S
-        elif isinstance(is_taken, SharedName):
-            log.info("%s, and by this one when that has ended", is_taken)
+        elif isinstance(conflict, SharedName):
+            log.info("%s; this process takes over when that one exits", conflict)
             self._terms.on_shared()
         elif wanted is not None and wanted.is_serving:
-            return is_taken
+            return conflict
         self._wants_another.clear()
         waits: list[asyncio.Task[Any]] = [asyncio.create_task(self._wants_another.wait())]
         if wanted is not None:
@@ -158,7 +159,7 @@ class StreamRegistration:
         return next((problem for problem in done if isinstance(problem, ClientError)), None)
 
     async def _use_stream(self, endpoint: Endpoint) -> None:
-        """Uses one stream for as long as it lasts. Raises what ended it."""
+        """Keeps the instance announced on one stream until the stream fails, and raises that error."""
         stream = self._stream = self._caller.open_stream(endpoint, ANNOUNCE)
         self.announced, self._announcing = None, None  # on this stream
         self._is_held = self._is_withdrawing = False
@@ -182,8 +183,8 @@ class StreamRegistration:
             await stream.close()
 
     async def _step(self, stream: AnnounceStream) -> None:
-        """Takes one step towards what is wanted. If nothing is left to do, waits until it is time to renew the
-        lease, and renews it."""
+        """Takes one step toward the desired state. If there is nothing to do, waits until the lease is due for renewal
+        and renews it."""
         self._changed = False
         wanted = self._wanted
         if self._is_withdrawing:
@@ -205,8 +206,8 @@ class StreamRegistration:
                 self.announced = None
 
     async def _wait(self, stream: AnnounceStream) -> bool:
-        """Waits until the next renewal. Returns True, earlier, if something else is wanted. Raises the error of a
-        broken stream at once, because the grace period has already begun."""
+        """Waits until the next renewal, or returns True early if the desired instance changes. If the stream breaks,
+        its error is raised immediately, because the grace period has already begun."""
         self._is_idle = True
         try:
             if (
@@ -239,7 +240,7 @@ class StreamRegistration:
         self._is_withdrawing = True
 
     async def _read_announced(self, stream: AnnounceStream, instance: Instance) -> None:
-        """Reads the answer to an announcement. Raises InstanceTaken."""
+        """Reads the response to an announcement. Raises InstanceTaken."""
         try:
             answer = await self._read(stream)
         except InstanceTaken:
@@ -258,7 +259,8 @@ class StreamRegistration:
         return None
 
     async def _revoke(self) -> None:
-        """Withdraws what was announced on an earlier stream. Another one can only go on with it."""
+        """Withdraws an instance announced on an earlier stream by revoking its lease. A new stream can only resume such
+        an announcement, not withdraw it."""
         with contextlib.suppress(LeaseNotFound):
             await self._client.lease_revoke(self._lease_id)
         self._withdrawn()
@@ -284,7 +286,7 @@ class StreamRegistration:
             log.warning("the store has not confirmed that the instance stays registered: %s", error)
 
     async def _withdraw_at_the_end(self, stream: AnnounceStream) -> None:
-        """Leaves it to _revoke_at_the_end() if the stream does not answer."""
+        """Withdraws the instance on shutdown. If the stream does not respond, _revoke_at_the_end() is the fallback."""
         limit_s = WITHDRAW_TIMEOUT_S / 4
         with contextlib.suppress(ClientError):
             if not self._is_withdrawing:
@@ -292,7 +294,7 @@ class StreamRegistration:
             if not await stream.wait(limit_s):
                 await stream.must_respond(limit_s)
             while (await stream.read(limit_s)).kind != AnnounceResponse.WITHDRAWN:
-                pass  # the answer to an earlier request
+                pass  # skip responses to earlier requests
             self._withdrawn()
 
     async def _revoke_at_the_end(self) -> None:
@@ -316,18 +318,18 @@ class StreamRegistration:
         timeout_s = max(self._ttl_ms / 1000, self._caller.settings.timeout_s)
         try:
             if self.announced is not None:
-                # A member may hang, or the way to it. The instance has to be at another one before its lease ends.
+                # The member or the network may hang. Fail over to another member before the lease expires.
                 limit_s = self._granted_ttl_ms / 6000 * self._patience
                 if not await stream.wait(limit_s):
                     await stream.must_respond(limit_s)
             answer = await stream.read(timeout_s * self._patience)
         except (RequestTimeout, ConnectionLost):
-            # The store may be late because thousands start at once. To ask again as soon would make it later still.
+            # The store may be overloaded by thousands of starting instances, and quick retries would make that worse.
             self._patience = min(2 * self._patience, MAX_PATIENCE)
             raise
         if answer.old_login and not self._has_old_login:
             log.warning(
-                "user %s has a new password: this program needs it before its connection to the store breaks",
+                "user %s has a new password: configure it for this process before its connection to the store breaks",
                 self._caller.settings.user,
             )
         self._has_old_login = answer.old_login
@@ -338,6 +340,6 @@ class StreamRegistration:
 
 
 def renewal_pause_s(every_s: float, now: float, phase: float = RENEWAL_PHASE) -> float:
-    """Until the next renewal: at most a tenth more than every_s, and at least a tenth of it."""
+    """Returns the seconds until the next renewal, which are between 0.1 and 1.1 times `every_s`."""
     pause_s = every_s - (now + phase * every_s) % every_s
     return pause_s if pause_s >= every_s / 10 else pause_s + every_s

@@ -1,10 +1,10 @@
-"""What an announcer does about a name that another one has.
+"""Resolves conflicts between announcers that use the same instance name.
 
-An instance that is ready takes the name of one that is not. One that is not ready waits, and says nothing.
+A ready instance takes the name from an instance that is not ready. An instance that is not ready waits silently.
 
-If the other one runs on the same machine and announces the same address, the two are processes of one server, such as
-the workers of gunicorn or uvicorn. The service is announced, and the second one has nothing to do until the first has
-left.
+If the other announcer runs on the same host and announces the same address, both are processes of one server, such as
+the workers of gunicorn or uvicorn. The service is already announced, so the second process waits until the first one
+exits.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ class FreeName(InstanceTaken):
 
 
 def name_taken_error(instance: Instance, value: bytes | None) -> InstanceTaken:
-    """The error for a name that another announcer holds. value: of the name's key; None if it is not known."""
-    name, there = f"{instance.service}/{instance.id}", holder(instance, value)
-    if there is None:
+    """Returns the error for a name that another announcer holds. `value` is the stored value, or None if unknown."""
+    name, existing = f"{instance.service}/{instance.id}", holder(instance, value)
+    if existing is None:
         who = "somebody else"
-    elif instance.is_ready and not there.is_serving:
-        return FreeName(f"{name} has the name of an instance that is not ready, at {there.address}")
-    elif there.address == instance.address and there.host in ("", instance.host):
+    elif instance.is_ready and not existing.is_serving:
+        return FreeName(f"{name} has the name of an instance that is not ready, at {existing.address}")
+    elif existing.address == instance.address and existing.host in ("", instance.host):
         return SharedName(f"{name} is announced by another process of this machine")
     else:
-        host = f" of host {there.host}" if there.host else ""
-        who = f"another announcer{host}, at {there.address}"
+        host = f" of host {existing.host}" if existing.host else ""
+        who = f"another announcer{host}, at {existing.address}"
     if instance.name:
         remedy = f"set another label kvstore.id on container {instance.name}, or stop the other instance"
     else:
@@ -42,7 +42,7 @@ def name_taken_error(instance: Instance, value: bytes | None) -> InstanceTaken:
 
 
 def holder(instance: Instance, value: bytes | None) -> Instance | None:
-    """The instance that has this one's name. value: of its key."""
+    """Decodes `value`, the stored value of the instance's key. Returns None if it is missing or invalid."""
     try:
         return None if value is None else decode(instance.key, value)
     except InvalidInstance:
@@ -50,13 +50,14 @@ def holder(instance: Instance, value: bytes | None) -> Instance | None:
 
 
 async def until_free(client: Client, instance: Instance) -> None:
-    """Waits until nobody has the instance's name or, if it is ready, only one that is not. Raises ClientError."""
-    found = await client.get(instance.key)
-    value = found.kvs[0].value if found.kvs else None
-    async with client.watch(instance.key, start_revision=found.revision + 1) as watch:
+    """Waits until the instance's name is unused or, if the instance is ready, held by an instance that is not serving.
+    Raises ClientError."""
+    result = await client.get(instance.key)
+    value = result.kvs[0].value if result.kvs else None
+    async with client.watch(instance.key, start_revision=result.revision + 1) as watch:
         while value is not None:
-            there = holder(instance, value)
-            if instance.is_ready and there is not None and not there.is_serving:
+            existing = holder(instance, value)
+            if instance.is_ready and existing is not None and not existing.is_serving:
                 return
             for event in (await watch.next()).events:
                 value = event.kv.value if event.type == "PUT" else None

@@ -52,7 +52,7 @@ class Terminal:
             os.killpg(0, signal.SIGTSTP)
 
     def _give_to(self, child: Child) -> None:
-        """Waits until this process itself is in the foreground, if it is not."""
+        """Brings the child to the foreground. If this process is in the background, retries until it no longer is."""
         if self._foreground_group() == os.getpgrp():
             self._resume(child)
         elif not child.exited.done():
@@ -74,7 +74,7 @@ class Terminal:
             self._set_foreground_group(os.getpgrp())
 
     def _foreground_group(self) -> int:
-        """-1 if the terminal has been closed."""
+        """Returns the terminal's foreground process group, or -1 if the terminal has been closed."""
         try:
             return os.tcgetpgrp(self._descriptor)
         except OSError:

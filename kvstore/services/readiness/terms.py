@@ -1,4 +1,4 @@
-"""On which terms the store holds an instance, whichever way it is registered."""
+"""The settings and callbacks that stream-based and lease-based registrations share."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Terms:
+    """The settings and callbacks of one registration."""
+
     ttl_ms: int
     grace_ms: int  # how long the store keeps the instance after its stream broke
     take_over: bool  # take the name from another announcer
@@ -28,8 +30,7 @@ class Terms:
     """Called with the id of the lease and the instance after each announcement, and with 0 and None after the
     withdrawal."""
     on_shared: Callable[[], None]
-    """Called if another process of this machine has announced the same address, so that this one waits until that has
-    ended."""
+    """Called if another process on this host has announced the same address. This process then waits for it to exit."""
 
 
 def log_announced(instance: Instance, revision: int) -> None:

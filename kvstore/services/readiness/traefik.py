@@ -5,8 +5,8 @@ that all instances of the service share have no lease and stay. Under the lease 
 while others still serve, and Traefik would answer 404. Without servers it answers 503, as other proxies do.
 
 If instances have different rules, the last announcement wins. Other keys of the same router, such as TLS settings and
-middlewares, are left alone. Traefik knows neither drains nor shares (shared/shares.py). So each announcer follows the
-service, deletes its server keys during a drain, and writes the weight that its instance has among the others.
+middlewares, are left alone. Traefik supports neither drains nor traffic splits (kvstore/shared/shares.py), so each
+announcer watches the service, deletes its server keys during a drain, and writes its instance's effective weight.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ log = logging.getLogger(__name__)
 
 
 class TraefikKeys:
-    """keep() has the keys up to date under the lease that set_lease() was called with. The end of the lease deletes
-    them."""
+    """Keeps an instance's Traefik keys up to date under the lease passed to set_lease(). The server keys are deleted
+    when the lease is revoked or expires."""
 
     def __init__(self, client: Client, instance: Instance, route: Route) -> None:
         self._client = client
         self._instance = instance
         self._route = route
         self._lease_id = 0
-        self._stored = InstanceTable()  # of the service
-        # The stored one, with its weight among the others; None: not known yet.
+        self._stored = InstanceTable()  # all instances of the service
+        # The stored instance with its effective weight, or None if it is not known yet.
         self._routed: Instance | None = None
         self._changed = asyncio.Event()
 
@@ -66,8 +66,10 @@ class TraefikKeys:
             self._changed.clear()
             try:
                 if self._lease_id and self._routed is not None:
-                    is_away = not (self._routed.is_ready and self._instance.is_ready)
-                    await (self._remove() if is_away else self._write(self._lease_id, self._routed.weight))
+                    is_unrouted = not (self._routed.is_ready and self._instance.is_ready)
+                    await (
+                        self._remove() if is_unrouted else self._write(self._lease_id, self._routed.weight)
+                    )
                     backoff.succeeded()
             except LeaseNotFound:
                 pass  # set_lease() will be called with a new one
@@ -92,10 +94,12 @@ class TraefikKeys:
             log.info("Traefik: added to service %s with the rule %s", service, self._route.rule)
 
     def _update(self) -> None:
-        """Has the keys written if the instance is routed to in another way."""
+        """Schedules a write of the keys if the instance's routing has changed."""
         share = self._stored.shares.get(self._instance.service)
-        found = weighted(sorted((one for _, one in self._stored), key=lambda one: one.id), share)
-        routed = next((one for one in found if one.key == self._instance.key), None)
+        instances = weighted(
+            sorted((instance for _, instance in self._stored), key=lambda instance: instance.id), share
+        )
+        routed = next((instance for instance in instances if instance.key == self._instance.key), None)
         if routed != self._routed:
             self._routed = routed
             self._changed.set()

@@ -1,4 +1,4 @@
-"""Waits until enough instances of a service are stable (stability.py), across outages of the store."""
+"""Waits until enough instances of a service are stable (checks/stability.py), across outages of the store."""
 
 from __future__ import annotations
 
@@ -64,13 +64,13 @@ class Waiter:
     async def _observe(self, client: Client, count: int) -> None:
         """Lists and watches the instances until count are stable. Raises TimeoutError when contact is lost."""
         stability, sent_at = self._stability, time.monotonic()
-        found = await client.get(self._root, prefix=True)
-        stability.load((Item(kv.key, kv.value) for kv in found.kvs), sent_at, time.monotonic())
+        result = await client.get(self._root, prefix=True)
+        stability.load((Item(kv.key, kv.value) for kv in result.kvs), sent_at, time.monotonic())
         self.has_listed, self.outage = True, ""
         self._on_change(stability.instances)
         if stability.stable_count >= count:
             return
-        async with client.watch(self._root, prefix=True, start_revision=found.revision + 1) as watch:
+        async with client.watch(self._root, prefix=True, start_revision=result.revision + 1) as watch:
             while stability.stable_count < count:
                 async with asyncio.timeout(stability.contact_deadline - time.monotonic()):
                     await self._read(watch, CONFIRM_INTERVAL_S)
@@ -95,6 +95,8 @@ class Waiter:
         except TimeoutError:
             return
         if batch.events:
-            items = (Item(one.kv.key, one.kv.value if one.type == "PUT" else None) for one in batch.events)
+            items = (
+                Item(event.kv.key, event.kv.value if event.type == "PUT" else None) for event in batch.events
+            )
             self._stability.apply(items, time.monotonic())
             self._on_change(self._stability.instances)

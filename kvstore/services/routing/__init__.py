@@ -2,20 +2,20 @@
 
 The set of instances
   view.py              pure: builds the set from a list and the watch events after it
-  instance_watcher.py  follows the store, and gives every new set to an Update function
+  instance_watcher.py  watches the store and passes every new set to an Update function
   hints.py             receives announcements that are not in the store's log yet
-  proxy_updater.py     Update, and the base class of what keeps another program up to date
+  proxy_updater.py     the Update type, and the base class for updaters of external proxies
   host_names.py        resolves host names, for proxies that accept only IP addresses
 
 Proxies
   builtin/             the built-in HTTP proxy; proxy.py handles requests
   haproxy.py           HAProxy, through its runtime API
-    haproxy_plan.py    pure: the commands that lead from HAProxy's state to the wanted one
+    haproxy_plan.py    pure: the commands that bring HAProxy to the desired state
     haproxy_socket.py  sends commands to HAProxy
   caddy.py             Caddy, through its admin API
     caddy_lookups.py   answers the DNS lookups of a Caddy with dynamic upstreams
   template.py          any proxy with a configuration file, such as nginx
   dns_server.py        the sockets of a DNS server
-    dns_zone.py        pure: its answers
+    dns_zone.py        pure: builds its responses
   xds/                 a control plane for Envoy and gRPC clients
 """

@@ -6,13 +6,13 @@ caddy_lookups.py answers. Otherwise its list "upstreams" is updated:
     new set ─► GET /id/NAME ─► same addresses? ─ yes ─► nothing to do
                                   │ no
                                   ▼
-                PATCH, or POST if there is no list ─► Caddy applies it: requests go on, websockets are closed
+                PATCH, or POST if there is no list ─► Caddy applies it: requests continue, websockets are closed
 
-The list is compared when the set changes, and every interval_s seconds, because a restarted or reloaded Caddy has the
-list of its configuration file again. While Caddy does not answer, the pauses grow. Other settings of an upstream, such
-as max_requests, are kept.
+The list is compared when the set changes, and every interval_s seconds, because a restarted or reloaded Caddy reverts
+to its configuration file. While Caddy is unreachable, retries back off. Other settings of an upstream, such as
+max_requests, are kept.
 
-Caddy's ETags, which detect concurrent changes, are not used: nobody else changes this list, and a PATCH of the list
+Caddy's ETags, which detect concurrent changes, are not used: no other client changes this list, and a PATCH of the list
 leaves the rest of the configuration alone. aiohttp could not read them either, as Caddy sends them in a trailer.
 """
 
@@ -34,14 +34,14 @@ if TYPE_CHECKING:
     from kvstore.services.routing.caddy_lookups import CaddyLookups
 
 REQUEST_TIMEOUT_S = 10.0
-MAX_LOGGED_CHARACTERS = 300  # of an answer
+MAX_LOGGED_CHARACTERS = 300  # limit for a response quoted in the log
 UNIX = "unix://"
 
 log = logging.getLogger(__name__)
 
 
 def updated_upstreams(current: Sequence[Any], instances: Sequence[Instance]) -> list[Any]:
-    """The list "upstreams" as it should be. Upstreams that stay keep their position and their other settings. Caddy has
+    """Returns the desired "upstreams" list. Remaining upstreams keep their position and their other settings. Caddy has
     no weights, but instances with weight 0 are left out."""
     dials = {one.address for one in instances if one.is_ready and one.weight}
     kept = []
@@ -54,12 +54,15 @@ def updated_upstreams(current: Sequence[Any], instances: Sequence[Instance]) -> 
 
 
 class CaddyUpdater(ProxyUpdater):
+    """Keeps one reverse_proxy handler of a running Caddy in sync with a service's instances."""
+
     retry_max_s = 1.0
-    usual_failures = 1  # while Caddy applies a change, its admin API is away
+    usual_failures = 1  # the admin API is unavailable while Caddy applies a change
     works_again = "Caddy can be updated again"
 
     def __init__(self, service: str, admin: str, name: str, *, interval: float = 0.25) -> None:
-        """admin: http://HOST:PORT or unix:///PATH. name: "@id" of a reverse_proxy handler. interval: in seconds."""
+        """`admin` is http://HOST:PORT or unix:///PATH, `name` is the "@id" of a reverse_proxy handler, and `interval`
+        is in seconds."""
         super().__init__(interval)
         self._service = service
         self._admin = admin
@@ -105,7 +108,7 @@ class CaddyUpdater(ProxyUpdater):
 
         if self._lookups is None:
             self._lookups = CaddyLookups(self._service)
-            self._lookups.update(self.instances or ())  # the set may have changed while Caddy was asked
+            self._lookups.update(self.instances or ())  # the set may have changed during the request
         try:
             await self._lookups.listen(source)
         except UnsupportedLookup as error:
@@ -119,7 +122,7 @@ class CaddyUpdater(ProxyUpdater):
             log.info("Caddy: %s", " ".join(str(one["dial"]) for one in target) or "no upstreams")
 
     async def _request(self, method: str, url: str, body: Any = None) -> Any:
-        """Returns the parsed answer to a GET, and None for other methods. Raises ProxyError."""
+        """Returns the parsed response to a GET, and None for other methods. Raises ProxyError."""
         try:
             keywords = {} if method == "GET" else {"json": body}
             async with self._session.request(method, url, **keywords) as response:
@@ -138,7 +141,7 @@ class CaddyUpdater(ProxyUpdater):
 
 
 def _reason(text: str) -> str:
-    """The error message in Caddy's answer."""
+    """Returns the error message from Caddy's response body."""
     try:
         reason = str(json.loads(text)["error"])
     except (ValueError, TypeError, KeyError):

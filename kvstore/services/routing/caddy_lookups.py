@@ -67,7 +67,7 @@ class CaddyLookups:
             await server.stop()
 
     def _update_zone(self, instances: Sequence[Instance]) -> None:
-        """instances: with IP addresses in place of host names."""
+        """Updates the zone. The addresses of `instances` must already be resolved to IP addresses."""
         self._instances = instances
         if self._zone is not None:
             self._zone.services[self._service.lower()].update(instances)

@@ -1,4 +1,4 @@
-"""A DNS server's sockets, UDP and TCP (RFC 1035, 7766). dns_zone.py makes the answers."""
+"""The UDP and TCP sockets of a DNS server (RFC 1035, 7766). dns_zone.py builds the responses."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 from kvstore.services.routing.host_names import canonical_ip
 from kvstore.shared.instance import join_address
 
-IDLE_TIMEOUT_S = 10.0  # of a TCP connection without a query
+IDLE_TIMEOUT_S = 10.0  # a TCP connection is closed after this long without a query
 MAX_CONNECTIONS = 256
-DATAGRAMS_PER_TURN = 64  # then other tasks get their turn
+DATAGRAMS_PER_TURN = 64  # datagrams handled before yielding to other tasks
 MAX_QUERY_BYTES = 4096  # over UDP
 PORT_ATTEMPTS = 10
 _LENGTH = struct.Struct(">H")
@@ -22,8 +22,8 @@ _LENGTH = struct.Struct(">H")
 Answer = Callable[[bytes, str, bool], bytes | None]
 
 IP_PKTINFO = 8  # missing in the socket module
-# The option with which Linux reports where a datagram was sent to, and the position of the IP address in that. It is a
-# control message, and sets the source address when it goes with a reply: see ip(7) and ipv6(7).
+# The socket option that makes Linux report a datagram's destination in a control message, and the offset of the IP
+# address in that message. Sent with a reply, the same message sets the source address. See ip(7) and ipv6(7).
 _PACKET_INFO = {
     socket.AF_INET: (socket.IPPROTO_IP, IP_PKTINFO, slice(4, 8)),
     socket.AF_INET6: (socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, slice(0, 16)),
@@ -42,9 +42,9 @@ class DnsServer:
         self._connections: set[asyncio.StreamWriter] = set()
 
     async def start(self) -> None:
-        """Raises OSError. Port 0: any free port, the same one for UDP and TCP."""
-        found = await asyncio.get_running_loop().getaddrinfo(self._host, 0, type=socket.SOCK_STREAM)
-        addresses = list(dict.fromkeys((family, str(address[0])) for family, _, _, _, address in found))
+        """Starts listening. If the port is 0, picks one that is free for both UDP and TCP. Raises OSError."""
+        resolved = await asyncio.get_running_loop().getaddrinfo(self._host, 0, type=socket.SOCK_STREAM)
+        addresses = list(dict.fromkeys((family, str(address[0])) for family, _, _, _, address in resolved))
         tcp, udp = _bind(addresses, self._port)
         self._port = tcp[0].getsockname()[1]
         self._tcp = [await asyncio.start_server(self._serve, sock=each) for each in tcp]
@@ -112,7 +112,7 @@ class _UdpSocket:
             if reply is not None:
                 source = bytearray(len(sent_to))  # the interface stays 0, so that the routing table decides
                 source[self._address] = address
-                with contextlib.suppress(OSError):  # the client will repeat the query
+                with contextlib.suppress(OSError):  # the client will retry the query
                     self._socket.sendmsg([reply], [(level, kind, source)], 0, client)
 
 
@@ -121,26 +121,26 @@ def _bind(
 ) -> tuple[list[socket.socket], list[socket.socket]]:
     """Returns the TCP sockets and the UDP sockets, all bound to the same port. Raises OSError."""
     for attempt in range(PORT_ATTEMPTS):
-        made: list[socket.socket] = []
+        sockets: list[socket.socket] = []
         own_port = port
         try:
             for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
                 for family, ip in addresses:
-                    made.append(socket.socket(family, kind | socket.SOCK_NONBLOCK))
+                    sockets.append(socket.socket(family, kind | socket.SOCK_NONBLOCK))
                     if kind == socket.SOCK_STREAM:
-                        made[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                        sockets[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                     else:  # before the first datagram can come
-                        made[-1].setsockopt(*_PACKET_INFO[family][:2], 1)
+                        sockets[-1].setsockopt(*_PACKET_INFO[family][:2], 1)
                     if family == socket.AF_INET6:  # [::] stands for all addresses, IPv4 included
-                        made[-1].setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(ip != "::"))
-                    made[-1].bind((ip, own_port))
-                    own_port = own_port or made[-1].getsockname()[1]
+                        sockets[-1].setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(ip != "::"))
+                    sockets[-1].bind((ip, own_port))
+                    own_port = own_port or sockets[-1].getsockname()[1]
         except OSError:
-            for each in made:
-                each.close()
+            for sock in sockets:
+                sock.close()
             # With port 0, the kernel chose a port for TCP that is in use for UDP: try another one.
             if port or attempt == PORT_ATTEMPTS - 1:
                 raise
         else:
-            return made[: len(addresses)], made[len(addresses) :]
+            return sockets[: len(addresses)], sockets[len(addresses) :]
     raise AssertionError("unreachable")

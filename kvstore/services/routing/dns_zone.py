@@ -2,15 +2,15 @@
 
     SERVICE.zone             A, AAAA    addresses of the ready instances, in random order
     _SERVICE._tcp.zone       SRV        weight and port of each, with its address in the additional section
-    SERVICE.zone             SRV        the same, for programs that know Consul's names
+    SERVICE.zone             SRV        the same, for clients that use Consul's naming
     ADDRESS.SERVICE.zone     A, AAAA    the target of an SRV record: 10-0-0-5.web.zone, 2001-db8--1.web.zone
     ns.zone                  A, AAAA    this server, at the address that the query was sent to
     zone                     SOA, NS
 
-A service without ready instances exists, but has no records. The same holds for names that only have others below
-them, such as _tcp.zone (RFC 8020). Other names in the zone get NXDOMAIN, and names outside of it REFUSED. The SRV
-record of an instance that was announced with a host name points to that name, and SERVICE.zone has the address to which
-the name resolves. A CNAME record would not do, because it cannot coexist with the records of other instances.
+A service without ready instances exists but has no records, and so do empty non-terminals such as _tcp.zone (RFC 8020).
+Other names in the zone get NXDOMAIN, and names outside the zone get REFUSED. The SRV record of an instance that was
+announced with a host name points to that name, and SERVICE.zone has the address to which the name resolves. A CNAME
+record cannot be used, because it cannot coexist with the records of other instances.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from kvstore.shared.instance import Instance, split_address
 
 TRANSFERS = (dns.rdatatype.AXFR, dns.rdatatype.IXFR)
 UDP_PAYLOAD_BYTES = 1232  # the usual limit that avoids IP fragmentation (DNS flag day 2020)
-NO_EDNS_BYTES = 512  # of a UDP reply to a client without EDNS
+NO_EDNS_BYTES = 512  # maximum size of a UDP reply to a client without EDNS
 UDP_MAX_BYTES = 65_507
 TCP_MAX_BYTES = 65_535
 REFRESH_S, RETRY_S, EXPIRE_S = 60, 10, 3600  # of the SOA record
@@ -65,13 +65,13 @@ class ServiceRecords:
         self._srv_name = srv_name
         self._records: dict[tuple[str, int, str], Records] = {}  # by announced address, weight and IP:PORT
         self._addresses: dict[bytes, tuple[RRset, RRset]] = {}  # by label
-        self.is_known = False  # whether there has been a set
+        self.is_known = False  # whether update() has been called
 
     def update(self, instances: Sequence[Instance], resolved: Mapping[str, str] | None = None) -> None:
-        """Replaces the instances. resolved maps announced HOST:PORT addresses to IP:PORT."""
+        """Replaces the instances. `resolved` maps announced HOST:PORT addresses to IP:PORT."""
         ready = [one for one in instances if one.is_ready and one.weight > 0]
-        wanted = [(one.address, one.weight, (resolved or {}).get(one.address, "")) for one in ready]
-        self._records = {key: self._records.get(key) or self._make(*key) for key in wanted}
+        keys = [(one.address, one.weight, (resolved or {}).get(one.address, "")) for one in ready]
+        self._records = {key: self._records.get(key) or self._make(*key) for key in keys}
         self._addresses = {one.label: one.addresses for one in self._records.values() if one.addresses}
         self._zone.serial += 1
         self.is_known = True
@@ -90,7 +90,7 @@ class ServiceRecords:
         return self._zone.shuffled([one.srv for one in found]), addresses
 
     def target_answer(self, label: bytes, kind: dns.rdatatype.RdataType) -> Answer | None:
-        """The answer for the name ADDRESS.SERVICE.zone, to which SRV records refer. None: no such instance."""
+        """Returns the answer for ADDRESS.SERVICE.zone, an SRV target, or None if there is no such instance."""
         if label.lower() not in self._addresses:
             return None
         _, address = self._addresses[label.lower()]
@@ -110,7 +110,8 @@ class ServiceRecords:
 
 
 class Zone:
-    """services: by name in lower case; their update() is called with the instances."""
+    """Answers DNS queries for a set of services. `services` maps each lowercase service name to its records, whose
+    update() must be called with the instances."""
 
     def __init__(
         self,
@@ -121,13 +122,13 @@ class Zone:
         random: Random,
         for_client_without_weights: bool = False,
     ) -> None:
-        """for_client_without_weights: where weights differ, each SRV answer has one instance, chosen by weight. Raises
-        ValueError if DNS does not allow the zone's name or a service's name."""
+        """If `for_client_without_weights` is true and the weights differ, each SRV answer contains one instance, chosen
+        by weight. Raises ValueError if the zone's name or a service's name is not valid in DNS."""
         self._chooses = for_client_without_weights
         try:
             self.origin = dns.name.from_text(origin)
         except dns.exception.DNSException as error:
-            raise ValueError(f"{origin!r} is not a name for a zone: {error}") from None
+            raise ValueError(f"{origin!r} is not a valid zone name: {error}") from None
         self.serial = 1
         self._ttl_s = ttl_s
         self._random = random
@@ -142,23 +143,23 @@ class Zone:
                 # Checks that ADDRESS.SERVICE.zone is not too long: 39 is the longest IPv6 address.
                 dns.name.from_text("x" * 39, name)
             except dns.exception.DNSException as error:
-                raise ValueError(f"{service!r} is not a name in {origin}: {error}") from None
+                raise ValueError(f"{service!r} is not a valid name in {origin}: {error}") from None
             records = ServiceRecords(self, name, srv_name)
             self.services[service.lower()] = self._by_name[name] = self._by_srv_name[srv_name] = records
         label = next(each for each in ("ns", "ns1", "ns2") if each not in self.services)
         self._name_server = self._name(label)
         names = [self._name_server, *self._by_name, *self._by_srv_name]
-        # They have no records, but names below them have.
+        # Empty non-terminals: names without records that have descendants with records.
         self._empty_names = {above for name in names for above in self._parents(name)}
 
     def answer(self, packet: bytes, asked_ip: str, is_tcp: bool) -> bytes | None:
-        """The reply to a packet; None if it is not a query. asked_ip: the IP address that the packet was sent to."""
+        """Returns the reply to a packet sent to the address `asked_ip`, or None if the packet is not a query."""
         try:
             query = dns.message.from_wire(packet, continue_on_error=True)
         except dns.exception.DNSException:
             return None
         if query.flags & dns.flags.QR:
-            return None  # a reply: two servers would answer each other without end
+            return None  # replying to a reply could make two servers loop forever
         reply = dns.message.make_response(query, our_payload=UDP_PAYLOAD_BYTES)
         reply.set_rcode(dns.rcode.FORMERR if query.errors else self._fill(query, reply, asked_ip))
         return _encoded(reply, query, is_tcp=is_tcp)
@@ -170,7 +171,7 @@ class Zone:
         return self.record(name, AAAA if ":" in ip else A, ip)
 
     def chosen(self, weights: Mapping[Records, int]) -> list[Records]:
-        """The instances for an SRV answer. weights: of all."""
+        """Returns the instances to include in an SRV answer, given the weights of all instances."""
         if self._chooses and len(set(weights.values())) > 1:
             return self._random.choices(list(weights), list(weights.values()))
         return list(weights)
@@ -191,7 +192,7 @@ class Zone:
         if not is_ours or question.rdtype in TRANSFERS:
             return dns.rcode.REFUSED
         if not all(service.is_known for service in self.services.values()):
-            # Before the first set: resolvers would cache that there are no instances.
+            # The instances are not known yet, and resolvers would cache an empty answer.
             return dns.rcode.SERVFAIL
         reply.flags |= dns.flags.AA
         found = self._find(question.name, question.rdtype, asked_ip)
@@ -201,7 +202,7 @@ class Zone:
         return dns.rcode.NXDOMAIN if found is None else dns.rcode.NOERROR
 
     def _find(self, name: dns.name.Name, kind: dns.rdatatype.RdataType, asked_ip: str) -> Answer | None:
-        """None if the name does not exist."""
+        """Returns the answer for a name, or None if the name does not exist."""
         if name == self.origin:
             return self._origin_answer(kind, asked_ip)
         if name == self._name_server:
@@ -227,8 +228,8 @@ class Zone:
         return [*records, server], [self.address(self._name_server, asked_ip)]
 
     def _soa(self) -> RRset:
-        """The last number is how long resolvers cache that a name does not exist (RFC 2308): as long as other
-        answers."""
+        """Returns the SOA record. Its last field, the negative caching TTL (RFC 2308), equals the TTL of other
+        records."""
         names = f"{self._name_server.to_text()} {self._name('hostmaster').to_text()}"
         times = f"{REFRESH_S} {RETRY_S} {EXPIRE_S} {self._ttl_s}"
         return self.record(self.origin, SOA, f"{names} {self.serial & 0xFFFFFFFF} {times}")
@@ -237,7 +238,7 @@ class Zone:
         return dns.name.from_text(text, self.origin)
 
     def _parents(self, name: dns.name.Name) -> Iterable[dns.name.Name]:
-        """The names above this one, without the zone's own."""
+        """Yields the ancestors of a name, excluding the zone's origin."""
         while (name := name.parent()) != self.origin:
             yield name
 
@@ -249,8 +250,9 @@ def _label(ip: str) -> str:
 
 
 def _encoded(reply: dns.message.Message, query: dns.message.Message, *, is_tcp: bool) -> bytes:
-    """Encodes as many records as fit. Over UDP an incomplete reply is marked as truncated (TC), so that the client asks
-    again over TCP. Over TCP the mark is left out: no larger reply is possible, and each reply has other records."""
+    """Encodes as many records as fit. Over UDP, an incomplete reply has the TC flag, so that the client retries over
+    TCP. Over TCP the flag is cleared, because no larger reply is possible and each reply has a different selection of
+    records."""
     if is_tcp:
         data = bytearray(reply.to_wire(max_size=TCP_MAX_BYTES, prefer_truncation=True))
         data[2] &= ~(dns.flags.TC >> 8) & 0xFF

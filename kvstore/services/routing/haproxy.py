@@ -1,13 +1,13 @@
 """Updates the servers of a running HAProxy through its runtime API, without a reload.
 
-HAProxy is compared with the wanted set:
+HAProxy's state is compared with the desired set:
 
 - when the set changes;
-- when its stats socket was replaced, which is how a restart or reload shows;
-- every interval_s seconds in any case. While HAProxy does not answer, the pauses grow.
+- when its stats socket has been replaced, which indicates a restart or reload;
+- every interval_s seconds in any case, with backoff while HAProxy is unreachable.
 
-Each comparison starts with a query of HAProxy's state. The exception saves time when the set changes: update() sends
-the first commands before it returns, planned from the last state that was read (_send_early).
+Each comparison starts by querying HAProxy's state, with one exception that saves time when the set changes: update()
+sends the first commands before it returns, planned from the last known state (_send_early).
 """
 
 from __future__ import annotations
@@ -38,20 +38,20 @@ from kvstore.services.routing.haproxy_socket import Exchange, ask
 from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater
 from kvstore.shared.instance import Instance
 
-MAX_PLANS = 4  # before the next pause
-# HAProxy 3 answers before a slot has its new address, so the first check may come too early.
+MAX_PLANS = 4  # rounds of planning before converge() pauses
+# HAProxy 3 responds before a slot has its new address, so the first check may come too early.
 MAX_ADDRESS_ATTEMPTS = 2
 DELETE_RETRY_S = 0.02  # doubles up to interval_s
 COMMANDS_PER_CONNECTION = 100
 ANSWER_DELAY_S = 0.01
-"""How long to wait before reading the answers to early commands. HAProxy writes each answer separately. A reader that
+"""Seconds to wait before reading responses to early commands. HAProxy writes each response separately. A reader that
 wakes for each takes CPU time from HAProxy between the commands, and delays the first requests to a new server."""
 
 log = logging.getLogger(__name__)
 
 
 class HaproxyUpdater(ProxyUpdater):
-    """For instances with IP addresses."""
+    """Keeps one HAProxy backend in sync with a set of instances, which must have IP addresses."""
 
     look_s = 0.1
     works_again = "HAProxy answers again"
@@ -66,8 +66,8 @@ class HaproxyUpdater(ProxyUpdater):
         server_options: str = "",
         slots: str = DEFAULT_SLOTS,
     ) -> None:
-        """interval: in seconds, as drain, after which connections to a withdrawn instance are cut; None: never.
-        server_options: for `add server`. slots: prefix of `server-template`."""
+        """`interval` and `drain` are in seconds. Connections to a withdrawn instance are closed after `drain`, or never
+        if it is None. `server_options` are appended to `add server`, and `slots` is the `server-template` prefix."""
         super().__init__(interval)
         self._socket_path = socket_path
         self._backend = backend
@@ -76,7 +76,7 @@ class HaproxyUpdater(ProxyUpdater):
         self._slots = slots
         self._unwanted_since: dict[str, float] = {}  # servers to remove, by name
         self._unusable: set[str] = set()  # slots that did not accept an address
-        self._settled_state: dict[str, Server] | None = None  # HAProxy's state if it is as wanted, else None
+        self._settled_state: dict[str, Server] | None = None  # HAProxy's state once it has converged
         self._early: tuple[Sequence[str], Exchange] | None = None  # commands that update() has sent
         self._early_at: float | None = None  # when it has sent them
         self._identity: tuple[int, ...] = ()  # of the socket's file
@@ -84,7 +84,7 @@ class HaproxyUpdater(ProxyUpdater):
 
     @property
     def is_settled(self) -> bool:
-        """Whether HAProxy is as wanted, except for servers that cannot be deleted yet."""
+        """Whether HAProxy is in the desired state, except for servers that cannot be deleted yet."""
         return self._settled_state is not None
 
     def update(self, instances: Sequence[Instance]) -> None:
@@ -97,7 +97,7 @@ class HaproxyUpdater(ProxyUpdater):
         the rest, and run() may have to wait for other tasks. If the state was outdated, the comparison that follows
         corrects it.
 
-        Not done for a backend with slots: whether a slot is free is only known from a new query.
+        This is skipped for a backend with slots, because only a fresh query shows whether a slot is free.
         """
         known = self._settled_state
         if known is None or any(server.is_slot for server in known.values()):
@@ -137,7 +137,7 @@ class HaproxyUpdater(ProxyUpdater):
                 self.all_is_well()
                 self._settled(current, early_at)
                 return self.interval_s
-            early_at = None  # the early commands were not all
+            early_at = None  # the early commands were not sufficient
             attempts.update(slot for command in commands if (slot := slot_given_address(command)))
             # HAProxy accepted the address, but the slot still has another one.
             self._unusable |= {slot for slot, count in attempts.items() if count > MAX_ADDRESS_ATTEMPTS}
@@ -149,7 +149,8 @@ class HaproxyUpdater(ProxyUpdater):
         return min(self.interval_s, pause_s)  # the connections that prevent a deletion may last long
 
     def _settled(self, state: dict[str, Server], early_at: float | None) -> None:
-        """early_at: when the commands were sent that made it so; None: they were not early."""
+        """Records that HAProxy has converged. `early_at` is when the early commands were sent, if they were
+        sufficient."""
         self._settled_state = state
         if not self.changed.is_set():
             self.on_settled(early_at or asyncio.get_running_loop().time())
@@ -165,7 +166,7 @@ class HaproxyUpdater(ProxyUpdater):
         )
 
     async def _query_state(self) -> dict[str, Server]:
-        """Our servers by name. Raises ProxyError."""
+        """Returns the servers that kvctl manages, by name. Raises ProxyError."""
         backend = self._backend
         queries = [f"show servers state {backend}", f"show servers conn {backend}"]
         state, connections = await ask(self._socket_path, queries)
@@ -188,8 +189,8 @@ class HaproxyUpdater(ProxyUpdater):
     def _check_answers(
         self, commands: Sequence[str], answers: Sequence[str], *, is_early: bool = False
     ) -> bool:
-        """Logs what was done and what was refused. Returns False if a server cannot be deleted yet. is_early: the
-        commands were planned from an older state, so refusals are normal and are not logged."""
+        """Logs the accepted and rejected commands. Returns False if a server cannot be deleted yet. If `is_early` is
+        true, the commands were planned from an older state, so rejections are expected and not logged."""
         is_done, has_refusals = True, False
         done: list[str] = []
         for command, answer in zip(commands, answers, strict=True):
@@ -228,9 +229,9 @@ class HaproxyUpdater(ProxyUpdater):
         return self._socket_identity() != self._identity
 
     def _socket_identity(self) -> tuple[int, ...]:
-        """Differs for each HAProxy process; () if there is no socket."""
+        """Returns a value that differs for each HAProxy process, or () if the socket does not exist."""
         try:
-            found = os.stat(self._socket_path)
+            status = os.stat(self._socket_path)
         except OSError:
             return ()
-        return (found.st_dev, found.st_ino, found.st_ctime_ns)
+        return (status.st_dev, status.st_ino, status.st_ctime_ns)

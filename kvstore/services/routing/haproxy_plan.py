@@ -1,10 +1,10 @@
-"""Compares the servers of an HAProxy backend with the wanted ones, and returns the runtime API commands to run. Pure.
+"""Compares an HAProxy backend's servers with the desired ones, and returns the runtime API commands to run. Pure.
 
 Servers. Each address needs one server in HAProxy. It is either a slot, which the configuration has preallocated with
 `server-template kv 1-20 …` ("kv1", "kv2", …), or a server that is added at run time and named after its address
 ("kv:10.0.0.5:8080"). Slots are used first. All other servers belong to the configuration and are never changed. The
-names tell everything that is needed after a restart of HAProxy or of kvctl, so nothing has to be stored. The server
-PLACEHOLDER of the configuration makes requests wait after a reload; it is disabled once the wanted servers are there.
+names carry everything that is needed after a restart of HAProxy or kvctl, so no state is stored. The configuration's
+PLACEHOLDER server makes requests wait after a reload; it is disabled once the desired servers exist.
 
 Slots. A slot gets a new address only while it is in maintenance and HAProxy reports no connection in use. Otherwise
 such a connection returns to the slot's pool, and requests of keep-alive clients still reach the old instance. If no
@@ -12,7 +12,7 @@ slot is free, a server is added instead. After a slot got its address, it is ena
 address, and until then no other server is removed.
 
 Removal. A draining instance keeps its server, in HAProxy's drain state. The server of a withdrawn instance is disabled,
-and if it was added, deleted. HAProxy refuses the deletion while connections use the server, so it is repeated. When the
+and if it was added, deleted. HAProxy rejects the deletion while connections use the server, so it is retried. When the
 drain time is over (`expired`), the server's sessions are shut down.
 
 Checks. `add server` leaves health and agent checks off, even if its options ask for them, so they are enabled as soon
@@ -35,12 +35,12 @@ MAX_WEIGHT = 256
 
 # Bits of srv_admin_state.
 DRAINING = 0x08 | 0x10  # forced, inherited
-# Forced, inherited, by DNS. Not 0x04: `disabled` in the configuration sets it beside 0x01, and it stays after `enable`.
+# Forced, inherited, by DNS. Not 0x04: `disabled` in the configuration sets it with 0x01, and `enable` leaves it set.
 IN_MAINTENANCE = 0x01 | 0x02 | 0x20
 # Bits of srv_check_state and srv_agent_state.
 CHECK_CONFIGURED, CHECK_ENABLED = 0x02, 0x04
 
-# Answers of HAProxy.
+# HAProxy's responses.
 IN_USE = "Server still has connections attached to it, cannot remove it."
 SUCCESS = frozenset(("", "New server registered.", "Server deleted."))
 ALREADY_DONE = (  # (start of the command, answer): another kvctl has already changed this HAProxy
@@ -50,7 +50,7 @@ ALREADY_DONE = (  # (start of the command, answer): another kvctl has already ch
     ("del server ", "No such server."),
 )
 _SET_ADDRESS = re.compile(r"set server \S+/(\S+) addr ")
-# HAProxy 3 names only what has changed; earlier versions always name both the address and the port.
+# HAProxy 3 reports only what has changed; older versions always report both the address and the port.
 _CHANGE = r"((IP|port) changed from '\S*' to '\S*'|no need to change the (addr|port))"
 _ADDRESS_SET = re.compile(rf"nothing changed|{_CHANGE}(, {_CHANGE})* by .*")
 
@@ -61,7 +61,7 @@ class UnreadableState(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """A server of ours as HAProxy reports it."""
+    """A server that kvctl manages, as HAProxy reports it."""
 
     name: str
     is_enabled: bool
@@ -78,14 +78,14 @@ class Server:
 
     @property
     def is_added(self) -> bool:
-        """At run time. HAProxy 2.4 deletes no others."""
+        """Whether the server was added at run time. HAProxy 2.4 can delete only such servers."""
         return not self.is_slot and self.name != PLACEHOLDER
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A server as it should be. name: NAME_PREFIX and the address, which is the server's name too unless it is a
-    slot."""
+    """The desired state of a server. `name` is NAME_PREFIX followed by the address, which is also the server's name
+    unless the server is a slot."""
 
     name: str
     address: str  # IP:PORT, IPv6 in brackets
@@ -94,23 +94,23 @@ class Target:
 
 
 def targets(instances: Iterable[Instance]) -> dict[str, Target]:
-    """The wanted servers, by name. instances: with IP addresses as host_names.py writes them. Instances that share an
-    address share a server, which has their total weight and drains only when all of them do."""
-    found: dict[str, Target] = {}
+    """Returns the desired servers by name. The instances must have canonical IP addresses (host_names.py). Instances
+    that share an address share a server, which has their total weight and drains only when all of them do."""
+    by_name: dict[str, Target] = {}
     for instance in instances:
         ip, port = split_address(instance.address)
         name = f"{NAME_PREFIX}{ip}:{port}"
-        other = found.get(name)
+        other = by_name.get(name)
         if not instance.is_ready and other is not None:
             continue
         weight = instance.weight + (other.weight if other is not None and not other.is_draining else 0)
-        found[name] = Target(name, instance.address, min(weight, MAX_WEIGHT), not instance.is_ready)
-    return found
+        by_name[name] = Target(name, instance.address, min(weight, MAX_WEIGHT), not instance.is_ready)
+    return by_name
 
 
 def parse_state(text: str, slots: str = DEFAULT_SLOTS) -> dict[str, Server]:
-    """Parses the answer to `show servers state BACKEND`. Returns our servers by name, in HAProxy's order. slots: the
-    prefix of `server-template`. Raises UnreadableState, with HAProxy's message if the answer is one."""
+    """Parses the response to `show servers state BACKEND`, and returns the managed servers by name, in HAProxy's order.
+    `slots` is the `server-template` prefix. Raises UnreadableState, with HAProxy's error message if there is one."""
     is_slot = re.compile(re.escape(slots) + r"\d+").fullmatch
     lines = text.strip().splitlines()
     if len(lines) < 2 or lines[0].strip() != "1" or not lines[1].startswith("# "):
@@ -155,12 +155,12 @@ def parse_used_connections(text: str) -> dict[str, int]:
 
 def servers_by_target(current: Mapping[str, Server]) -> dict[str, Server]:
     """One server for each address, by target name; an enabled one if several servers have the address."""
-    found: dict[str, Server] = {}
+    by_target: dict[str, Server] = {}
     for server in current.values():
-        other = found.get(server.target_name)
+        other = by_target.get(server.target_name)
         if other is None or (server.is_enabled and not other.is_enabled):
-            found[server.target_name] = server
-    return found
+            by_target[server.target_name] = server
+    return by_target
 
 
 def unwanted(current: Mapping[str, Server], desired: Mapping[str, Target]) -> list[str]:
@@ -183,13 +183,13 @@ def plan(
     unusable: Collection[str] = (),
     options: str = "",
 ) -> list[str]:
-    """The commands that lead from current to desired; none if they agree. New servers come first and removals last, so
-    that the backend is never empty in between.
+    """Returns the commands that turn `current` into `desired`. New servers come first and removals last, so that the
+    backend is never empty in between.
 
-    If slots get addresses, the commands are only a first step: get the state again, and make another plan.
+    If slots are assigned addresses, the commands are only a first step: the caller must query the state and plan again.
 
-    expired: servers whose drain time is over. unusable: slots that did not accept an address. options: for `add
-    server`.
+    `expired` lists the servers whose drain time is over, and `unusable` the slots that did not accept an address.
+    `options` are appended to `add server`.
     """
     serving = servers_by_target(current)
     new = [desired[name] for name in sorted(desired.keys() - serving.keys()) if not desired[name].is_draining]
@@ -250,8 +250,8 @@ def slot_given_address(command: str) -> str | None:
 
 
 def refusal(command: str, answer: str) -> str | None:
-    """The reason why HAProxy refused a command of plan(); None if it did not. A server that cannot be deleted yet is
-    not a refusal."""
+    """Returns why HAProxy rejected a command from plan(), or None if it did not. A server that cannot be deleted yet
+    does not count as a rejection."""
     text = " ".join(answer.split())
     if text in SUCCESS or (text == IN_USE and command.startswith("del server ")):
         return None

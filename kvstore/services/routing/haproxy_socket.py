@@ -1,7 +1,7 @@
-"""Sends commands to HAProxy's runtime API, which listens on its stats socket, and reads the answers.
+"""Sends commands to HAProxy's runtime API on its stats socket, and reads the responses.
 
-Each exchange uses a new connection. A connection that stays open would keep the old process of an HAProxy reload alive,
-and go on talking to it.
+Each exchange uses a new connection. After an HAProxy reload, a persistent connection would keep the old process alive
+and continue to talk to it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ READ_BYTES = 65536
 
 
 class Exchange:
-    """Commands that have been sent, and their answers.
+    """A batch of commands that has been sent, and their responses.
 
     The constructor has sent the commands when it returns: connecting to a Unix socket and writing to it do not wait for
     the event loop. It raises ProxyError.
@@ -38,7 +38,7 @@ class Exchange:
             raise self._error(error) from None
 
     async def answers(self) -> list[str]:
-        """One answer for each command. Raises ProxyError."""
+        """Returns one response for each command. Raises ProxyError."""
         loop = asyncio.get_running_loop()
         received: list[bytes] = []
         try:
@@ -62,8 +62,8 @@ class Exchange:
         """Closes the connection without reading the answers."""
         self._socket.close()
 
-    def _error(self, problem: OSError) -> ProxyError:
-        return ProxyError(f"{self._socket_path}: {problem.strerror or problem}")
+    def _error(self, error: OSError) -> ProxyError:
+        return ProxyError(f"{self._socket_path}: {error.strerror or error}")
 
 
 async def ask(socket_path: str, commands: Sequence[str]) -> list[str]:

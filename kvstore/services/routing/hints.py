@@ -1,8 +1,8 @@
 """Receives hints from the store: announcements and withdrawals that are not in its log yet
 (kvstore/member/api/services/hints.py).
 
-With hints a proxy knows of a change before a majority of the members has written it to disk. Without them, as with etcd
-or a member that no instance is announced through, the proxy learns of it from the watch, a little later.
+With hints, a proxy learns of a change before a quorum has written it to disk. Without them, as with etcd or a member
+through which no instance is announced, the proxy learns of the change from the watch, slightly later.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ async def receive_hints(client: Client, prefix: bytes, on_hint: Callable[[Hint],
     def received(message: bytes) -> None:
         try:
             on_hint(Hint.FromString(message))
-        except Exception:  # the connection has other calls too
+        except Exception:  # must not break the other RPCs on this connection
             log.exception("internal error; the watch reports the change")
 
     caller = client.caller

@@ -1,8 +1,8 @@
 """Resolves the host names of instances, for proxies that accept only IP addresses.
 
-ResolvedAddresses stands in front of a proxy's update(), which then gets no host names. A name is looked up when its
-instance appears, and every LOOKUP_INTERVAL_S. Lookups are independent, so a name server that does not answer delays
-no others.
+ResolvedAddresses wraps a proxy's update(), which then receives only IP addresses. A name is looked up when its
+instance appears, and every LOOKUP_INTERVAL_S. Lookups are independent, so an unresponsive name server does not delay
+other names.
 
 If a name has several addresses, the first one that accepts a connection is used: `localhost` is 127.0.0.1 and ::1, and
 most programs listen on only one of them. It stays in use while the name still has it and it accepts connections, even
@@ -62,7 +62,7 @@ class ResolvedAddresses:
         self._pass_on(resolved)
 
     def _resolve(self, instance: Instance) -> Instance | None:
-        """None if its host name has no address yet."""
+        """Returns the instance with an IP address, or None if its host name has not been resolved yet."""
         address = numeric(instance.address) or self._names.found.get(instance.address)
         if address == instance.address:
             return instance
@@ -94,7 +94,7 @@ class HostNames:
         self._changed = changed
         self._look_up = look_up
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._first_lookups: set[str] = set()  # addresses whose first lookup goes on
+        self._first_lookups: set[str] = set()  # addresses whose first lookup is in progress
         self._lookups: dict[str, asyncio.Future[list[str] | Exception]] = {}
         self._logged: dict[str, set[str]] = {}  # by host: the problems logged since it was last resolved
         self._is_report_scheduled = False
@@ -105,7 +105,7 @@ class HostNames:
         return bool(self._first_lookups)
 
     def set_addresses(self, addresses: Iterable[str]) -> None:
-        """Sets the addresses to resolve, as HOST:PORT. Lookups of others end."""
+        """Sets the HOST:PORT addresses to resolve, and stops resolving all others."""
         wanted = set(addresses)
         for address in self._tasks.keys() - wanted:
             self._tasks.pop(address).cancel()
@@ -119,14 +119,14 @@ class HostNames:
         while True:
             try:
                 await self._resolve(address)
-            except Exception as error:  # the proxy waits for the first answer
+            except Exception as error:  # the proxy is waiting for the first result
                 self._failed(address, getattr(error, "strerror", None) or str(error) or repr(error))
                 await asyncio.sleep(RETRY_S)
             else:
                 await asyncio.sleep(LOOKUP_INTERVAL_S)
 
     async def _resolve(self, address: str) -> None:
-        """Raises what the lookup raises."""
+        """Resolves the address once and records the result. Propagates errors from the lookup."""
         host, port = split_address(address)
         lookup = self._start_lookup(host)
         await asyncio.wait([lookup], timeout=LOOKUP_TIMEOUT_S)
@@ -170,7 +170,7 @@ class HostNames:
             self._end_first_lookup(address)
 
     def _end_first_lookup(self, address: str) -> None:
-        """Schedules a call of changed(). Names that are resolved in the same turn of the event loop share one."""
+        """Schedules a call of changed(). Names resolved in the same iteration of the event loop share one call."""
         self._first_lookups.discard(address)
         if not self._is_report_scheduled:
             self._is_report_scheduled = True
@@ -215,8 +215,8 @@ def ip_addresses(host: str) -> list[str]:
 
 
 async def _reachable(ips: Sequence[str], port: int, last: str) -> str:
-    """The IP:PORT to use: the first that accepts a connection, beginning with the last one in use. If none does, the
-    last one if the name still has it, else the first."""
+    """Returns the first IP:PORT that accepts a connection, trying `last`, the address in use, first. If none does,
+    returns `last` if it is still among `ips`, and otherwise the first address."""
     addresses = {join_address(ip, port): ip for ip in ips}
     order = sorted(addresses, key=lambda address: address != last)
     if len(order) > 1:

@@ -1,17 +1,17 @@
-"""Follows a service's instances in the store, and passes every new set on.
+"""Watches a service's instances in the store, and passes every new set to a proxy.
 
     list ──► watch from revision + 1 ──► batch, batch, …
      ▲          │ the revision was compacted, or no member can be reached
      └──────────┘ meanwhile the proxy keeps the last set
 
-A batch of the watch is passed on in the same turn of the event loop. If a service has very many instances, and
-changes come faster than the set can be built, several batches share one. Hints (hints.py) make changes known even
+A batch of watch events is passed on in the same iteration of the event loop. If a service has very many instances and
+changes arrive faster than the set can be built, several batches are combined. Hints (hints.py) report changes even
 earlier. The client resumes a watch that lost its connection, on another member if necessary.
 
-If the store was replaced by an older backup, the watch would wait for revisions that the store has yet to reach. So the
-store is asked for its revision every resync_s seconds, and the list is repeated if it went back, or if another cluster
-answers; once an hour it is repeated anyway. Lists are long, and thousands of routers may need one at the same time, so
-it may come from a relay's cache.
+If the store is restored from an older backup, the watch would wait for revisions that the store has yet to reach. The
+store's revision is therefore polled every resync_s seconds, and the instances are listed again if it has decreased or
+the cluster ID has changed, and at least once an hour. Lists are large, and thousands of routers may need one at the
+same time, so a list may be served from a gRPC proxy's cache.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from kvstore.shared.shares import Share
 
 RESYNC_S = 60.0
 RELIST_S = 3600.0
-UPDATE_UNNOTICED_S = 0.001  # an update that takes no longer than this may follow the last one at once
+UPDATE_UNNOTICED_S = 0.001  # updates that take no longer than this are not rate-limited
 
 log = logging.getLogger(__name__)
 
 
 class InstanceWatcher:
-    """run() goes on until it is cancelled."""
+    """Maintains the View of one service and passes its changes on. run() continues until it is canceled."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class InstanceWatcher:
         keep_s: float = DEFAULT_KEEP_S,
         resync_s: float = RESYNC_S,
     ) -> None:
-        """pass_on: called with every new set. keep_s: see View."""
+        """`pass_on` is called with every new set of instances. See View for `keep_s`."""
         self._client = client
         self._prefix = prefix(service)
         self._pass_on = pass_on
@@ -90,7 +90,7 @@ class InstanceWatcher:
                     timer.cancel()
 
     async def _follow(self, backoff: RetryBackoff) -> None:
-        """Applies what changes, until it is time for another list. Raises Compacted, and what ends the watch."""
+        """Applies changes until the instances must be listed again. Raises Compacted or the watch's error."""
         watching = asyncio.create_task(self._watch(), name="watch")
         relist_at = self._now() + RELIST_S * random.uniform(0.5, 1.0)
         try:
@@ -100,8 +100,8 @@ class InstanceWatcher:
                     return watching.result()
                 try:
                     revision = self.revision
-                    found = await self._client.get(self._prefix)  # no instance has this key
-                    if found.revision < revision or found.header.cluster_id != self._cluster_id:
+                    result = await self._client.get(self._prefix)  # no instance has this key
+                    if result.revision < revision or result.header.cluster_id != self._cluster_id:
                         return  # the store was replaced
                     backoff.succeeded()
                 except ClientError as error:
@@ -111,18 +111,18 @@ class InstanceWatcher:
             await asyncio.wait((watching,))
 
     async def _list(self) -> None:
-        found = await self._client.get(self._prefix, prefix=True, serializable=True)
-        if found.revision < self.revision:  # perhaps only this member is behind
-            found = await self._client.get(self._prefix, prefix=True)
-        if found.revision < self.revision:
+        result = await self._client.get(self._prefix, prefix=True, serializable=True)
+        if result.revision < self.revision:  # perhaps only this member is behind
+            result = await self._client.get(self._prefix, prefix=True)
+        if result.revision < self.revision:
             log.warning(
                 "the store went back from revision %d to %d; using its current content",
                 self.revision,
-                found.revision,
+                result.revision,
             )
-        self._cluster_id = found.header.cluster_id
-        items = [Item(kv.key, kv.value) for kv in found.kvs]
-        self._view.load(items, found.revision, self._now())
+        self._cluster_id = result.header.cluster_id
+        items = [Item(kv.key, kv.value) for kv in result.kvs]
+        self._view.load(items, result.revision, self._now())
         self._update_now()
         self.listed.set()
 
@@ -148,7 +148,7 @@ class InstanceWatcher:
         self._update()
 
     def _update(self) -> None:
-        """Updates at once, but spends at most a fifth of the time on it."""
+        """Passes changes on as soon as possible, while spending at most a fifth of the time on updates."""
         if self._updating is not None:
             return
         wait_s = self._update_not_before - self._now()
@@ -164,11 +164,11 @@ class InstanceWatcher:
         started = time.perf_counter()
         self._pass_on_changes()
         took_s = time.perf_counter() - started
-        if took_s > UPDATE_UNNOTICED_S:  # the event loop's clock stands still meanwhile
+        if took_s > UPDATE_UNNOTICED_S:  # the event loop's clock does not advance during the update
             self._update_not_before = self._now() + 5 * took_s
 
     def _pass_on_changes(self) -> None:
-        """Passes the set on if it has changed, and starts the timer for what the view will drop."""
+        """Passes the set on if it has changed, and schedules the view's next expiry."""
         serving = self._view.serving()
         if serving != self._last_set:
             self._pass_on(serving)

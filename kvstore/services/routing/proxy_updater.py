@@ -1,4 +1,4 @@
-"""What stands between the set of instances and a proxy. For a new kind of proxy, derive a class from ProxyUpdater."""
+"""The interface between the set of instances and a proxy. To support a new kind of proxy, subclass ProxyUpdater."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from kvstore.shared.instance import Instance
 
 Update = Callable[[Sequence[Instance]], None]
 """Takes the instances of a service: all that are ready or draining, ordered by id. New requests go only to ready ones
-with a weight above 0; draining ones finish what they have.
+with a weight above 0; draining ones finish their requests in progress.
 
-It gets the whole set and not a difference, so a proxy that missed an update is right after the next one. It must return
-at once: what has to wait for its proxy stores the set, and applies it in a task of its own."""
+The function receives the full set rather than a delta, so a proxy that missed an update is correct after the next one.
+It must not block: an implementation that has to wait for its proxy stores the set and applies it in a separate task."""
 
 FIRST_RETRY_S = 0.1
 
@@ -25,8 +25,8 @@ log = logging.getLogger(__name__)
 
 
 def merged(update: Update, services: Iterable[str], zone: str = "") -> Mapping[str, Update]:
-    """Returns a function for the instances of each service. update gets those of all services, once all are known.
-    zone: see in_zone(); "": all."""
+    """Returns an Update function for each service. Once all services are known, `update` receives their combined
+    instances. If `zone` is given, each service is filtered with in_zone()."""
     known: dict[str, Sequence[Instance] | None] = dict.fromkeys(services)
 
     def set_instances(service: str, instances: Sequence[Instance]) -> None:
@@ -38,37 +38,40 @@ def merged(update: Update, services: Iterable[str], zone: str = "") -> Mapping[s
 
 
 def in_zone(instances: Sequence[Instance], zone: str) -> list[Instance]:
-    """Those of the zone while one of them is ready with a weight above 0, else all. Weights do not matter: the last
-    instance of a zone gets all of its traffic. Draining ones are always included: they get no new requests."""
+    """Returns the zone's instances if one of them is ready with a weight above 0, and otherwise all instances.
+
+    The zone's total weight is ignored, so its last instance gets all of its traffic. Draining instances are always
+    included, because they get no new requests.
+    """
     if not any(one.zone == zone and one.is_ready and one.weight for one in instances):
         return list(instances)
     return [one for one in instances if one.zone == zone or not one.is_ready]
 
 
 class ProxyError(Exception):
-    """The proxy cannot be reached, or lacks what it should have. The text says what."""
+    """The proxy is unreachable or misconfigured."""
 
 
 class ProxyUpdater:
-    """Keeps another program in line with the instances that update() gets.
+    """Keeps an external proxy in sync with the instances passed to update().
 
-    run() does it until it is cancelled: after each change, every interval_s in any case, because the program may have
-    been restarted, and with growing pauses while that fails. Before the first set, the proxy is not changed: it still
-    has the instances of the last run."""
+    Until canceled, run() calls converge() after each change, with backoff after failures, and every interval_s in case
+    the proxy has restarted. Before the first set arrives, the proxy keeps the instances from the previous run.
+    """
 
     retry_max_s = 2.0
-    look_s = math.inf  # how often is_outdated() is asked during a pause
-    usual_failures = 0  # in a row that need no log line
-    works_again = ""  # the log line after failures
+    look_s = math.inf  # seconds between calls of is_outdated() during a pause
+    usual_failures = 0  # number of consecutive failures that are not logged
+    works_again = ""  # the log message on recovery
 
     def __init__(self, interval_s: float) -> None:
         self.interval_s = interval_s
         self.instances: Sequence[Instance] | None = None
         self.changed = asyncio.Event()
-        # Called when the proxy has what update() got last, with the time on the event loop's clock.
+        # Called with the event loop's time when the proxy has applied the latest update.
         self.on_settled: Callable[[float], None] = lambda at: None
-        self.failures = 0  # in a row
-        self._warned: set[str] = set()  # warnings that are not repeated until all is well
+        self.failures = 0  # consecutive failures
+        self._warned: set[str] = set()  # warnings that are suppressed until all_is_well()
 
     def update(self, instances: Sequence[Instance]) -> None:
         self.instances = instances
@@ -95,12 +98,12 @@ class ProxyUpdater:
             await self.wait(pause_s)
 
     async def converge(self, instances: Sequence[Instance]) -> float:
-        """Brings the proxy in line, and calls on_settled() if it is. Returns the seconds until the next look, unless
-        there is a change before. Raises ProxyError."""
+        """Updates the proxy, and calls on_settled() once it is up to date. Returns the seconds until the next call,
+        unless the set changes sooner. Raises ProxyError."""
         raise NotImplementedError
 
     def is_outdated(self) -> bool:
-        """Whether converge() has a reason not to wait, other than a new set."""
+        """Returns whether converge() should run now although the set has not changed."""
         return False
 
     async def wait(self, pause_s: float) -> None:

@@ -1,9 +1,9 @@
-"""Reports to the store how long it took from ready to routed, for the console and the metrics of members.
+"""Reports to the store how long each instance took from becoming ready to being routed, for the console and metrics.
 
     instances ─► RoutedReporter.update() ─► the proxy's update()
-                 RoutedReporter.settled() ◄── once the proxy has them ─► Overview/Routed, at most once a second
+                 RoutedReporter.settled() ◄── once the proxy has them ─► Overview/Routed, at most once per second
 
-The time begins on the announcer's clock and ends on this machine's, so it is only as exact as these agree.
+The interval starts on the announcer's clock and ends on this host's, so its accuracy depends on clock synchronization.
 """
 
 from __future__ import annotations
@@ -25,17 +25,18 @@ from kvstore.shared.instance import Instance
 
 ROUTED: Final = Method("/kvstore.v1.Overview/Routed", RoutedRequest, RoutedResponse)
 INTERVAL_S: Final = 1.0
-MAX_INSTANCES: Final = 100  # of one report; of more only the newest are reported
+MAX_INSTANCES: Final = 100  # per report; beyond that, only the newest are reported
 MAX_MS: Final = 60_000  # longer times mean that a clock is wrong, or that the instance was ready all along
 
 log = logging.getLogger(__name__)
 
 
 class RoutedReporter:
-    """Stands in front of a proxy. run() sends the reports until it is cancelled."""
+    """Wraps a proxy's Update function to measure routing delays. run() sends the reports until it is canceled."""
 
     def __init__(self, pass_on: Update, *, settles_at_once: bool = False) -> None:
-        """settles_at_once: the proxy has the instances when pass_on returns. Else settled() has to be called."""
+        """Set `settles_at_once` if `pass_on` updates the proxy synchronously. Otherwise the caller must call
+        settled()."""
         self._pass_on = pass_on
         self._settles_at_once = settles_at_once
         # When the current instances became ready, by key; None before the first set.
@@ -54,12 +55,14 @@ class RoutedReporter:
             self.settled(asyncio.get_running_loop().time())
 
     def settled(self, at: float) -> None:
-        """The proxy has what update() got last. at: since when, on the event loop's clock."""
+        """Records that the proxy applied the latest update at the event loop time `at`."""
         at_ms = 1000 * (time.time() - (asyncio.get_running_loop().time() - at))
-        for one in self._pending:
-            after_ms = at_ms - one.since_ms
+        for instance in self._pending:
+            after_ms = at_ms - instance.since_ms
             if after_ms <= MAX_MS:
-                report = RoutedInstance(key=one.key, since_ms=one.since_ms, after_ms=max(0.0, after_ms))
+                report = RoutedInstance(
+                    key=instance.key, since_ms=instance.since_ms, after_ms=max(0.0, after_ms)
+                )
                 self._unreported.append(report)
                 self._added.set()
         self._pending.clear()

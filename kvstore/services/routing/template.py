@@ -6,12 +6,12 @@
            check with {} ─► replace the file ─► check without {} ─► reload
                 │ fails: the file is left as it is     │ fails: the old file is restored
 
-A check command with {} is given the name of a temporary copy. One without {} reads the file in its place, so it runs
-after the replacement. Failed steps are repeated with growing pauses, and the proxy keeps its configuration meanwhile.
+A check command with {} is given the name of a temporary copy. One without {} reads the real file, so it runs after
+the replacement. Failed steps are retried with backoff, and the proxy keeps its configuration in the meantime.
 
 The proxy is also reloaded once at the start, because this process may have been stopped between a write and its reload.
 
-A template that is edited is read again within a second. While it has a mistake, the one before it stays in use.
+An edited template is reloaded within a second. While it is invalid, the previous version stays in use.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from kvstore.shared.instance import Instance, split_address
 from kvstore.shared.text_files import InvalidText, decode_text
 
 COMMAND_S = 300.0  # a program may take minutes to restart
-MAX_LOGGED_CHARACTERS = 2000  # of a command's output
+MAX_LOGGED_CHARACTERS = 2000  # limit for a command's output in the log
 
 log = logging.getLogger(__name__)
 
@@ -110,8 +110,8 @@ def render(
 
 
 class TemplateUpdater(ProxyUpdater):
-    """run() writes the file until it is cancelled. Instances whose host name cannot be resolved are left out, because
-    many proxies reject a whole file for one such name."""
+    """Keeps a configuration file up to date from a template. Instances whose host name cannot be resolved are left out,
+    because many proxies reject the entire file for one such name."""
 
     retry_max_s = 30.0
     look_s = 1.0
@@ -128,9 +128,12 @@ class TemplateUpdater(ProxyUpdater):
         reload: str = "",
         debounce: float = 0.05,
     ) -> None:
-        """template, output: paths. prefixes: of the keys that the template is given. check, reload: shell commands; "":
-        none. debounce: shortest time between two writes, in seconds. Raises TemplateFailed."""
-        super().__init__(math.inf)  # what is written stays
+        """Loads the template. Raises TemplateFailed.
+
+        `template` and `output` are paths. `prefixes` select the keys that the template receives. `check` and `reload`
+        are optional shell commands. `debounce` is the minimum time between two writes, in seconds.
+        """
+        super().__init__(math.inf)  # the file needs no periodic rewrite
         self._path = template
         self._shown_output = output
         self._output = os.path.realpath(output)  # a symbolic link is kept, and its target replaced
@@ -144,7 +147,7 @@ class TemplateUpdater(ProxyUpdater):
         self._resolver = ResolvedAddresses(self._set_resolved)
         self._announced: dict[bytes, Instance] = {}  # by key, with addresses as announced
         if not services:
-            self.instances = ()  # else they are not known yet
+            self.instances = ()  # there are no services to wait for
         self._keys: dict[str, Mapping[str, str]] = {}  # by prefix, those that are known
         self._needs_reload = True
 
@@ -163,7 +166,7 @@ class TemplateUpdater(ProxyUpdater):
 
     @property
     def _is_known(self) -> bool:
-        """Whether all that the template needs has come."""
+        """Whether all instances and keys that the template needs have been received."""
         return self.instances is not None and len(self._keys) >= len(self._prefixes)
 
     async def run(self) -> None:
@@ -175,9 +178,9 @@ class TemplateUpdater(ProxyUpdater):
         await super().run()
 
     async def converge(self, instances: Sequence[Instance]) -> float:
-        if self._is_known:  # else what is missing sets `changed`
+        if self._is_known:  # otherwise the missing data sets `changed` when it arrives
             loop = asyncio.get_running_loop()
-            # A change after a quiet time is written at once. Those within debounce_s after it are combined.
+            # The first change is written immediately. Further changes within debounce_s are combined.
             await asyncio.sleep(max(0.0, self._next_write_at - loop.time()))
             self._next_write_at = loop.time() + self._debounce_s
             self.changed.clear()
@@ -200,18 +203,18 @@ class TemplateUpdater(ProxyUpdater):
         return True
 
     def is_outdated(self) -> bool:
-        """Whether there is another template, which is used from then on."""
+        """Reloads the template if its file has changed, and returns whether it was reloaded."""
         if self._template.is_up_to_date:
             return False
         try:
             self._template = load(self._path)
         except TemplateFailed as mistake:
-            self.warn_once(f"{mistake}; going on with the template before")
+            self.warn_once(f"{mistake}; continuing with the previous template")
             return False
         return True
 
     async def _write(self) -> None:
-        """Raises ProxyError."""
+        """Renders and writes the file, and reloads the proxy if necessary. Raises ProxyError."""
         keys = {key: value for found in self._keys.values() for key, value in found.items()}
         try:
             content = render(self._template, self._services, self.instances or (), keys).encode()
@@ -221,7 +224,7 @@ class TemplateUpdater(ProxyUpdater):
         except (TemplateFailed, OSError) as error:
             raise ProxyError(f"{error}; the file is left as it is") from None
         if self._needs_reload and self._reload:
-            # A program that it starts in the background keeps its output: a pipe would never end.
+            # The output is not captured, because a daemon started by the command would keep the pipe open forever.
             await self._shell(self._reload, "reload", output=None)
             log.info("reloaded")
         self._needs_reload = False
@@ -245,8 +248,8 @@ class TemplateUpdater(ProxyUpdater):
         log.info("wrote %s", self._shown_output)
 
     async def _shell(self, command: str, what: str, output: int | None = asyncio.subprocess.PIPE) -> None:
-        """Raises ProxyError if the command fails, with its output. what: "check" or "reload", for the error. output:
-        None for that of this process."""
+        """Runs a shell command. If it fails, raises ProxyError with its output, labeled with `what` ("check" or
+        "reload"). If `output` is None, the command inherits the output of this process."""
         process = await asyncio.create_subprocess_shell(
             command,
             stdin=asyncio.subprocess.DEVNULL,
@@ -256,15 +259,15 @@ class TemplateUpdater(ProxyUpdater):
         )
         try:
             async with asyncio.timeout(COMMAND_S):
-                said, _ = await process.communicate()
+                captured, _ = await process.communicate()
         except TimeoutError:
-            raise ProxyError(f"{what} {command!r} has not ended within {COMMAND_S:g} s") from None
+            raise ProxyError(f"{what} {command!r} did not exit within {COMMAND_S:g} s") from None
         finally:
             if process.returncode is None:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, 9)
         if process.returncode != 0:
-            text = " / ".join((said or b"").decode(errors="replace").split("\n")).strip(" /")
+            text = " / ".join((captured or b"").decode(errors="replace").split("\n")).strip(" /")
             reason = f": {text[-MAX_LOGGED_CHARACTERS:]}" if text else ""
             raise ProxyError(f"{what} {command!r} failed with status {process.returncode}{reason}")
 
@@ -279,11 +282,11 @@ def _read(path: str) -> bytes | None:
 
 @contextlib.contextmanager
 def _file_beside(path: str, content: bytes) -> Iterator[str]:
-    """A temporary file in the same folder, or in /tmp if the folder is read-only. It has the owner, group and mode of
-    the file at path, as far as this process is allowed to set them."""
-    folder, name = os.path.split(path)
+    """Yields a temporary file in the directory of `path`, or in /tmp if that is read-only. It has the owner, group and
+    mode of the file at `path`, as far as this process is allowed to set them."""
+    directory, name = os.path.split(path)
     try:
-        descriptor, new = tempfile.mkstemp(prefix=f".{name}.", dir=folder)
+        descriptor, new = tempfile.mkstemp(prefix=f".{name}.", dir=directory)
     except OSError:
         descriptor, new = tempfile.mkstemp(prefix=f"{name}.")
     try:

@@ -1,11 +1,11 @@
 """The instances of one service, built from a list of its keys and the watch events after it. Pure: `now` is passed in.
 
 Mass loss. When the last instances, two or more, vanish in the same step, they are rarely all dead: the store may have
-been restored from an old backup, its leases may have been lost, or somebody deleted the prefix. They are then kept for
+been restored from an old backup, its leases may have been lost, or a user deleted the prefix. They are then kept for
 keep_s seconds, as Eureka does in its self-preservation mode. Each one that is announced again replaces its kept entry.
 A step is one batch of watch events, or a list taken because the watch could not be resumed.
 
-Instances that vanish one step after another are dropped at once, and so is a single last one. An instance that was set
+Instances that vanish in separate steps are dropped immediately, and so is a single last one. An instance that was set
 to draining or failed has not vanished, and neither has one that asked to be withdrawn.
 
 Hints. An announcement or withdrawal counts as soon as a member has received it (kvstore/member/api/services/hints.py),
@@ -28,8 +28,8 @@ HINT_TTL_S = 1.0
 
 
 class Hinted(NamedTuple):
-    instance: Instance | None  # as it will be; None: it will be withdrawn
-    revision: int  # of the store when it sent the hint
+    instance: Instance | None  # the announced instance, or None for a withdrawal
+    revision: int  # the store's revision when it sent the hint
     expires_at: float
 
 
@@ -54,7 +54,7 @@ class View:
 
     @property
     def share(self) -> Share | None:
-        """The share that weights follow; None: they are as announced."""
+        """The traffic split that determines the weights, or None if the announced weights apply."""
         return next(iter(self._stored.shares.values()), None)
 
     def _instances(self) -> Iterator[Instance]:
@@ -124,7 +124,7 @@ class View:
         self._hinted[item.key] = Hinted(instance, revision, now + HINT_TTL_S)
 
     def remove_hint(self, key: bytes) -> None:
-        """Called when the store has refused what it hinted at."""
+        """Removes a hint because the store has rejected the hinted change."""
         self._hinted.pop(key, None)
 
     def expire(self, now: float) -> None:
@@ -135,7 +135,8 @@ class View:
             self._hinted = {key: hint for key, hint in self._hinted.items() if now < hint.expires_at}
 
     def _keep_after_mass_loss(self, before: dict[bytes, Instance], step: Iterable[Item], now: float) -> None:
-        """before: the instances that were ready before this step, without those that asked to be withdrawn."""
+        """Keeps the vanished instances if this step was a mass loss. `before` holds the instances that were ready
+        before the step, except those that asked to be withdrawn."""
         for item in step:
             if item.value is not None:
                 self._kept.pop(item.key, None)

@@ -15,16 +15,18 @@ from kvstore.shared.instance import State
 
 _NUMBERS = re.compile(r"\d+")
 ANSWER_CHARACTERS_MAX = 200
-# (state, answer of the last check for people, seconds for which the instance is not checked because it flaps)
+# (state, human-readable result of the last check, seconds for which flap damping suspends checks)
 OnChange = Callable[[State, str, float], None]
 
 log = logging.getLogger(__name__)
 
 
 async def keep_checking(probe: Probe, policy: CheckPolicy, on_change: OnChange, state: State) -> None:
-    """Goes on until it is cancelled. on_change is called with READY and FAILED in turn, before the change is logged, to
-    lose no time, and with the same state again when there is another reason why it is not ready. state: at the
-    start."""
+    """Checks the instance, starting in `state`, until canceled.
+
+    `on_change` is called for each transition to READY or FAILED, before logging so as not to delay it. It is also
+    called with an unchanged state when the reason for not being ready changes.
+    """
     health = Health(probe.policy(policy), time.monotonic(), random.Random(), state)
     last_logged, asked_at, recorded = "", 0.0, None
 
@@ -40,7 +42,7 @@ async def keep_checking(probe: Probe, policy: CheckPolicy, on_change: OnChange, 
             on_change(State.FAILED, answer.reason[:ANSWER_CHARACTERS_MAX], health.held_s)
             log.warning("check failed: %s: withdrawing", answer.reason)
             if health.held_s:
-                log.warning("it flaps: held withdrawn and not checked for %g s", health.held_s)
+                log.warning("the instance is flapping: withdrawn and not checked for %g s", health.held_s)
         elif text and text != last_logged:
             if answer.reason and health.state is not State.READY:
                 on_change(health.state, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0)

@@ -13,12 +13,12 @@ from kvstore.services.readiness.checks.probe import Answer, NotReady
 from kvstore.shared.instance import split_address
 
 CHECK = "/grpc.health.v1.Health/Check"
-# Without a local pool, channels to the same address share a connection, and its pauses after failures.
+# Without a local pool, channels to the same address share a connection and its reconnect backoff.
 _OPTIONS = [("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0), ("grpc.enable_retries", 0)]
 
 
 class GrpcProbe(NetworkProbe):
-    """address: HOST:PORT. service: name in the health service; "": the whole server. Raises InvalidInstance."""
+    """Checks `service` at `address` (HOST:PORT), or the whole server if `service` is empty. Raises InvalidInstance."""
 
     def __init__(self, address: str, service: str, timeout_s: float) -> None:
         super().__init__(*split_address(address), timeout_s)

@@ -6,9 +6,9 @@ While an instance is starting, the pause between checks grows from 5 ms to 100 m
 it is ready. Afterwards it is interval_s, varied by the jitter, so that announcers that were started together do not
 check at the same moments.
 
-Flap damping: a flip is a change from READY to FAILED. After more than max_flips of them within flip_window_s, the
-instance stays FAILED for hold_s, and is not checked. Each further flip doubles that time, until the instance has been
-ready for flip_window_s without a break.
+Flap damping: a flip is a change from READY to FAILED. After more than max_flips flips within flip_window_s, the
+instance stays FAILED for hold_s and is not checked. Each further flip doubles that time, until the instance has been
+continuously ready for flip_window_s.
 """
 
 from __future__ import annotations
@@ -25,10 +25,12 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S, GROWTH = 0.005, 0.1, 1.25
 
 @dataclass(frozen=True, slots=True)
 class CheckPolicy:
+    """The thresholds, check interval and flap damping settings of a health check."""
+
     rise: int = 1  # successes in a row until READY, as in HAProxy
     fall: int = 2  # failures in a row until FAILED, as in HAProxy
     interval_s: float = 0.2  # between checks, once the instance has been ready
-    jitter: float = 0.0  # share by which interval_s varies, from 0 to below 1
+    jitter: float = 0.0  # fraction by which interval_s varies, at least 0 and less than 1
     max_flips: int = 0  # allowed within flip_window_s; 0: no flap damping
     flip_window_s: float = 60.0
     hold_s: float = 5.0
@@ -36,14 +38,15 @@ class CheckPolicy:
 
     def __post_init__(self) -> None:
         if self.rise < 1 or self.fall < 1:
-            raise ValueError("rise and fall are at least 1")
+            raise ValueError("rise and fall must be at least 1")
         if self.interval_s <= 0:
-            raise ValueError("intervals are greater than 0")
+            raise ValueError("intervals must be greater than 0")
         if not 0 <= self.jitter < 1:
-            raise ValueError("jitter is from 0 to below 1")
+            raise ValueError("jitter must be at least 0 and less than 1")
         if self.max_flips < 0 or self.flip_window_s <= 0 or not 0 < self.hold_s <= self.max_hold_s:
             raise ValueError(
-                "flips is at least 0, flip window and hold are greater than 0, and hold is not too long"
+                "flips must be at least 0, flip window and hold must be greater than 0, "
+                f"and hold must be at most {self.max_hold_s:g} s"
             )
 
 
@@ -53,11 +56,11 @@ class Health:
     def __init__(
         self, policy: CheckPolicy, now: float, random: Random | None = None, state: State = State.STARTING
     ) -> None:
-        """random: for the jitter; None: no jitter."""
+        """`random` is the source of jitter. If it is None, no jitter is applied."""
         self._policy = policy
         self._random = random
         self.state = state
-        self.took_s = 0.0  # until it was last ready: since the first check, or since it had failed
+        self.took_s = 0.0  # time it last took to become ready, from the first check or the failure
         self.held_s = 0.0  # how long it stays FAILED because it flaps; 0: it does not flap
         self.next_probe_at = now  # on the clock of `now`
         self._since = now
@@ -65,7 +68,7 @@ class Health:
         self._failures = 0  # in a row
         self._start_pause_s = FIRST_PAUSE_S
         self._flips: deque[float] = deque()
-        self._hold_s = 0.0  # of the last flip; 0 after a whole window ready
+        self._hold_s = 0.0  # hold time of the last flip; reset after being ready for a full window
 
     def record(self, ok: bool, now: float) -> bool:
         """Applies the result of a check. Returns whether the instance has become ready, or has failed."""
@@ -82,7 +85,7 @@ class Health:
         return self.state is not before
 
     def _flipped(self, now: float) -> float:
-        """Counts a flip. Returns how long the instance stays FAILED for it; 0: until a check succeeds."""
+        """Records a flip. Returns the seconds to hold the instance in FAILED, or 0 if it is not flapping."""
         policy = self._policy
         if policy.max_flips == 0:
             return 0.0
@@ -103,7 +106,7 @@ class Health:
             spread = policy.jitter * self._random.uniform(-1, 1) if self._random is not None else 0.0
             return policy.interval_s * (1 + spread)
         if ok:
-            return FIRST_PAUSE_S  # on the way to `rise`
+            return FIRST_PAUSE_S  # reach `rise` successes quickly
         pause_s = self._start_pause_s
         self._start_pause_s = min(pause_s * GROWTH, LONGEST_PAUSE_S)
         return pause_s

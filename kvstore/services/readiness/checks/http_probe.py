@@ -1,4 +1,4 @@
-"""Checks an instance with a GET request: the status of the answer decides.
+"""Checks an instance by the status code of an HTTP GET request.
 
 It does not use aiohttp, whose import takes a quarter of a second: many instances are ready sooner.
 """
@@ -24,8 +24,8 @@ _REST_TIMEOUT_S = 0.05
 
 
 class HttpProbe(NetworkProbe):
-    """Succeeds if the status is 200 to 399. verify: an https server needs a trusted certificate. Raises
-    InvalidCheck."""
+    """Succeeds if the status is 200 to 399. If `verify` is true, an HTTPS server must have a trusted certificate.
+    Raises InvalidCheck for an invalid URL."""
 
     def __init__(self, url: str, timeout_s: float, *, verify: bool = True) -> None:
         try:
@@ -59,7 +59,7 @@ class HttpProbe(NetworkProbe):
             writer.transport.abort()
 
     async def _read_status(self, reader: asyncio.StreamReader) -> int:
-        """The final status. Interim ones (1xx) may come first (RFC 9110, section 15.2)."""
+        """Returns the final status code, skipping interim 1xx responses (RFC 9110, section 15.2)."""
         while True:
             try:
                 begin = await reader.readexactly(5)
@@ -72,10 +72,10 @@ class HttpProbe(NetworkProbe):
             if status >= 200 or status == 101:
                 return status
             while (await reader.readline()).strip():
-                pass  # the headers of an interim answer
+                pass  # skip the headers of an interim response
 
     def _answer(self, status: int, rest: bytes) -> Answer:
-        """rest: the beginning of what follows the status line."""
+        """Returns the result for a status of 300 or more. `rest` is the start of the data after the status line."""
         if status < 400:
             location = _LOCATION.search(rest)
             where = f" to {location[1].decode('latin-1')}" if location else ""
@@ -95,7 +95,7 @@ class HttpProbe(NetworkProbe):
         return Answer(False, f"HTTP status {status}{hint}")
 
     def _not_http(self, received: bytes) -> str:
-        """The reason for an answer that is not HTTP/1."""
+        """Returns the failure reason for a response that is not HTTP/1."""
         if not received:
             hint = "" if self._tls else ": if the server speaks TLS, check https://"
             return f"the server closed the connection without an answer{hint}"
@@ -103,8 +103,8 @@ class HttpProbe(NetworkProbe):
             return "the server speaks TLS: check https://"
         if received[3:5] == b"\x04\x00":  # a SETTINGS frame (RFC 9113, section 3.4)
             return "the server speaks only HTTP/2, as gRPC servers do: check grpc"
-        shown = received[:40].decode("ascii", "replace").split("\n")[0].strip()
-        return f"the answer is not HTTP, it begins with {shown!r}: is it the right port?"
+        first_line = received[:40].decode("ascii", "replace").split("\n")[0].strip()
+        return f"the answer is not HTTP, it begins with {first_line!r}: is it the right port?"
 
 
 def _tls(verify: bool) -> ssl.SSLContext:

@@ -1,4 +1,4 @@
-"""Checks over the network, and the reasons why a connection fails, with a hint on what to change."""
+"""The base class of network checks, which explains connection failures and suggests a fix."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class NetworkProbe(Probe):
             return f"the host name {self._host!r} is not found ({error.strerror})"
         number = error.errno or _number(str(error))
         if number == errno.ECONNREFUSED:
-            # Node.js takes `localhost` for ::1.
+            # Node.js resolves `localhost` to ::1.
             other = "::1" if is_loopback(self._host) and ":" not in self._host else "127.0.0.1"
             return f"connection refused: nothing listens on {self._address}, or only on {other}"
         if number in (errno.EHOSTUNREACH, errno.ENETUNREACH):
@@ -73,7 +73,7 @@ class NetworkProbe(Probe):
 
 
 class TcpProbe(NetworkProbe):
-    """address: HOST:PORT. Raises InvalidInstance."""
+    """Succeeds if `address` (HOST:PORT) accepts a connection. Raises InvalidInstance for an invalid address."""
 
     def __init__(self, address: str, timeout_s: float) -> None:
         super().__init__(*split_address(address), timeout_s)

@@ -3,13 +3,13 @@
     READY=1           the command is ready
     STOPPING=1        it is not ready any more
     STATUS=text       is logged
-    RELOADING=1       is ignored: a service goes on serving while it reloads
-    WATCHDOG=1        the command is alive; without it for the watchdog's time, it counts as not ready
+    RELOADING=1       is ignored, because a service keeps serving while it reloads
+    WATCHDOG=1        the command is alive; it becomes unready if none arrives within the watchdog timeout
     WATCHDOG=trigger  it is not ready until the next WATCHDOG=1
-    WATCHDOG_USEC=n   sets the watchdog's time
-    BARRIER=1         the file descriptor that comes with it is closed, as the answer
+    WATCHDOG_USEC=n   sets the watchdog timeout
+    BARRIER=1         is acknowledged by closing the attached file descriptor
 
-Messages are accepted from the command's process group, from the own user and from root. Other variables are ignored, as
+Messages are accepted from the command's process group, the current user and root. Other variables are ignored, as
 the protocol requires.
 """
 
@@ -91,7 +91,7 @@ class NotifyProbe(Probe):
     REPORT_INTERVAL_S, so that the log shows what the command has not sent yet."""
 
     def __init__(self, watchdog_s: float, forward: Callable[[bytes], None] | None = None) -> None:
-        """forward: called with each message of the command."""
+        """`forward` is called with each message from the command."""
         super().__init__(REPORT_INTERVAL_S)
         self._loop = asyncio.get_running_loop()
         self._state = NotifyState(watchdog_s)
@@ -112,7 +112,7 @@ class NotifyProbe(Probe):
             self.environment["WATCHDOG_USEC"] = str(round(watchdog_s * 1e6))
 
     def policy(self, policy: CheckPolicy) -> CheckPolicy:
-        """The command's messages take effect at once, without `rise` and `fall`."""
+        """Disables `rise` and `fall`, so that the command's messages take effect immediately."""
         return replace(policy, rise=1, fall=1, interval_s=0.001, jitter=0.0)
 
     def started(self, child: Child) -> None:
@@ -131,7 +131,7 @@ class NotifyProbe(Probe):
         return answer
 
     def _change(self, *, is_due: bool = False) -> Answer | None:
-        """None if the command's readiness is the same. is_due: an answer is due in any case."""
+        """Returns the current result if readiness has changed or `is_due` is true, and None otherwise."""
         reason = self._state.reason(self._loop.time())
         if self._was_ready != bool(reason) and not is_due:
             return None
@@ -149,7 +149,7 @@ class NotifyProbe(Probe):
                 pid, uid, _ = _CREDENTIALS.unpack_from(data)
             elif (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
                 descriptors = array.array("i", data[: len(data) - len(data) % 4])
-                for descriptor in descriptors:  # of BARRIER=1, which waits until it is closed
+                for descriptor in descriptors:  # the sender of BARRIER=1 waits for this close
                     os.close(descriptor)
         if uid not in (0, os.getuid()) and not self._is_of_command(pid):
             log.warning(

@@ -1,4 +1,4 @@
-"""The base class of health checks, and what the text of a check may show to others."""
+"""The base class of health checks, and helpers that remove secrets from a check's text."""
 
 from __future__ import annotations
 
@@ -41,19 +41,19 @@ class Probe:
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        # A probe that is told of a change calls it with the answer that ask() is about to return: the task that waits
-        # for ask() runs later.
+        # An event-driven probe calls this with the result that ask() is about to return. That is faster than waiting
+        # for the task that awaits ask() to resume.
         self.heard: Callable[[Answer], None] = lambda answer: None
 
     def policy(self, policy: CheckPolicy) -> CheckPolicy:
-        """The policy to use, made from the one that the user has set."""
+        """Returns the effective policy, given the one that the user configured."""
         return policy
 
     def started(self, child: Child) -> None:
         """Called when the command has been started, or has survived a signal and is checked anew."""
 
     def close(self) -> None:
-        """Ends what the check holds open."""
+        """Releases the probe's resources."""
 
     async def ask(self) -> Answer:
         try:
@@ -79,15 +79,15 @@ def without_password(check: str) -> str:
 
 
 def each_of(check: str) -> list[str]:
-    """The checks that && joins. A command has the rest of the text."""
+    """Splits a check at each &&. A cmd: check extends to the end of the text."""
     first, joined, rest = check.partition(AND)
     return [first, *each_of(rest)] if joined and not check.startswith("cmd:") else [check]
 
 
-@lru_cache  # of a few texts
+@lru_cache  # there are only a few distinct checks
 def public_text(check: str) -> str:
-    """The text of a check as it is stored with the instance. It lacks what may hold a secret: a command, and a URL's
-    password and query."""
+    """Returns the text of a check as it is stored with the instance. Parts that may contain secrets are removed:
+    commands, and a URL's password and query."""
     return AND.join(
         "cmd" if each.startswith("cmd:") else without_password(each).partition("?")[0]
         for each in each_of(check)

@@ -1,4 +1,4 @@
-"""Makes the probe for the text of a check, the value of --check. An instance is ready if
+"""Creates the probe for a value of --check. An instance is ready if:
 
     tcp                         its announced address accepts a connection
     tcp:HOST:PORT               this address accepts one
@@ -10,9 +10,9 @@
     cmd:COMMAND                 the command exits with status 0
     notify                      it has sent READY=1 (notify.py)
     none                        it has been started
-    CHECK && CHECK              both succeed; those that connect name their address, and a command comes last
+    CHECK && CHECK              both succeed; network checks need an explicit address, and a command must come last
 
-A probe does not raise if its check fails. The reason is in its answer.
+A probe does not raise if its check fails. It returns the reason in its Answer.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class NoProbe(Probe):
 
 
 class AllProbe(Probe):
-    """Several checks, made at the same time. The first failure is the reason."""
+    """Runs several checks concurrently and reports the first one that fails."""
 
     def __init__(self, probes: Sequence[Probe], timeout_s: float) -> None:
         super().__init__(timeout_s)
@@ -102,11 +102,13 @@ class CommandProbe(Probe):
                 child.signal_group(signal.SIGKILL)
             if status == 0:
                 return Answer(True)
-            said = _last_line(output)
-            return Answer(False, f"exit status {status}: {said}" if said else f"exit status {status}")
+            last_line = _last_line(output)
+            return Answer(
+                False, f"exit status {status}: {last_line}" if last_line else f"exit status {status}"
+            )
 
     def _timeout_reason(self) -> str:
-        return f"the check's command has not ended within {self._timeout_s:g} s, and was killed"
+        return f"the check command did not exit within {self._timeout_s:g} s and was killed"
 
 
 def make_probe(
@@ -119,8 +121,11 @@ def make_probe(
     verify: bool = True,
     forward: Callable[[bytes], None] | None = None,
 ) -> Probe:
-    """address: of the instance. verify: an https check needs a trusted certificate. watchdog_s, forward: for the check
-    `notify` only, see NotifySocket. Raises InvalidCheck."""
+    """Returns the probe for `check` on the instance at `address`. Raises InvalidCheck.
+
+    If `verify` is true, an HTTPS check requires a trusted certificate. `watchdog_s` and `forward` apply only to the
+    `notify` check; see NotifyProbe.
+    """
     if len(checks := each_of(check)) > 1:
         if wrong := next((each for each in checks if each == "notify" or is_at_address(each)), ""):
             raise InvalidCheck(
@@ -147,7 +152,7 @@ def is_at_address(check: str) -> bool:
 
 
 def make_network_probe(check: str, address: str, timeout_s: float, *, verify: bool = True) -> Probe:
-    """Accepts only checks that work from any machine: those over the network, and `none`. Raises InvalidCheck."""
+    """Returns a probe that works from any host: a network check or `none`. Raises InvalidCheck for other checks."""
     kind, _, rest = check.partition(":")
     if check == "none":
         return NoProbe(timeout_s)
@@ -171,8 +176,8 @@ def make_network_probe(check: str, address: str, timeout_s: float, *, verify: bo
 
 
 def _output_file() -> IO[bytes]:
-    """A file in memory if the system has them, because a container's disk may be read-only. A full pipe would block the
-    command."""
+    """Returns a file for a command's output, in memory if possible because a container's disk may be read-only. A pipe
+    is unsuitable because it would block the command when full."""
     if hasattr(os, "memfd_create"):
         return os.fdopen(os.memfd_create("check output"), "w+b", buffering=0)
     return tempfile.TemporaryFile(buffering=0)

@@ -68,11 +68,11 @@ class Stability:
         self._round_trip_s = min(self._round_trip_s, now - sent_at)
 
     def _observe(self, key: bytes, now: float) -> None:
-        one = self.instances.get(key)
-        if one is None or not one.is_ready or (self._tag and self._tag not in one.tags):
+        instance = self.instances.get(key)
+        if instance is None or not instance.is_ready or (self._tag and self._tag not in instance.tags):
             self._ready.pop(key, None)
             return
         # A restarted instance can replace its predecessor's key without ever being stored as not ready.
-        incarnation = one.address, one.since_ms
+        incarnation = instance.address, instance.since_ms
         if key not in self._ready or self._ready[key][0] != incarnation:
             self._ready[key] = incarnation, now

@@ -65,7 +65,7 @@ class Site:
         port = labels.port or _only_port(container)
         if container.has_lost_network:
             raise InvalidLabel(
-                "the container whose network it uses was started again: start this one again too"
+                "the container whose network it uses was restarted: restart this container too"
             )
         if labels.network:
             ip = container.networks.get(labels.network)

@@ -37,8 +37,9 @@ async def run(
 ) -> int:
     """Announces the containers until a signal asks to stop. The containers keep running.
 
-    After SIGTERM, ready instances stay registered for linger_ms, so that a restart costs no request. Other signals
-    withdraw them. engine: its URL; "": DOCKER_HOST, or the local engine. make_plan: takes an instance and its check.
+    After SIGTERM, ready instances stay registered for `linger_ms`, so that a restart loses no requests. Other signals
+    withdraw them. `engine` is the engine's URL; if it is empty, DOCKER_HOST or the local engine is used. `make_plan`
+    takes an instance and its check.
     """
     async with announcing_many(make_client) as (pool, shutdown):
         following = asyncio.create_task(_follow(engine, containers, make_plan, pool))
@@ -98,7 +99,7 @@ async def _locate_store(client: Client, containers: Containers) -> str:
 
 
 class ContainerPlans:
-    """What to announce of the containers. Their problems are logged, each once for as long as it persists."""
+    """Builds the plans for the current containers. Each problem is logged once for as long as it persists."""
 
     def __init__(self, containers: Containers, make_plan: Callable[..., Plan]) -> None:
         self._containers = containers
@@ -106,16 +107,16 @@ class ContainerPlans:
         self._logged: set[str] = set()
 
     def __call__(self) -> dict[bytes, Plan]:
-        wanted, problems = self._containers.desired()
+        desired, problems = self._containers.desired()
         lines = [f"container {name} is not announced: {text}" for name, text in sorted(problems.items())]
         plans = {}
-        for key, one in wanted.items():
-            plan = self._make_plan(one.instance, one.check)
+        for key, labels in desired.items():
+            plan = self._make_plan(labels.instance, labels.check)
             try:
                 validate(plan)
                 plans[key] = plan
             except InvalidCheck as error:
-                name = f"{one.instance.service}/{one.instance.id}"
+                name = f"{labels.instance.service}/{labels.instance.id}"
                 lines.append(f"{name} is not announced: kvstore.{error}")
         for name, remarks in sorted(self._containers.unknown_labels().items()):
             lines += [f"container {name}: {line}" for line in remarks]

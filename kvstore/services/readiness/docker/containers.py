@@ -6,7 +6,7 @@ or host.
 
 Its input is the engine's JSON: events (GET /events) and descriptions of containers (GET /containers/ID/json).
 
-An event that ends a container takes effect at once. After other events apply_event() returns the container to inspect.
+An event that stops a container takes effect immediately. Otherwise apply_event() returns the container to inspect.
 The description may be older than an event that came after the request for it, so each container has a version(), which
 its events increase, and a description for an earlier version is ignored.
 
@@ -14,9 +14,9 @@ its events increase, and a description for an earlier version is ignored.
     running, healthy or without health check   ready
     running, no result of the check yet        starting, unless kvstore.check passes
     running, unhealthy                         failed
-    told to stop, paused, not running          none
+    stopping, paused, not running              none
 
-A container that was told to stop has no instance until it is started again, even if it runs on.
+A container that has received a stop signal has no instance until it is restarted, even if it keeps running.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ REALTIME_SIGNALS = {"MIN": 34, "MAX": 64}  # SIGRTMIN and SIGRTMAX, as Docker nu
 END_EVENTS = {"die", "stop", "pause", "destroy"}
 INSPECT_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill"}
 PODMAN_EVENTS = {"died": "die", "cleanup": "die", "remove": "destroy"}  # Podman's names -> Docker's
-MAX_VERSIONS = 4096  # of containers, current and former, that are remembered
+MAX_VERSIONS = 4096  # number of containers, current and former, whose version is remembered
 ENGINE_SAYS = {
     State.STARTING: "the container's HEALTHCHECK has not passed yet",
     State.FAILED: "the container's HEALTHCHECK fails",
@@ -69,10 +69,10 @@ class Container:
     published: Mapping[int, list[tuple[str, int]]]  # port in the container -> (IP, port) on the host
     networks: Mapping[str, str]  # name -> IP of the container in it
     network_of: str  # id of the container whose network it uses; "": its own
-    has_lost_network: bool  # that container was started again after this one, which keeps the former network
+    has_lost_network: bool  # that container restarted, leaving this one in the old network
     started_at: datetime
     exclusion: str  # why it is never announced; "": it may be a server
-    runs_another_command: bool  # than the image from which it inherits its labels
+    runs_another_command: bool  # it inherits its labels from an image but overrides the command
 
 
 def network_container(document: Mapping[str, Any]) -> str:
@@ -86,8 +86,11 @@ def read_container(
     network: Mapping[str, Any] | None = None,
     image: Mapping[str, Any] | None = None,
 ) -> Container:
-    """Parses the response to GET /containers/ID/json. network: the same for the container whose network it uses; None:
-    its own. image: the description of its image. Raises ValueError if a description cannot be parsed."""
+    """Parses the response to GET /containers/ID/json. Raises ValueError if a description cannot be parsed.
+
+    `network` describes the container whose network this one uses, or is None if it has its own. `image` describes its
+    image.
+    """
     try:
         network = network or document
         settings, state = network["NetworkSettings"], document["State"]
@@ -163,7 +166,7 @@ class Containers:
     _missed_events: set[str] = field(default_factory=set)
 
     def version(self, container_id: str) -> int:
-        """How many events of this container have come."""
+        """Returns the number of events received for this container."""
         return self._versions.get(container_id, 0)
 
     def apply_event(self, event: Mapping[str, Any]) -> str:
@@ -200,7 +203,7 @@ class Containers:
         return ""
 
     def sharing_network(self, event: Mapping[str, Any]) -> list[str]:
-        """The ids of containers to inspect because the one whose network they use has got another, or none."""
+        """Returns the IDs of containers to inspect because the network that they share has changed or disappeared."""
         actor, action = event.get("Actor") or {}, event.get("Action")
         if event.get("Type") == "network":
             changed = (actor.get("Attributes") or {}).get("container")
@@ -217,9 +220,12 @@ class Containers:
         network: Mapping[str, Any] | None = None,
         image: Mapping[str, Any] | None = None,
     ) -> bool:
-        """Applies the engine's description of a container. document: None if the container does not exist. version: of
-        the container when the description was requested. network, image: as for read_container(). Returns False if
-        an event has come since: inspect it again."""
+        """Applies the engine's description of a container, which is None if the container does not exist.
+
+        `version` is the container's version when the description was requested. `network` and `image` are as for
+        read_container(). Returns False if an event has arrived since then, in which case the container must be
+        inspected again.
+        """
         if version != self.version(container_id):
             return False
         self._invalid.pop(container_id, None)
@@ -227,19 +233,23 @@ class Containers:
             self._forget(container_id)
             return True
         try:
-            found = read_container(document, network, image)
+            container = read_container(document, network, image)
         except ValueError as error:
             self._containers.pop(container_id, None)
             self._invalid[container_id] = str(error)
             return True
-        known = self._containers.get(container_id)
-        if known is not None and known.started_at != found.started_at and container_id in self._missed_events:
+        previous = self._containers.get(container_id)
+        if (
+            previous is not None
+            and previous.started_at != container.started_at
+            and container_id in self._missed_events
+        ):
             self._signals.pop(container_id, None)  # they were sent to its previous run
         self._missed_events.discard(container_id)
-        if self._is_stopping(found):
-            found.state = None
-        if found.labels.get(SERVICE):  # an empty value overrides the image's label
-            self._containers[container_id] = found
+        if self._is_stopping(container):
+            container.state = None
+        if container.labels.get(SERVICE):  # an empty value overrides the image's label
+            self._containers[container_id] = container
         else:
             self._containers.pop(container_id, None)
         return True
@@ -255,19 +265,19 @@ class Containers:
 
         If containers of one service have the same ID or address, only the oldest is announced.
         """
-        wanted: dict[bytes, Labels] = {}
+        by_key: dict[bytes, Labels] = {}
         holders: dict[tuple[str, str], str] = {}  # container names by service and address
         problems: dict[str, str] = {cid[:12]: problem for cid, problem in self._invalid.items()}
         for container in sorted(self._containers.values(), key=lambda each: (each.created, each.id)):
             if container.state is None:
                 continue
             try:
-                one = self._desired_instance(container, container.state)
+                labels = self._desired_instance(container, container.state)
             except (InvalidLabel, InvalidInstance) as error:
                 problems[container.name] = str(error)
                 continue
-            instance = one.instance
-            if other := wanted.get(instance.key):
+            instance = labels.instance
+            if other := by_key.get(instance.key):
                 problems[container.name] = (
                     f"{instance.service}/{instance.id} is already container {other.instance.name}; "
                     "set another name with the label kvstore.id"
@@ -280,18 +290,18 @@ class Containers:
             if objection := self.site.objection(container, instance.address):
                 # It is registered as failed, so that `kvctl services` shows the reason.
                 problems[container.name] = objection
-                one = one._replace(instance=replace(instance, state=State.FAILED, answer=objection))
-            wanted[instance.key] = one
-        return wanted, problems
+                labels = labels._replace(instance=replace(instance, state=State.FAILED, answer=objection))
+            by_key[instance.key] = labels
+        return by_key, problems
 
     def unknown_labels(self) -> dict[str, list[str]]:
-        """Log lines about labels without effect, by the container's name."""
-        found = {
+        """Returns warnings about unknown labels, by container name."""
+        warnings = {
             each.name: unknown_label_lines(each.labels)
             for each in self._containers.values()
             if each.state is not None
         }
-        return {name: lines for name, lines in found.items() if lines}
+        return {name: lines for name, lines in warnings.items() if lines}
 
     def _desired_instance(self, container: Container, state: State) -> Labels:
         if container.exclusion:

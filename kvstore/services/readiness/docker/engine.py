@@ -1,7 +1,7 @@
 """Follows a Docker engine: lists its containers, then reads its events.
 
-It starts again after a lost connection, and after silence_s without events, because a connection to a machine that was
-cut off stays open. While the engine cannot be reached, the containers stay announced: they can run without the engine.
+It reconnects after a lost connection, and also after silence_s without events, because a connection to a partitioned
+host stays open. While the engine is unreachable, the containers stay announced, because they can run without it.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Engine:
     def __init__(
         self, url: str, containers: Containers, changed: Callable[[], None], *, silence_s: float = SILENCE_S
     ) -> None:
-        """url: as DOCKER_HOST; "": the value of DOCKER_HOST, or the engine of this machine."""
+        """`url` has the format of DOCKER_HOST. If it is empty, DOCKER_HOST or the local engine is used."""
         self._url = url
         self._containers = containers
         self._changed = changed
@@ -61,7 +61,7 @@ class Engine:
             try:
                 async with self._connect() as docker:
                     problem = await self._follow(docker)
-            except* Exception as caught:  # whatever it sends, the containers stay announced
+            except* Exception as caught:  # containers stay announced whatever the engine sends
                 problem = _first(caught)
             if not problem:
                 continue
@@ -82,22 +82,22 @@ class Engine:
             ) from None
         connector = docker.connector
         if isinstance(connector, aiohttp.TCPConnector) and docker.docker_host.startswith("https:"):
-            # aiodocker makes the context, from Docker's variables and settings, and lets nobody change it.
+            # aiodocker builds the SSL context from Docker's variables and settings, and has no API to change it.
             context = connector._ssl if isinstance(connector._ssl, ssl.SSLContext) else https_context()
             connector._ssl = with_rules_of_go(context)
         return docker
 
     async def _follow(self, docker: Docker) -> str:
-        """Returns why the connection ended; "" if it was only silent. The events start at the engine's time before the
-        list, so that none is missed in between."""
+        """Applies events until the connection closes. Returns the reason, or "" if the connection was merely idle.
+        Events are requested from a time before the containers are listed, so that none is missed."""
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             info = await docker.system.info()
         since = datetime.fromisoformat(info["SystemTime"]).timestamp()
         if not self.listed.is_set():
             await self._locate(docker, info)
-        every: Any = docker.events  # aiodocker has no types for it
-        events = every.subscribe(since=f"{since:.6f}", filters=_FILTERS)
-        following: asyncio.Task[None] = every.task
+        event_stream: Any = docker.events  # aiodocker has no types for it
+        events = event_stream.subscribe(since=f"{since:.6f}", filters=_FILTERS)
+        following: asyncio.Task[None] = event_stream.task
         try:
             async with asyncio.TaskGroup() as inspecting:
                 await self._list(docker, inspecting)
@@ -114,7 +114,7 @@ class Engine:
         finally:
             if following.done():
                 # Otherwise Docker.close() would raise the error again, and leave connections open.
-                every.task = None
+                event_stream.task = None
         return "the engine closed the connection"
 
     def _apply(self, event: dict[str, Any], docker: Docker, inspecting: asyncio.TaskGroup) -> None:
@@ -178,14 +178,14 @@ class Engine:
 
 
 async def _describe(docker: Docker, container_id: str) -> dict[str, Any] | None:
-    """None if there is no such container."""
+    """Returns the container's description, or None if the container does not exist."""
     try:
-        found: dict[str, Any] = await docker.containers.container(container_id).show()
+        description: dict[str, Any] = await docker.containers.container(container_id).show()
     except DockerError as error:
         if error.status != 404:
             raise
         return None
-    return found
+    return description
 
 
 async def _optional(request: Awaitable[Any]) -> Any:

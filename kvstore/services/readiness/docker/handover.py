@@ -18,8 +18,8 @@ log = logging.getLogger(__name__)
 async def take_over(client: Client, containers: Containers, own_host: str) -> None:
     """Keeps the IDs that are in use, and deletes lingering instances of containers that have stopped.
 
-    Earlier versions named an instance after its address. A running container keeps such an ID if it is announced or
-    drained under it, so that an upgrade does not end a drain. own_host: the address of this machine. Raises
+    Older versions named an instance after its address. A running container keeps such an ID if it is announced or
+    drained under it, so that an upgrade does not cancel a drain. `own_host` is the address of this host. Raises
     ClientError.
     """
     addresses = {one.instance.name: one.instance.address for one in containers.desired()[0].values()}

@@ -33,7 +33,7 @@ def exclusion(document: Mapping[str, Any]) -> str:
 
 def runs_another_command(document: Mapping[str, Any], image: Mapping[str, Any] | None) -> bool:
     """Returns whether the container inherits kvstore.service from its image but does not run the image's command, like
-    a shell, a migration or a worker. image: None if it has been deleted."""
+    a shell, a migration or a worker. `image` is None if the image has been deleted."""
     own, inherited = document["Config"], (image or {}).get("Config") or {}
     service = (inherited.get("Labels") or {}).get(SERVICE)
     return bool(service) and service == own["Labels"].get(SERVICE) and _command(own) != _command(inherited)

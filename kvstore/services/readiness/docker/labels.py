@@ -1,4 +1,4 @@
-"""Reads the labels by which a container asks to be announced. Pure.
+"""Parses the labels that configure how a container is announced. Pure.
 
     kvstore.service   name of the service; containers without this label are not announced
     kvstore.port      port inside the container; can be left out if it exposes exactly one
@@ -24,7 +24,7 @@ NAMES = tuple(
     PREFIX + name
     for name in "service port network id protocol weight zone tags check".split()  # as above
 )
-LOCAL_CHECKS = ("cmd", "file", "notify")  # they would run on the machine of kvctl, not in the container
+LOCAL_CHECKS = ("cmd", "file", "notify")  # these would run on kvctl's host, not in the container
 
 
 class InvalidLabel(ValueError):
@@ -32,7 +32,7 @@ class InvalidLabel(ValueError):
 
 
 class Labels(NamedTuple):
-    """What the labels of a container say; "" if one is missing."""
+    """The parsed labels of a container. A missing text label is ""."""
 
     instance: Instance  # without an address, and perhaps without an id
     port: int = 0  # 0: the label is missing
@@ -41,11 +41,11 @@ class Labels(NamedTuple):
 
 
 def read_labels(labels: Mapping[str, str]) -> Labels:
-    """Raises InvalidLabel."""
-    given = {name: labels[name].strip() for name in NAMES if name in labels}
+    """Parses a container's labels. Raises InvalidLabel."""
+    values = {name: labels[name].strip() for name in NAMES if name in labels}
 
     def text(name: str, default: str = "") -> str:
-        return given.get(PREFIX + name, default)
+        return values.get(PREFIX + name, default)
 
     try:
         check_name(SERVICE, text("service"))
@@ -61,11 +61,11 @@ def read_labels(labels: Mapping[str, str]) -> Labels:
         id=text("id"),
         address="",
         protocol=text("protocol", "http"),
-        weight=_number(given, "weight", 0, MAX_WEIGHT, DEFAULT_WEIGHT),
+        weight=_number(values, "weight", 0, MAX_WEIGHT, DEFAULT_WEIGHT),
         zone=text("zone"),
         tags=tuple(tag.strip() for tag in text("tags").split(",") if tag.strip()),
     )
-    port = _number(given, "port", 1, 65535, 0)
+    port = _number(values, "port", 1, 65535, 0)
     return Labels(instance, port, text("network"), "" if check == "none" else check)
 
 
@@ -82,8 +82,8 @@ def unknown_label_lines(labels: Mapping[str, str]) -> list[str]:
     return lines
 
 
-def _number(given: Mapping[str, str], name: str, least: int, most: int, default: int) -> int:
-    text = given.get(PREFIX + name)
+def _number(labels: Mapping[str, str], name: str, least: int, most: int, default: int) -> int:
+    text = labels.get(PREFIX + name)
     if text is None:
         return default
     if not (text.isascii() and text.isdigit() and len(text) < 11 and least <= int(text) <= most):

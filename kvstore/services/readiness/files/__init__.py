@@ -1,1 +1,1 @@
-"""Announces the services that files define, in our format or Consul's."""
+"""Announces the services defined in files, in kvstore's or Consul's format."""

@@ -1,9 +1,10 @@
-"""Reads a service definition of Consul's agent as one of `kvctl announce folder`.
+"""Converts a Consul agent service definition into a definition for `kvctl announce folder`.
 
     {"service": {"name": "web", "port": 8080, "tags": ["blue"],
                  "check": {"http": "http://localhost:8080/health", "interval": "10s"}}}
 
-A field means what it means to Consul, or is refused. Names may be written as in Consul's API (`DeregisterCritical…`).
+Each field either has the same meaning as in Consul or is rejected. Names may also be spelled as in Consul's API
+(`DeregisterCritical…`).
 """
 
 from __future__ import annotations
@@ -29,23 +30,25 @@ from kvstore.services.readiness.files.service_file import (
 
 
 class Refused(NamedTuple):
+    """The rule for an unsupported Consul field."""
+
     reason: str
-    unless: str = "false"  # the value, in lower case, that changes nothing
+    unless: str = "false"  # the lowercase value that is accepted because it has no effect
 
 
-READ = ""  # by the code below
-NO_EFFECT = ""  # on where requests go and whether a check succeeds
+READ = ""  # the field is handled by the code below
+NO_EFFECT = ""  # the field affects neither routing nor check results
 MESH = Refused("there is no service mesh here; announce the service without it")
-NAMESPACE = Refused("there are none here; put it into the service's name", unless="default")
+NAMESPACE = Refused("not supported; make it part of the service name", unless="default")
 IN_CONTAINER = Refused(
     "checks run on this machine; args: [docker, exec, CONTAINER, …] runs one in a container"
 )
 
-# Consul's field -> the flag that does the same, or why it is refused
+# Maps each Consul field to the equivalent flag, or to the reason for rejecting it.
 FIELDS: dict[str, dict[str, str | Refused]] = {
     "service": {
         **dict.fromkeys(("name", "address", "port", "tags", "weights", "locality", "check", "checks"), READ),
-        "id": NO_EFFECT,  # unique on one machine only, so that an instance is named by its address
+        "id": NO_EFFECT,  # only unique per host, so instances are named after their address
         **dict.fromkeys(("meta", "tagged_addresses", "token"), NO_EFFECT),
         "enable_tag_override": Refused("tags come from this file only"),
         **dict.fromkeys(("kind", "proxy", "connect"), MESH),
@@ -65,9 +68,9 @@ FIELDS: dict[str, dict[str, str | Refused]] = {
         **dict.fromkeys(
             ("id", "check_id", "name", "notes", "service_id", "token", "output_max_size"), NO_EFFECT
         ),
-        "status": NO_EFFECT,  # the first check is made at once
-        "failures_before_warning": NO_EFFECT,  # a warning keeps the traffic
-        "deregister_critical_service_after": NO_EFFECT,  # an instance that fails is withdrawn at once
+        "status": NO_EFFECT,  # the first check runs immediately
+        "failures_before_warning": NO_EFFECT,  # a warning does not stop traffic
+        "deregister_critical_service_after": NO_EFFECT,  # a failed instance is withdrawn immediately
         "disable_redirects": Refused("a redirect counts as success here; check the page that it leads to"),
         "tls_server_name": Refused("a certificate has to be for the URL's host; put that name into the URL"),
         "tcp_use_tls": Refused("a tcp check only connects; check https:// or leave it out"),
@@ -85,7 +88,8 @@ FIELDS: dict[str, dict[str, str | Refused]] = {
         **dict.fromkeys(("namespace", "partition"), NAMESPACE),
     },
 }
-# Settings of the agent itself, which lie in the same folder, or in one file with services. Each file has one of these.
+# Settings of the agent itself, which may share the directory or a file with services. Every agent file has at least
+# one.
 AGENT = frozenset(
     "acl addresses advertise_addr auto_encrypt autopilot bind_addr bootstrap_expect client_addr connect data_dir "
     "datacenter dns_config domain enable_local_script_checks enable_script_checks encrypt leave_on_terminate log_level "
@@ -95,7 +99,7 @@ AGENT = frozenset(
 KINDS = ("http", "tcp", "grpc", "args", "script")
 FLAGS = {rule: name for name, rule in FIELDS["check"].items() if isinstance(rule, str)}
 CURL = ("curl", "--disable", "--silent", "--show-error", "--fail", "--output", "/dev/null")
-# Consul takes a script's status 1 for a warning, which keeps the traffic.
+# Consul treats a script's exit status 1 as a warning, which does not stop traffic.
 WARNING_IS_SUCCESS = " || { status=$?; [ $status = 1 ] || exit $status; }"
 
 Fields = dict[str, tuple[int, Node]]
@@ -103,19 +107,19 @@ _UNSET = Setting((), 0)
 
 
 def without_agent(top: Mapping[str, tuple[int, Node]]) -> dict[str, tuple[int, Node]]:
-    """What a file has besides settings of the agent. Raises InvalidServiceFile for a check beside the services."""
+    """Returns a file's entries without the agent settings. Raises InvalidServiceFile for a top-level check."""
     rest = {name: entry for name, entry in top.items() if name not in AGENT}
     for name in ("check", "checks"):
         if name in rest and not any(each.lower() == "name" for each in rest):
             raise InvalidServiceFile(
                 rest[name][0],
-                f"{name}: write it into the service that it is for; there are no checks of a whole machine",
+                f"{name}: move it into the service that it checks; node-level checks are not supported",
             )
     return rest
 
 
 def read_consul_service(node: Node) -> ServiceDefinition:
-    """Raises InvalidServiceFile."""
+    """Converts one Consul service definition. Raises InvalidServiceFile."""
     settings: dict[str, Setting] = {}
     fields = _fields("service", node, settings)
 
@@ -127,8 +131,8 @@ def read_consul_service(node: Node) -> ServiceDefinition:
     if value("port") in ("", "0"):
         raise InvalidServiceFile(
             line_of(node),
-            "there is no 'port', and an instance is announced with one. What nobody connects to can have any in a YAML "
-            "file, with 'weight: 0'",
+            "there is no 'port', which every instance needs. For a service that accepts no connections, use a YAML "
+            "file with any port and 'weight: 0'",
         )
     host = value("address")
     host = f"[{host}]" if ":" in host and not host.startswith("[") else host
@@ -143,7 +147,7 @@ def read_consul_service(node: Node) -> ServiceDefinition:
         listed = fields["checks"][1]
         checks += listed.value if isinstance(listed, SequenceNode) else [listed]
     if not checks:
-        settings["check"] = Setting(("none",), 1)  # Consul takes it for healthy
+        settings["check"] = Setting(("none",), 1)  # Consul treats a service without checks as healthy
     elif _read_checks(checks, settings) and "warning" in weights:
         line, warning = weights["warning"]
         if "weight" not in settings or settings["weight"].values != (text("warning", warning),):
@@ -154,22 +158,22 @@ def read_consul_service(node: Node) -> ServiceDefinition:
 
 
 def _read_checks(nodes: Sequence[Node], settings: dict[str, Setting]) -> bool:
-    """An instance is ready if all checks succeed. They are made together, so their other settings have to be the same.
-    Returns whether one is a script."""
-    found: list[dict[str, Setting]] = [{} for _ in nodes]
-    kinds = [_read_check(node, own) for node, own in zip(nodes, found, strict=True)]
-    texts_ = [own.pop("check").values[0] for own in found]
-    for node, own in zip(nodes, found, strict=True):
-        for flag in {**found[0], **own}:
-            if own.get(flag, _UNSET).values != found[0].get(flag, _UNSET).values:
+    """Combines the checks into one that succeeds if all of them do, and returns whether any is a script. The checks run
+    together, so their other settings must be equal."""
+    per_check: list[dict[str, Setting]] = [{} for _ in nodes]
+    kinds = [_read_check(node, own) for node, own in zip(nodes, per_check, strict=True)]
+    texts_ = [own.pop("check").values[0] for own in per_check]
+    for node, own in zip(nodes, per_check, strict=True):
+        for flag in {**per_check[0], **own}:
+            if own.get(flag, _UNSET).values != per_check[0].get(flag, _UNSET).values:
                 raise InvalidServiceFile(
-                    line_of(node), f"{FLAGS[flag]}: give all checks of the service the same"
+                    line_of(node), f"{FLAGS[flag]}: must be the same in all checks of the service"
                 )
     commands = [each.removeprefix("cmd:") for each in texts_ if each.startswith("cmd:")]
     commands = [f"({each})" for each in commands] if len(commands) > 1 else commands
     others = [each for each in texts_ if not each.startswith("cmd:")]
     together = [*others, *(["cmd:" + AND.join(commands)] if commands else [])]
-    settings |= {**found[0], "check": Setting((AND.join(together),), line_of(nodes[0]))}
+    settings |= {**per_check[0], "check": Setting((AND.join(together),), line_of(nodes[0]))}
     return any(kind in ("args", "script") for kind in kinds)
 
 
@@ -206,7 +210,7 @@ def _read_check(node: Node, settings: dict[str, Setting]) -> str:
 
 
 def _request(fields: Fields) -> list[str]:
-    """curl's options for what is not a plain GET request."""
+    """Returns the curl options for a check that is not a plain GET request."""
     options = []
     for name, (_, values) in mapping(fields["header"][1], "header").items() if "header" in fields else ():
         options += [f"--header={name}: {each}" for each in texts(name, values)]
@@ -217,18 +221,19 @@ def _request(fields: Fields) -> list[str]:
 
 
 def _fields(block: str, node: Node, settings: dict[str, Setting]) -> Fields:
-    """The fields that are set, by Consul's names. Those that a flag stands for are added to the settings."""
+    """Returns the fields that are set, by their Consul names. Fields with an equivalent flag are added to
+    `settings`."""
     if isinstance(node, SequenceNode) and len(node.value) == 1:
-        node = node.value[0]  # Consul takes a list of one for what is in it
+        node = node.value[0]  # Consul unwraps a single-element list
     names = {_plain(name): name for name in FIELDS[block]}
-    found: Fields = {}
+    fields: Fields = {}
     for written, (line, value) in mapping(node, block).items():
         name = names.get(_plain(written))
         if name is None:
             near = difflib.get_close_matches(written.lower(), FIELDS[block], 1)
             hint = f"; did you mean {near[0]}?" if near else ""
             raise InvalidServiceFile(line, f"{written}: Consul has no such field in {block!r}{hint}")
-        if name in found:
+        if name in fields:
             raise InvalidServiceFile(line, f"{name}: it is there twice")
         rule = FIELDS[block][name]
         is_empty = value.tag == NULL or not value.value
@@ -236,10 +241,10 @@ def _fields(block: str, node: Node, settings: dict[str, Setting]) -> Fields:
             if not is_empty and str(value.value).lower() != rule.unless:
                 raise InvalidServiceFile(line, f"{name}: {rule.reason}")
         elif not is_empty or isinstance(value, MappingNode):
-            found[name] = line, value
+            fields[name] = line, value
             if rule:
                 settings[rule] = Setting((text(name, value),), line)
-    return found
+    return fields
 
 
 def _plain(name: str) -> str:

@@ -12,14 +12,15 @@ MISSING = "this needs python-hcl2: pip install python-hcl2; or write the file as
 
 
 class _Mark:
-    """Stands for yaml.Mark, of which only the line is used."""
+    """A substitute for yaml.Mark that has only the line number."""
 
     def __init__(self, line: int) -> None:
         self.line = line - 1
 
 
 def parse_hcl(text: str) -> Node:
-    """Only blocks have lines; what is in one has that of its block. Raises InvalidServiceFile."""
+    """Returns the syntax tree. Only blocks have line numbers, which their contents inherit. Raises
+    InvalidServiceFile."""
     try:
         import hcl2
         from lark.exceptions import LarkError

@@ -1,4 +1,4 @@
-"""Reads the files of `kvctl announce folder`: services in YAML or JSON, with the words of `kvctl announce`'s flags.
+"""Parses the YAML and JSON files of `kvctl announce folder`, whose keys are the flag names of `kvctl announce`.
 
     service: web                        or several:    services:
     address: :8080                                       - service: web
@@ -6,8 +6,8 @@
     tags: [blue, new]                                    - ...
     command: ./server --port 8080
 
-Values are kept as they are written, so that they are read like those of flags. Each has its line, for errors. Consul's
-service definitions are read as well (consul_file.py), also in HCL (hcl_file.py).
+Values are kept as text, so that they are parsed like flag values, and carry their line number for error messages.
+Consul's service definitions are also supported (consul_file.py), including HCL (hcl_file.py).
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class ServiceDefinition:
 
 
 def read_services(content: bytes, *, is_json: bool = False, is_hcl: bool = False) -> list[ServiceDefinition]:
-    """Raises InvalidServiceFile."""
+    """Returns the services defined in a file's content. Raises InvalidServiceFile."""
     root = _parse(content, is_json=is_json, is_hcl=is_hcl)
     if root is None:
         raise InvalidServiceFile(1, "the file is empty")
@@ -74,7 +74,7 @@ def read_services(content: bytes, *, is_json: bool = False, is_hcl: bool = False
 
 
 def _parse(content: bytes, *, is_json: bool, is_hcl: bool) -> Node | None:
-    """The syntax tree. JSON is read as YAML, which knows the lines, once it is known to be JSON."""
+    """Returns the syntax tree. JSON is validated first and then parsed as YAML, whose parser tracks line numbers."""
     try:
         text = decode_text(content)
         if is_hcl:
@@ -83,7 +83,7 @@ def _parse(content: bytes, *, is_json: bool, is_hcl: bool) -> Node | None:
             return parse_hcl(text)
         if is_json:
             json.loads(text)
-            text = text.replace("\t", " ")  # YAML has no tabs there, and JSON none inside of strings
+            text = text.replace("\t", " ")  # YAML forbids tabs here; JSON strings contain no raw tabs
         return yaml.compose(text, TextLoader)
     except InvalidText as error:
         raise InvalidServiceFile(error.line, error.reason) from None
@@ -99,11 +99,11 @@ def _parse(content: bytes, *, is_json: bool, is_hcl: bool) -> Node | None:
 def _refuse_others(top: Mapping[str, tuple[int, Node]], name: str) -> None:
     for other, (line, _) in top.items():
         if other != name:
-            raise InvalidServiceFile(line, f"{other}: nothing else can stand beside {name!r}")
+            raise InvalidServiceFile(line, f"{other}: no other key is allowed next to {name!r}")
 
 
 def _definition(node: Node, *, is_consul: bool = False) -> ServiceDefinition:
-    """is_consul: it is Consul's unless it has the word `service`."""
+    """Parses one service. If `is_consul` is true, it is read in Consul's format unless it has a `service` key."""
     entries = mapping(node, "a service")
     if "service" not in entries and (is_consul or {"name", "port"} <= {name.lower() for name in entries}):
         from kvstore.services.readiness.files.consul_file import read_consul_service
@@ -140,16 +140,16 @@ def line_of(node: Node) -> int:
 
 
 def mapping(node: Node, what: str) -> dict[str, tuple[int, Node]]:
-    """The values by name, each with the line of its name."""
+    """Returns the entries of a mapping node by key, each with the line number of its key."""
     if not isinstance(node, MappingNode):
         raise InvalidServiceFile(line_of(node), f"{what} is not a list of names with values")
-    found: dict[str, tuple[int, Node]] = {}
+    entries: dict[str, tuple[int, Node]] = {}
     for key, value in node.value:
         name = text("a name", key)
-        if name in found:
+        if name in entries:
             raise InvalidServiceFile(line_of(key), f"{name}: it is there twice")
-        found[name] = line_of(key), value
-    return found
+        entries[name] = line_of(key), value
+    return entries
 
 
 def text(name: str, node: Node) -> str:
@@ -162,7 +162,7 @@ def text(name: str, node: Node) -> str:
 
 
 def texts(name: str, node: Node) -> tuple[str, ...]:
-    """One value, or those of a list."""
+    """Returns the values of a list, or a single value as a tuple."""
     if isinstance(node, SequenceNode):
         return tuple(text(name, each) for each in node.value)
     return (text(name, node),)

@@ -1,5 +1,5 @@
-"""Runs `kvctl announce folder`: announces what the files of a folder say, and follows them. A file with a mistake
-changes nothing: what it said before stays."""
+"""Runs `kvctl announce folder`: announces the services defined in a directory and watches it for changes. If a file
+becomes invalid, its last valid definitions stay in effect."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ ENDINGS = (".yaml", ".yml", ".json", ".hcl")
 SCAN_INTERVAL_S = 0.5
 
 log = logging.getLogger(__name__)
-Signature = tuple[int, ...]  # inode, size and time of the last change; () if the file cannot be looked at
+Signature = tuple[int, ...]  # inode, size and modification time; () if stat() fails
 
 
 @dataclass(slots=True)
 class _File:
     seen: Signature | None = None  # at the last scan
     read: Signature | None = None  # when it was last read
-    plans: Sequence[Plan] = ()  # as they were last without a mistake
+    plans: Sequence[Plan] = ()  # from the last valid version of the file
     mistake: str = ""
 
 
 async def run(folder: ServiceFolder, make_client: Callable[[], Client]) -> int:
-    """Goes on until a signal means to stop. Then withdraws all instances, and stops the commands that it started."""
+    """Runs until a signal requests a shutdown, then withdraws all instances and stops the commands that it started."""
     async with announcing_many(make_client) as (pool, shutdown):
 
         def scan(*, at_once: bool = True) -> None:
@@ -43,7 +43,7 @@ async def run(folder: ServiceFolder, make_client: Callable[[], Client]) -> int:
 
         scan()
         log.info("%s is followed; services in it: %d", folder.path, len(folder.scan()))
-        if not shutdown.has_terminal:  # with one, SIGHUP says that it was closed
+        if not shutdown.has_terminal:  # with a terminal, SIGHUP means that it was closed
             asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, scan)
         while not shutdown.reason.done():
             await asyncio.wait((shutdown.reason,), timeout=SCAN_INTERVAL_S)
@@ -53,8 +53,10 @@ async def run(folder: ServiceFolder, make_client: Callable[[], Client]) -> int:
 
 
 class ServiceFolder:
+    """Tracks the service files in a directory and the plans that they define."""
+
     def __init__(self, path: Path, read: Callable[[Path], Sequence[Plan]]) -> None:
-        """read: returns the services of a file; raises InvalidServiceFile and OSError."""
+        """`read` returns the plans of a file, and may raise InvalidServiceFile or OSError."""
         self.path = path
         self._read = read
         self._files: dict[str, _File] = {}
@@ -63,8 +65,8 @@ class ServiceFolder:
         """The current problems. Each is logged once."""
 
     def scan(self, *, at_once: bool = True) -> dict[bytes, Plan]:
-        """Reads the files that have changed, and returns all services by key. at_once: also a file that has changed
-        since the last scan, and may still be being written."""
+        """Reads the changed files and returns all services by key. Unless `at_once` is true, a file is read only after
+        it has stayed unchanged for one scan, because it may still be being written."""
         problems: list[str] = []
         try:
             names = os.listdir(self.path)
@@ -99,24 +101,24 @@ class ServiceFolder:
             file.mistake = f"{path}:{mistake.line}: {mistake.text}"
         except OSError as error:
             file.mistake = f"{path}: {_reason(error)}"
-        except Exception as error:  # the other services go on
+        except Exception as error:  # must not affect the other services
             file.mistake = f"{path}: it cannot be read: {error!r}"
 
     def _by_key(self, problems: list[str]) -> dict[bytes, Plan]:
-        """If two files have the same service, that of the first counts."""
-        wanted: dict[bytes, Plan] = {}
+        """Returns the plans by key. If two files define the same instance, the first file wins."""
+        plans: dict[bytes, Plan] = {}
         holder: dict[bytes, str] = {}
         for name, file in self._files.items():
             for plan in file.plans:
                 key = plan.instance.key
-                if key not in wanted:
-                    wanted[key], holder[key] = plan, name
+                if key not in plans:
+                    plans[key], holder[key] = plan, name
                     continue
                 service = f"{plan.instance.service}/{plan.instance.id}"
                 problems.append(
                     f"{self.path / name}: {service} is in {holder[key]} already; give this one another id"
                 )
-        return wanted
+        return plans
 
     def _report(self, problems: list[str]) -> None:
         for text in problems:
@@ -125,5 +127,5 @@ class ServiceFolder:
         self.problems = problems
 
 
-def _reason(problem: OSError) -> str:
-    return (problem.strerror or str(problem)).lower()
+def _reason(error: OSError) -> str:
+    return (error.strerror or str(error)).lower()

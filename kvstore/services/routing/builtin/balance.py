@@ -6,11 +6,11 @@ round-robin     smooth weighted round robin, as in nginx: of sum(weights) reques
                 as its weight, spread as evenly as possible.
 least-requests  the instance with the fewest requests in progress relative to its weight; among equals, round robin.
 
-Three filters come first. One that would leave no instance is skipped.
+Three filters are applied first. A filter that would leave no instance is skipped.
 
 1. Ready, with a weight above 0.
-2. Not ejected (ejection.py). If all are ejected, all get requests: ejection is a guess, and must not turn requests
-   away.
+2. Not ejected (ejection.py). If all instances are ejected, all get requests, because ejection is a heuristic and must
+   not cause requests to be rejected.
 3. In the preferred zone, if its total weight is at least ZONE_MIN_SHARE of an average zone's. Otherwise the few
    instances left in that zone would be overloaded, so all zones are used.
 
@@ -43,7 +43,7 @@ class Candidate:
     """An instance and its balancing state."""
 
     instance: Instance
-    current_weight: float = 0.0  # of smooth weighted round robin: the highest is picked next
+    current_weight: float = 0.0  # smooth weighted round robin picks the highest value next
     in_flight_count: int = 0  # requests in progress; maintained by the caller of pick()
     is_refusing: bool = False  # whether its latest failure was a failure to connect
 
@@ -52,9 +52,9 @@ AnyCandidate = TypeVar("AnyCandidate", bound=Candidate)
 
 
 class LoadBalancer(Generic[AnyCandidate]):
-    """An instance that stays in the set keeps its candidate, and with it its balancing state.
+    """Picks an instance for each request. An instance keeps its balancing state for as long as it stays in the set.
 
-    The filtered lists are cached until the set or an ejection changes, or _cached_until, when an ejection ends.
+    The filtered lists are cached until the set changes, an instance is ejected, or an ejection expires (_cached_until).
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class LoadBalancer(Generic[AnyCandidate]):
         algorithm: Algorithm = Algorithm.ROUND_ROBIN,
         zone: str = "",
     ) -> None:
-        """make: called for each new instance."""
+        """`make` creates the candidate for each new instance."""
         self._make = make
         self._outliers = OutlierDetector(policy)
         self._algorithm = algorithm
@@ -80,20 +80,27 @@ class LoadBalancer(Generic[AnyCandidate]):
         return list(self._candidates.values())
 
     def set_instances(self, instances: Sequence[Instance]) -> list[AnyCandidate]:
-        """Replaces the set of instances. A new or changed instance is picked next and has no ejection. One with another
-        address gets another candidate. Returns the candidates that are no longer used."""
+        """Replaces the set of instances and returns the candidates that are no longer used. A new or changed instance
+        is picked next and its ejection is cleared. An instance whose address has changed gets a new candidate."""
         before, self._candidates = self._candidates, {}
-        highest = max((one.current_weight for one in before.values()), default=0.0)
+        highest = max((candidate.current_weight for candidate in before.values()), default=0.0)
         for instance in instances:
-            known = before.get(instance.id)
-            one = known if known and known.instance.address == instance.address else self._make(instance)
-            if one is not known or one.instance != instance:
-                one.instance, one.current_weight = instance, highest + instance.weight if before else 0.0
+            previous = before.get(instance.id)
+            candidate = (
+                previous
+                if previous and previous.instance.address == instance.address
+                else self._make(instance)
+            )
+            if candidate is not previous or candidate.instance != instance:
+                candidate.instance, candidate.current_weight = (
+                    instance,
+                    highest + instance.weight if before else 0.0,
+                )
                 self._outliers.reset(instance.id)
-            self._candidates[instance.id] = one
+            self._candidates[instance.id] = candidate
         self._outliers.set_instances(self._candidates)
         self._cached_until = -math.inf
-        return [one for id_, one in before.items() if self._candidates.get(id_) is not one]
+        return [candidate for id_, candidate in before.items() if self._candidates.get(id_) is not candidate]
 
     def is_empty(self, now: float) -> bool:
         """Whether there is no instance that pick() could return."""
@@ -102,7 +109,7 @@ class LoadBalancer(Generic[AnyCandidate]):
         return not self._preferred
 
     def pick(self, now: float, exclude: Collection[str] = ()) -> AnyCandidate | None:
-        """The instance for the next request; None if there is none. exclude: ids of instances already tried."""
+        """Returns the instance for the next request, or None. `exclude` holds the IDs of instances already tried."""
         if now >= self._cached_until:
             self._filter(now)
         pool = self._preferred
@@ -171,11 +178,11 @@ def _smooth_round_robin(pool: list[AnyCandidate]) -> AnyCandidate:
     the same, and no value drifts away, because the picked one is never below the average."""
     picked = pool[0]
     total = 0
-    for one in pool:
-        weight = one.instance.weight or 1  # standby instances have equal weights
+    for candidate in pool:
+        weight = candidate.instance.weight or 1  # standby instances have equal weights
         total += weight
-        one.current_weight += weight
-        if one.current_weight > picked.current_weight:
-            picked = one
+        candidate.current_weight += weight
+        if candidate.current_weight > picked.current_weight:
+            picked = candidate
     picked.current_weight -= total
     return picked

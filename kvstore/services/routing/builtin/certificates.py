@@ -17,6 +17,8 @@ log = logging.getLogger(__name__)
 
 
 class Certificates:
+    """Provides the server's TLS context and reloads the certificate when its files change."""
+
     def __init__(self, cert_file: str, key_file: str) -> None:
         """Reads both files (PEM). Raises TlsError."""
         self._files = (cert_file, key_file)
@@ -35,7 +37,7 @@ class Certificates:
 
     def _tell(self, changed: list[str], problem: str) -> None:
         if problem:
-            log.error("%s; going on with the old certificate", problem)
+            log.error("%s; continuing with the old certificate", problem)
         else:
             log.info("reloaded %s", self._files[0])
 

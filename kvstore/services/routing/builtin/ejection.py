@@ -2,7 +2,7 @@
 
 It is passive: only the results of client requests count. Health checks are the announcer's task.
 
-- An instance that refuses a connection is ejected at once. Requests cannot reach it anyway, so there is no limit on the
+- An instance that refuses a connection is ejected immediately. Requests cannot reach it anyway, so nothing limits the
   number of such instances.
 - An instance that fails `consecutive_failures` requests in a row (connection reset, timeout, 502, 503 or 504) is
   ejected if at most `max_share` of the instances are. A failure that all instances share is rarely their own fault.
@@ -26,7 +26,7 @@ class EjectionPolicy:
     consecutive_failures: int = 5  # 0: only refused connections eject
     base_s: float = 1.0
     max_s: float = 30.0
-    max_share: float = 0.5  # 0 to 1, of all instances; the number of instances is rounded down
+    max_share: float = 0.5  # fraction of the instances that may be ejected, rounded down
 
 
 @dataclass(slots=True)
@@ -41,8 +41,8 @@ class _Record:
 
 
 class OutlierDetector:
-    """Keeps a record for each instance that failed lately, by instance id. Others have none, so that the usual success
-    costs one dictionary lookup."""
+    """Decides which instances are ejected. Only instances that failed recently have a record, so the common case, a
+    success, costs one dictionary lookup."""
 
     def __init__(self, policy: EjectionPolicy) -> None:
         self._policy = policy
@@ -65,7 +65,7 @@ class OutlierDetector:
         return record.ejected_until if record is not None else -math.inf
 
     def record_failure(self, instance_id: str, now: float, *, is_connected: bool) -> float | None:
-        """Counts a failed request. is_connected: the instance had accepted the connection.
+        """Records a failed request. `is_connected` says whether the instance had accepted the connection.
 
         Returns the ejection time in seconds if this failure ejects the instance, else None.
         """
@@ -82,8 +82,8 @@ class OutlierDetector:
         return seconds
 
     def record_success(self, instance_id: str, sent_at: float, now: float) -> bool:
-        """Counts an answer to a request sent at sent_at. Returns True if it ends the instance's ejection early, which
-        happens when all instances are ejected, so that they get requests all the same."""
+        """Records a response to a request sent at `sent_at`. Returns True if that ends the instance's ejection early.
+        An ejected instance can respond because all instances get requests while all are ejected."""
         record = self._records.get(instance_id)
         if record is None or sent_at < record.ejected_at:
             return False

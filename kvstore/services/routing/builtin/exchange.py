@@ -1,11 +1,11 @@
-"""Forwards one request to an instance and its answer to the client, with limited buffering.
+"""Forwards one request to an instance and its response to the client, with limited buffering.
 
 Bodies longer than BUFFER_BYTES are streamed in both directions, and a slow reader makes the sender wait. Shorter ones
 are buffered:
 
 - A buffered request body can be sent again, to another instance. A streamed one cannot, once a part has been sent.
-- A buffered answer reaches the client as a whole or not at all. If the instance fails in the middle of a streamed one,
-  the client's connection is aborted, so that the client notices that the answer is incomplete.
+- A buffered response reaches the client completely or not at all. If the instance fails during a streamed response,
+  the client's connection is aborted, so that the client notices that the response is incomplete.
 
 The proxy answers "Expect: 100-continue" itself, once there is an instance that takes the body. Trailers are dropped,
 because aiohttp does not support them.
@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 
 
 class UpstreamFailed(Exception):
-    """The instance failed before its answer reached the client, so another instance may be tried."""
+    """The instance failed before its response reached the client, so another instance may be tried."""
 
     def __init__(self, fault: Fault, text: str) -> None:
         super().__init__(text)
@@ -48,7 +48,7 @@ class UpstreamFailed(Exception):
 
 
 class RequestFailed(Exception):
-    """The client did not send the body that it announced. status: of the answer to the client."""
+    """The client did not send the body that it declared. `status` is the HTTP status to respond with."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -67,7 +67,7 @@ class StreamedResponse(web.StreamResponse):
 
 
 class BufferedResponse(StreamedResponse, web.Response):
-    """The same, for a body that is sent as a whole."""
+    """A StreamedResponse whose body is sent in one write."""
 
 
 class RequestBody:
@@ -140,7 +140,8 @@ class RequestBody:
 
 
 class Exchange:
-    """A client's request and its answer. forward() may be called for several instances in turn, until one answers."""
+    """A client's request and its response. forward() may be called for one instance after another until one
+    responds."""
 
     def __init__(
         self,
@@ -149,7 +150,7 @@ class Exchange:
         trusted: TrustedProxies,
         is_stopping: Callable[[], bool],
     ) -> None:
-        """timeout_s: Timeouts.read_s. is_stopping: whether the proxy is shutting down."""
+        """`timeout_s` is Timeouts.read_s, and `is_stopping` returns whether the proxy is shutting down."""
         self.request = request
         self.body = RequestBody(request, timeout_s)
         self._timeout_s = timeout_s
@@ -160,12 +161,12 @@ class Exchange:
 
     @property
     def must_close(self) -> bool:
-        """Whether the client's connection ends with the answer. It cannot be used again after a websocket handshake
-        that failed, or when the client still holds back a body."""
+        """Whether the client's connection must be closed after the response. It cannot be reused after a failed
+        WebSocket handshake, or while the client is still withholding a body."""
         return self._is_websocket or self.body.awaits_continue or self._is_stopping()
 
     async def forward(self, upstream: Upstream, on_status: Callable[[int], None]) -> web.StreamResponse:
-        """Sends the request to an instance. on_status: called with the status of its answer.
+        """Sends the request to an instance, and calls `on_status` with the status of its response.
 
         Raises UpstreamFailed and RequestFailed.
         """
@@ -177,7 +178,7 @@ class Exchange:
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
             if self._started is None:
                 raise self._classify(error) from error
-            log.warning("%s failed in the middle of an answer: %s", upstream.instance.id, _text(error))
+            log.warning("%s failed in the middle of a response: %s", upstream.instance.id, _text(error))
             if self.request.transport is not None:
                 self.request.transport.abort()
             return self._started
@@ -223,7 +224,7 @@ class Exchange:
             upstream.websockets.discard(tunnel)
 
     async def _stream(self, answer: aiohttp.ClientResponse) -> web.StreamResponse:
-        """Streams the answer to the client. Failures of the client end it quietly: they must not count against the
+        """Streams the response to the client. Client failures are ignored, so that they do not count against the
         instance."""
         response = StreamedResponse(
             status=answer.status, reason=answer.reason, headers=response_headers(answer)
@@ -248,26 +249,26 @@ class Exchange:
                 return response
         return response
 
-    def _classify(self, problem: Exception) -> Exception:
-        """Tells whether the client or the instance is at fault."""
+    def _classify(self, error: Exception) -> Exception:
+        """Returns RequestFailed if the client is at fault, or UpstreamFailed if the instance is."""
         if self.body.is_malformed:
             return RequestFailed(400, "the body cannot be read")
-        is_connect_error = isinstance(problem, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
+        is_connect_error = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
         if is_connect_error and self.body.is_replayable:
-            return UpstreamFailed(Fault.CONNECT_FAILED, _text(problem))
-        if isinstance(problem, TimeoutError):
+            return UpstreamFailed(Fault.CONNECT_FAILED, _text(error))
+        if isinstance(error, TimeoutError):
             if self.body.is_waiting_for_client:
                 return RequestFailed(408, "the body did not come in time")
-            return UpstreamFailed(Fault.TIMEOUT, _text(problem))
-        return UpstreamFailed(Fault.RESET, _text(problem))
+            return UpstreamFailed(Fault.TIMEOUT, _text(error))
+        return UpstreamFailed(Fault.RESET, _text(error))
 
 
 def error_response(status: int, text: str) -> web.Response:
-    """An answer of the proxy itself."""
+    """Returns an error response generated by the proxy itself."""
     headers = CIMultiDict({"Retry-After": "1"} if status == 503 else {})
     headers["Server"] = "kvstore"
     return web.Response(status=status, text=f"kvstore: {text}\n", headers=headers)
 
 
-def _text(problem: Exception) -> str:
-    return str(problem) or type(problem).__name__
+def _text(error: Exception) -> str:
+    return str(error) or type(error).__name__

@@ -1,7 +1,7 @@
 """Finds the boundaries of websocket frames (RFC 6455 5.2) in a byte stream, and builds close frames. Pure.
 
-A proxy that forwards the bytes of a websocket may insert a frame of its own only between two frames. Control frames,
-such as a close frame, may also stand between the fragments of a message.
+A proxy that forwards the bytes of a websocket may insert its own frame only between two frames. Control frames,
+such as a close frame, may also appear between the fragments of a message.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ class FrameTracker:
         self._consume(data, stop_at_boundary=False)
 
     def feed_to_boundary(self, data: bytes) -> int | None:
-        """Consumes data up to the next frame boundary only. Returns its offset in data; None if data has none, and is
-        consumed as a whole."""
+        """Consumes `data` up to the next frame boundary and returns the boundary's offset. If there is no boundary,
+        consumes all of `data` and returns None."""
         if self.at_boundary:
             return 0
         end = self._consume(data, stop_at_boundary=True)
@@ -60,7 +60,7 @@ class FrameTracker:
 
 
 def _header_length(header: bytes) -> int | None:
-    """None if header is too short to tell."""
+    """Returns the length of the frame header in bytes, or None if `header` is too short to tell."""
     if len(header) < 2:
         return None
     return 2 + {126: 2, 127: 8}.get(header[1] & 0x7F, 0) + (4 if header[1] & _MASKED else 0)
@@ -74,8 +74,8 @@ def _payload_length(header: bytes) -> int:
 
 
 def close_frame(code: int, *, is_masked: bool) -> bytes:
-    """is_masked: for frames from a client to a server. The mask may be zero here: masking protects from payloads that
-    an attacker chooses, and this one is fixed."""
+    """Returns a close frame. `is_masked` must be true for frames from a client to a server. A zero mask is safe here,
+    because masking protects against attacker-chosen payloads and this payload is fixed."""
     payload = struct.pack("!H", code)
     if is_masked:
         return bytes((_CLOSE, _MASKED | len(payload))) + bytes(4) + payload

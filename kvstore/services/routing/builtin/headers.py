@@ -1,6 +1,6 @@
 """The headers that the builtin proxy changes (RFC 9110 7.6.1). All others are passed on as they are.
 
-Hop-by-hop headers, and those that Connection names, are removed. Each side frames its bodies itself.
+Hop-by-hop headers, including those listed in Connection, are removed. Each side does its own body framing.
 
 X-Forwarded-For, -Proto and -Host tell an instance about the client. Clients can forge them, so they are replaced unless
 the client is a trusted proxy. No Via header is added: nginx and others turn compression off when they see one.
@@ -21,13 +21,13 @@ HOP_BY_HOP = (
     *("Connection", "Keep-Alive", "Proxy-Authenticate", "Proxy-Authorization", "Proxy-Connection"),
     *("TE", "Trailer", "Transfer-Encoding", "Upgrade"),
 )
-# Never removed because Connection names them: a client could make the proxy drop a header that it needs.
+# These are kept even if Connection lists them. Otherwise a client could make the proxy drop a header that it needs.
 _NEVER_REMOVED = frozenset(("", "close", "keep-alive", "upgrade", "host", "content-length"))
 WEBSOCKET = {"Connection": "Upgrade", "Upgrade": "websocket"}
 
 
 class TrustedProxies:
-    """The networks whose X-Forwarded-* headers are kept. Raises ValueError for text that is no address or network."""
+    """The networks whose X-Forwarded-* headers are kept. Raises ValueError for an invalid address or network."""
 
     def __init__(self, networks: Iterable[str] = ()) -> None:
         self._networks = [ipaddress.ip_network(one, strict=False) for one in networks]

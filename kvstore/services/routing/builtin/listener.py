@@ -1,6 +1,6 @@
 """The builtin proxy's port, and its graceful shutdown.
 
-stop() ─► no new connections ─► idle_grace_s: an idle connection may send one more request; its answer closes it
+stop() ─► no new connections ─► idle_grace_s: an idle connection may send one more request, and is then closed
        ─► idle connections are closed ─► requests and websockets finish
        ─► stop_timeout_s after the start: websockets get close code 1001, requests are cut off
 """
@@ -21,19 +21,21 @@ from kvstore.shared.instance import join_address
 
 IDLE_GRACE_S = 0.25
 KEEPALIVE_S = 75.0  # closes a connection after this time without a complete request header
-# For reading the rest of a body after its request was answered, as nginx's lingering_timeout.
+# Time allowed for reading the rest of a request body after the response, like nginx's lingering_timeout.
 LINGERING_S = 1.0
-FLUSH_S = 0.5  # for sending answers that are complete
+FLUSH_S = 0.5  # time allowed for flushing completed responses
 
 
 @dataclass(slots=True)
 class Listener:
+    """Accepts the proxy's client connections and drains them on shutdown."""
+
     proxy: BuiltinProxy
     host: str
     port: int  # 0: any free port
     stop_timeout_s: float = 10.0
     tls: ssl.SSLContext | None = None
-    max_header_bytes: int = 16 * 1024  # of one header, and of the request line
+    max_header_bytes: int = 16 * 1024  # limit for each header and for the request line
     takes_over: bool = False  # shares the port with a running proxy
     idle_grace_s: float = IDLE_GRACE_S
     address: str = ""  # HOST:PORT, set by start()
@@ -60,7 +62,7 @@ class Listener:
         )
         await self._site.start()
         for opened in self._site._server.sockets:  # type: ignore[union-attr]
-            # Not before it is bound: only a proxy that takes over may share the port of another.
+            # Set only after binding, so that only a proxy with takes_over can bind a port that is in use.
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         host, port = self._runner.addresses[0][:2]
         self.address = join_address(host, port)

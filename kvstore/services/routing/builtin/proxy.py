@@ -3,7 +3,7 @@
 What happens to a request:
 
 - No connection to an instance: the next one is tried, whatever the method, because nothing was sent.
-- Connection reset before the answer began: another instance is tried, at most MAX_RESETS times, if the method is
+- Connection reset before the response began: another instance is tried, at most MAX_RESETS times, if the method is
   idempotent and the body can be sent again.
 - Both kinds of retries need budget (retry.py), and no instance is tried twice.
 - 503: no instance is ready, or none accepts connections. 502: connection reset. 504: timeout. The body says why.
@@ -32,7 +32,7 @@ from kvstore.services.routing.builtin.upstreams import Timeouts, Upstream
 from kvstore.shared.instance import Instance
 
 MAX_RESETS = 2
-GATEWAY_ERRORS = frozenset((502, 503, 504))  # answers that count as failures of the instance
+GATEWAY_ERRORS = frozenset((502, 503, 504))  # statuses that count as failures of the instance
 STATUS = {Fault.CONNECT_FAILED: 503, Fault.RESET: 502, Fault.TIMEOUT: 504}
 
 log = logging.getLogger(__name__)
@@ -49,12 +49,12 @@ class Options:
 
 
 class BuiltinProxy:
-    """handle() is called for each request, update() at any time: the proxy has the instances when it returns."""
+    """Proxies the requests of one service. update() may be called at any time and takes effect before it returns."""
 
     def __init__(self, service: str, options: Options) -> None:
         self.service = service
-        self._closing: set[asyncio.Task[None]] = set()  # of connection pools
-        self._retired: set[Upstream] = set()  # those that still have requests in progress
+        self._closing: set[asyncio.Task[None]] = set()  # tasks that are closing connection pools
+        self._retired: set[Upstream] = set()  # removed instances with requests in progress
         self.balancer = LoadBalancer(
             lambda instance: Upstream(instance, options.timeouts, self._closing),
             options.ejection,
@@ -63,9 +63,9 @@ class BuiltinProxy:
         )
         self.retry_budget = options.retry_budget
         self.request_count = 0  # since the start
-        # aiohttp's protocol objects, of clients that wait for an answer.
+        # aiohttp's protocol objects for the clients that are waiting for a response.
         self.busy_connections: set[object] = set()
-        self.is_stopping = False  # set by the listener: each answer closes its connection
+        self.is_stopping = False  # set by the listener; connections then close after each response
         self._timeout_s = options.timeouts.read_s
         self._trusted = options.trusted
 
@@ -79,11 +79,11 @@ class BuiltinProxy:
 
     @property
     def upstreams(self) -> list[Upstream]:
-        """Of the current instances, and of those that have left and still have requests in progress."""
+        """The upstreams of current instances, and of removed instances that still have requests in progress."""
         return [*self.balancer.candidates(), *self._retired]
 
     async def close(self) -> None:
-        """Closes all connections to instances at once; requests in progress fail."""
+        """Closes all connections to instances immediately. Requests in progress fail."""
         for upstream in self.upstreams:
             await upstream.session.close()
         if self._closing:
@@ -130,8 +130,8 @@ class BuiltinProxy:
                 last_failure = f"{instance_id}: {error.fault}: {error}"
                 reset_count += error.fault is Fault.RESET
                 method, is_replayable = exchange.request.method, exchange.body.is_replayable
-                may = may_retry(error.fault, method, is_body_replayable=is_replayable)
-                if not may or reset_count > MAX_RESETS:
+                is_retryable = may_retry(error.fault, method, is_body_replayable=is_replayable)
+                if not is_retryable or reset_count > MAX_RESETS:
                     return self._failed(STATUS[error.fault], last_failure)
                 if not self.retry_budget.try_withdraw(time.monotonic()):
                     return self._failed(STATUS[error.fault], f"{last_failure}; the retry budget is used up")

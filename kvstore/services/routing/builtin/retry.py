@@ -2,7 +2,7 @@
 
 A retry needs two things: the request cannot take effect twice (may_retry), and the retry budget is not used up. The
 budget protects the instances: when many requests fail, retrying all of them multiplies the load on those that still
-answer. As in Finagle and Envoy, it is a share of the recent requests, plus a minimum for services with few requests.
+respond. As in Finagle and Envoy, it is a fraction of the recent requests, plus a minimum for low-traffic services.
 """
 
 from __future__ import annotations
@@ -16,15 +16,16 @@ WINDOW_S = 10
 
 
 class Fault(StrEnum):
-    """Why an instance gave no answer. The values are shown by the status page and are labels in metrics."""
+    """Why an instance did not respond. The values appear on the status page and as metric labels."""
 
     CONNECT_FAILED = "not connected"  # nothing was sent
-    RESET = "broken off"  # the connection broke before the answer; the request may have been processed
+    RESET = "broken off"  # the connection broke before the response; the request may have been processed
     TIMEOUT = "too slow"
 
 
 def may_retry(fault: Fault, method: str, *, is_body_replayable: bool) -> bool:
-    """is_body_replayable: the whole request body can still be sent; also true for a request without one."""
+    """Returns whether a retry is safe. `is_body_replayable` is true if the entire body can still be sent, or if there
+    is no body."""
     if not is_body_replayable or fault is Fault.TIMEOUT:
         return False
     return fault is Fault.CONNECT_FAILED or method in IDEMPOTENT_METHODS
@@ -32,22 +33,22 @@ def may_retry(fault: Fault, method: str, *, is_body_replayable: bool) -> bool:
 
 @dataclass(slots=True)
 class _Second:
-    number: int  # of the clock
+    number: int  # the clock's value in whole seconds
     requests: int = 0
     retries: int = 0
 
 
 @dataclass(slots=True)
 class RetryBudget:
-    """Allows `share` * requests + `min_per_s` * WINDOW_S retries within the last WINDOW_S seconds, which are counted
-    whole."""
+    """Allows `share` * requests + `min_per_s` * WINDOW_S retries within the last WINDOW_S seconds, counted in
+    one-second buckets."""
 
     share: float = 0.2  # retries per request
     min_per_s: float = 10.0
     retry_count: int = 0  # since the start
     refused_count: int = 0  # since the start
     _seconds: deque[_Second] = field(default_factory=deque)
-    """Those of the window in which something was counted."""
+    """The non-empty buckets of the current window."""
 
     def deposit(self, now: float) -> None:
         """Counts a new request, which adds to the budget."""

@@ -1,4 +1,4 @@
-"""The builtin proxy's status page, on a port of its own.
+"""The built-in proxy's status page, which is served on a separate port.
 
 GET /         JSON: each instance with its state and counts
 GET /metrics  the same in Prometheus format
@@ -22,21 +22,21 @@ from kvstore.shared.instance import join_address
 
 
 def describe(proxy: BuiltinProxy, now: float) -> dict[str, Any]:
-    """The content of GET /. now: of time.monotonic()."""
+    """Returns the content of GET /. `now` is a value of time.monotonic()."""
     instances = []
     for upstream in proxy.balancer.candidates():
-        one = upstream.instance
+        instance = upstream.instance
         answers = {f"{digit}xx": count for digit, count in enumerate(upstream.answers) if count}
         instances.append(
             {
-                "instance": one.id,
-                "address": one.address,
-                "state": one.state.value,
-                "weight": one.weight,
-                "zone": one.zone,
+                "instance": instance.id,
+                "address": instance.address,
+                "state": instance.state.value,
+                "weight": instance.weight,
+                "zone": instance.zone,
                 "in_flight": upstream.in_flight_count,
                 "websockets": len(upstream.websockets),
-                "ejected_s": round(proxy.balancer.ejection_left_s(one.id, now), 3),
+                "ejected_s": round(proxy.balancer.ejection_left_s(instance.id, now), 3),
                 "answers": answers,
                 "faults": {fault.value: count for fault, count in upstream.faults.items() if count},
             }
@@ -52,7 +52,7 @@ def describe(proxy: BuiltinProxy, now: float) -> dict[str, Any]:
 
 
 class _Metrics(Collector):
-    """Makes the metrics from the proxy's state at each request for them."""
+    """Builds the metrics from the proxy's state on each scrape."""
 
     def __init__(self, proxy: BuiltinProxy) -> None:
         self._proxy = proxy

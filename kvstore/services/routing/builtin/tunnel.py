@@ -100,10 +100,10 @@ class Tunnel:
         return response
 
     async def _forward(self, response: web.StreamResponse, instance: Any) -> None:
-        """instance: aiohttp's protocol object of the connection to the instance."""
+        """Copies both directions. `instance` is aiohttp's protocol object for the connection to the instance."""
         loop = asyncio.get_running_loop()
         client: Any = self._request.protocol
-        instance.read_timeout = None  # a websocket may be silent for any time
+        instance.read_timeout = None  # a websocket may be idle indefinitely
         from_client = aiohttp.StreamReader(client, BUFFER_BYTES, loop=loop)
         from_instance = aiohttp.StreamReader(instance, BUFFER_BYTES, loop=loop)
         client.set_parser(_RawParser(from_client))
@@ -130,4 +130,4 @@ class Tunnel:
                 await asyncio.Event().wait()  # until the timeout
         transport = self._request.transport
         if transport is not None and transport.get_write_buffer_size():
-            transport.abort()  # the client reads nothing; closing would wait for it without end
+            transport.abort()  # the client is not reading, so close() would wait forever

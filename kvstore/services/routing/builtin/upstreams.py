@@ -1,4 +1,4 @@
-"""The builtin proxy's connections to instances: a keep-alive pool for each, and counts of its answers.
+"""The built-in proxy's connections to instances: a keep-alive pool and response counters for each instance.
 
 When an instance leaves the set, its requests in progress finish, and then its pool is closed. An instance that returns
 at another address gets a new pool. Websockets to an instance that drains or has left stay open for the drain limit, and
@@ -17,14 +17,14 @@ from kvstore.services.routing.builtin.retry import Fault
 from kvstore.services.routing.builtin.tunnel import Tunnel
 from kvstore.shared.instance import Instance
 
-KEEPALIVE_S = 4.0  # common servers close idle connections after 5 s; a request must not meet that
-MAX_HEADER_BYTES = 64 * 1024  # of an answer
+KEEPALIVE_S = 4.0  # common servers close idle connections after 5 s, which must not race with a request
+MAX_HEADER_BYTES = 64 * 1024  # limit for each response header
 
 
 @dataclass(frozen=True, slots=True)
 class Timeouts:
     connect_s: float = 1.0
-    read_s: float = 60.0  # until an answer begins, and between two parts of a body, in either direction
+    read_s: float = 60.0  # until a response begins, and between two chunks of a body in either direction
     drain_s: float = 60.0  # how long websockets stay open once their instance drains or has left
 
 
@@ -36,7 +36,7 @@ class Upstream(Candidate):
     """
 
     def __init__(self, instance: Instance, timeouts: Timeouts, closing: set[asyncio.Task[None]]) -> None:
-        """closing: where the tasks that close sessions are kept until they are done."""
+        """`closing` holds the tasks that close sessions until they finish."""
         super().__init__(instance)
         self.answers = [0] * 10  # since the pool was opened, by the first digit of the status
         self.faults = dict.fromkeys(Fault, 0)
@@ -68,7 +68,7 @@ class Upstream(Candidate):
             self._start_drain_timer()
 
     def updated(self) -> None:
-        """Called when there is a new set that the instance is in."""
+        """Called after each update of the instance set that still contains this instance."""
         if not self.instance.is_ready:
             self._start_drain_timer()
         elif self._drain_timer is not None:

@@ -8,7 +8,7 @@ Resources, pure
 
 Protocol, pure
   stream.py        which replies a client gets on one stream, and when
-  subscriptions.py  what it subscribes to, and was sent, in both variants of the protocol
+  subscriptions.py what a client subscribes to and was sent, in both variants of the protocol
   bootstrap.py     the bootstrap files of Envoy and gRPC clients
 
 Input and output

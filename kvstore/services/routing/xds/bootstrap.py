@@ -1,6 +1,6 @@
 """Makes the bootstrap files of Envoy and of gRPC clients, which tell them where the control plane is. Pure.
 
-Both are JSON. Envoy accepts the file with the ending .json or .yaml.
+Both are JSON. Envoy accepts the file with the extension .json or .yaml.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Client:
     zone: str = ""
     is_delta: bool = False  # Envoy only: use the incremental variant
     admin: str = ""  # Envoy only: HOST:PORT of its admin interface; "": none
-    ca_file: str = ""  # of the control plane's certificate; "": no TLS
+    ca_file: str = ""  # CA of the control plane's certificate; "" disables TLS
     cert_file: str = ""
     key_file: str = ""
 
@@ -45,14 +45,14 @@ def envoy(client: Client) -> dict[str, Any]:
             }
         ],
     }
-    made: dict[str, Any] = {
+    bootstrap: dict[str, Any] = {
         "node": _node(client, "envoy"),
         "dynamic_resources": {"ads_config": ads, "lds_config": from_ads, "cds_config": from_ads},
         "static_resources": {"clusters": [_control_plane(client)]},
     }
     if client.admin:
-        made["admin"] = {"address": _address(client.admin)}
-    return made
+        bootstrap["admin"] = {"address": _address(client.admin)}
+    return bootstrap
 
 
 def grpc(client: Client) -> dict[str, Any]:
@@ -89,7 +89,7 @@ def _control_plane(client: Client) -> dict[str, Any]:
         "explicit_http_config": {"http2_protocol_options": keepalive},
     }
     endpoints = [{"endpoint": {"address": _address(server)}} for server in client.servers]
-    made: dict[str, Any] = {
+    cluster: dict[str, Any] = {
         "name": CONTROL_PLANE,
         "type": "STRICT_DNS",
         "connect_timeout": "1s",
@@ -97,11 +97,11 @@ def _control_plane(client: Client) -> dict[str, Any]:
         "load_assignment": {"cluster_name": CONTROL_PLANE, "endpoints": [{"lb_endpoints": endpoints}]},
     }
     if client.ca_file:
-        made["transport_socket"] = {
+        cluster["transport_socket"] = {
             "name": "envoy.transport_sockets.tls",
             "typed_config": {"@type": _TLS, **_tls(client)},
         }
-    return made
+    return cluster
 
 
 def _tls(client: Client) -> dict[str, Any]:

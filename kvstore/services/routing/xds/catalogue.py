@@ -20,11 +20,14 @@ from kvstore.services.routing.xds.resources import (
 )
 from kvstore.shared.instance import Instance
 
-MAX_ZONES = 1024  # whose snapshots are cached
+MAX_ZONES = 1024  # number of zones whose snapshots are cached
 
 
 class Catalogue:
-    """Invariant: the caches _assignments and _snapshots contain nothing older than _instances."""
+    """Builds and caches the xDS resources of all services, and notifies the streams of changes.
+
+    Invariant: the caches _assignments and _snapshots contain nothing older than _instances.
+    """
 
     def __init__(
         self, services: Iterable[str], listeners: Sequence[EnvoyListener] = (), *, prefers_zone: bool = False
@@ -53,8 +56,8 @@ class Catalogue:
             self._clusters[service] = cluster(service, is_http2=is_http2)
         self._assignments[service].clear()
         self._snapshots.clear()
-        for tell in self.listeners:
-            tell()
+        for notify in self.listeners:
+            notify()
 
     def snapshot(self, zone: str = "") -> Snapshot | None:
         """The resources for a client in this zone; None until the instances of every service are known."""
@@ -73,10 +76,10 @@ class Catalogue:
         return self._snapshots[preferred_zone]
 
     def _assignment(self, service: str, preferred_zone: str) -> Resource:
-        made = self._assignments[service]
-        if preferred_zone not in made:
-            if len(made) >= MAX_ZONES:
-                made.clear()
+        by_zone = self._assignments[service]
+        if preferred_zone not in by_zone:
+            if len(by_zone) >= MAX_ZONES:
+                by_zone.clear()
             found = endpoints(self._instances[service] or ())
-            made[preferred_zone] = resource(service, assignment(service, found, preferred_zone))
-        return made[preferred_zone]
+            by_zone[preferred_zone] = resource(service, assignment(service, found, preferred_zone))
+        return by_zone[preferred_zone]

@@ -36,38 +36,38 @@ class Endpoint:
 
 
 def endpoints(instances: Iterable[Instance]) -> list[Endpoint]:
-    """Sorted by address. instances: with IP addresses (kvstore/services/routing/host_names.py), because EDS has no host
-    names."""
-    found: dict[tuple[str, int], Endpoint] = {}
+    """Returns the endpoints, sorted by address. The instances must have IP addresses
+    (kvstore/services/routing/host_names.py), because EDS does not support host names."""
+    by_address: dict[tuple[str, int], Endpoint] = {}
     for instance in sorted(instances, key=lambda one: one.id):
         ip, port = split_address(instance.address)
         weight = instance.weight if instance.is_ready else 0
-        other = found.get((ip, port))
+        other = by_address.get((ip, port))
         if other is None or (other.weight == 0 and weight):
-            found[ip, port] = Endpoint(ip, port, weight, instance.zone)
+            by_address[ip, port] = Endpoint(ip, port, weight, instance.zone)
         elif weight:
-            found[ip, port] = Endpoint(ip, port, other.weight + weight, other.zone)
-    return [found[address] for address in sorted(found)]
+            by_address[ip, port] = Endpoint(ip, port, other.weight + weight, other.zone)
+    return [by_address[address] for address in sorted(by_address)]
 
 
 def assignment(service: str, found: Iterable[Endpoint], near: str = "") -> bytes:
-    """The encoded ClusterLoadAssignment. near: a zone whose endpoints are preferred; those of other zones are used only
-    when it has none left. "": no preference."""
+    """Returns the encoded ClusterLoadAssignment. If the zone `near` is given, endpoints in other zones are used only
+    when it has none left."""
     localities: dict[tuple[int, str, str], list[Endpoint]] = {}
     found = list(found)
-    has_near = bool(near) and any(one.zone == near and one.weight for one in found)
-    for one in found:
-        priority = 1 if has_near and one.zone != near else 0
-        localities.setdefault((priority, one.zone, one.sub_zone), []).append(one)
+    has_near = bool(near) and any(endpoint.zone == near and endpoint.weight for endpoint in found)
+    for endpoint in found:
+        priority = 1 if has_near and endpoint.zone != near else 0
+        localities.setdefault((priority, endpoint.zone, endpoint.sub_zone), []).append(endpoint)
     message = endpoint_pb2.ClusterLoadAssignment(cluster_name=service)
     for (priority, zone, sub_zone), members in sorted(localities.items()):
         locality = message.endpoints.add(priority=priority)
         locality.locality.zone = zone
         locality.locality.sub_zone = sub_zone
-        locality.load_balancing_weight.value = max(sum(one.weight for one in members), 1)
-        for one in members:
-            made = locality.lb_endpoints.add(health_status=HEALTHY if one.weight else DRAINING)
-            made.load_balancing_weight.value = max(one.weight, 1)
-            made.endpoint.address.socket_address.address = one.ip
-            made.endpoint.address.socket_address.port_value = one.port
+        locality.load_balancing_weight.value = max(sum(endpoint.weight for endpoint in members), 1)
+        for endpoint in members:
+            entry = locality.lb_endpoints.add(health_status=HEALTHY if endpoint.weight else DRAINING)
+            entry.load_balancing_weight.value = max(endpoint.weight, 1)
+            entry.endpoint.address.socket_address.address = endpoint.ip
+            entry.endpoint.address.socket_address.port_value = endpoint.port
     return message.SerializeToString(deterministic=True)  # type: ignore[no-any-return]

@@ -13,7 +13,7 @@ from enum import StrEnum
 
 _TYPE = "type.googleapis.com/envoy.config."
 EVERYTHING = "*"  # the name that subscribes to all resources of a kind
-MAX_NAMES = 10_000  # that a client may subscribe to, of one kind on one stream
+MAX_NAMES = 10_000  # names that a client may subscribe to, per kind and stream
 
 
 class Kind(StrEnum):
@@ -53,7 +53,7 @@ def digest(content: bytes) -> str:
 
 
 def version_of(resources: Iterable[Resource], removed: Iterable[str] = ()) -> str:
-    """The version of a reply with these."""
+    """Returns the version of a reply that contains these resources and removals."""
     return digest(repr([*((one.name, one.version) for one in resources), *removed]).encode())
 
 

@@ -1,7 +1,7 @@
 """Makes the cluster, the route and the listeners of a service. Pure.
 
-They are all named after the service: the listener `web` refers to the route `web`, that to the cluster `web`, and
-that to the endpoints `web`. A gRPC client that dials xds:///web subscribes to the listener `web`. Envoy subscribes to
+They are all named after the service: the listener `web` refers to the route `web`, which refers to the cluster `web`
+and its endpoints `web`. A gRPC client that dials xds:///web subscribes to the listener `web`. Envoy subscribes to
 all listeners, and gets those that open a port. Their names are SERVICE@ADDRESS, which cannot be the name of a
 service. An Envoy with static listeners can refer to the routes and clusters by name.
 """
@@ -54,7 +54,7 @@ class EnvoyListener:
 
 
 def parse_listener(text: str) -> EnvoyListener:
-    """SERVICE=[tcp://]HOST:PORT, HOST an IP address, IPv6 in brackets. Raises ValueError."""
+    """Parses SERVICE=[tcp://]HOST:PORT, where HOST is an IP address (IPv6 in brackets). Raises ValueError."""
     service, equals, address = text.partition("=")
     is_tcp = address.startswith("tcp://")
     host, _, port = address.removeprefix("tcp://").rpartition(":")
@@ -68,40 +68,40 @@ def parse_listener(text: str) -> EnvoyListener:
 
 
 def cluster(service: str, *, is_http2: bool) -> Resource:
-    made = cluster_pb2.Cluster(name=service, type=cluster_pb2.Cluster.EDS)
-    made.connect_timeout.FromMilliseconds(1000)
-    made.lb_policy = cluster_pb2.Cluster.ROUND_ROBIN
-    made.eds_cluster_config.eds_config.CopyFrom(_ads())
+    config = cluster_pb2.Cluster(name=service, type=cluster_pb2.Cluster.EDS)
+    config.connect_timeout.FromMilliseconds(1000)
+    config.lb_policy = cluster_pb2.Cluster.ROUND_ROBIN
+    config.eds_cluster_config.eds_config.CopyFrom(_ads())
     # 0 turns panic mode off, in which Envoy also sends requests to draining endpoints.
-    made.common_lb_config.healthy_panic_threshold.value = 0.0
+    config.common_lb_config.healthy_panic_threshold.value = 0.0
     # By default Envoy applies some changes a second late.
-    made.common_lb_config.update_merge_window.FromMilliseconds(0)
-    limits = made.circuit_breakers.thresholds.add()
+    config.common_lb_config.update_merge_window.FromMilliseconds(0)
+    limits = config.circuit_breakers.thresholds.add()
     for limit in (limits.max_connections, limits.max_pending_requests, limits.max_requests):
         limit.value = UNLIMITED
     limits.max_retries.value = MAX_CONCURRENT_RETRIES
     if is_http2:
         options = http_protocol_options_pb2.HttpProtocolOptions()
         options.explicit_http_config.http2_protocol_options.CopyFrom(protocol_pb2.Http2ProtocolOptions())
-        made.typed_extension_protocol_options[OPTIONS].CopyFrom(_any(options))
-    return resource(service, _encoded(made))
+        config.typed_extension_protocol_options[OPTIONS].CopyFrom(_any(options))
+    return resource(service, _encoded(config))
 
 
 def route(service: str) -> Resource:
-    made = route_pb2.RouteConfiguration(name=service)
-    host = made.virtual_hosts.add(name=service, domains=["*"])
+    config = route_pb2.RouteConfiguration(name=service)
+    host = config.virtual_hosts.add(name=service, domains=["*"])
     safe = _rule(host, service, RETRY_ON_SAFE)
     safe.match.headers.add(name=":method").string_match.safe_regex.regex = SAFE_METHODS
     _rule(host, service, RETRY_ON)
-    return resource(service, _encoded(made))
+    return resource(service, _encoded(config))
 
 
 def _rule(host: route_pb2.VirtualHost, service: str, retry_on: str) -> Any:
     rule = host.routes.add()
     rule.match.prefix = ""
     rule.route.cluster = service
-    # No timeouts, because answers may be long streams, and websockets may be idle for hours. Envoy's defaults are 15 s
-    # for a whole answer, and 5 minutes without data.
+    # No timeouts, because responses may be long streams, and websockets may be idle for hours. Envoy's defaults are
+    # 15 s for an entire response, and 5 minutes without data.
     rule.route.timeout.FromMilliseconds(0)
     rule.route.idle_timeout.FromMilliseconds(0)
     policy = rule.route.retry_policy
@@ -114,16 +114,16 @@ def _rule(host: route_pb2.VirtualHost, service: str, retry_on: str) -> Any:
 
 def grpc_listener(service: str) -> Resource:
     """The listener that gRPC clients subscribe to by name. Envoy does not get it, because it opens no port."""
-    made = listener_pb2.Listener(name=service)
-    made.api_listener.api_listener.CopyFrom(_any(_http(service)))
-    return resource(service, _encoded(made), is_named_only=True)
+    listener = listener_pb2.Listener(name=service)
+    listener.api_listener.api_listener.CopyFrom(_any(_http(service)))
+    return resource(service, _encoded(listener), is_named_only=True)
 
 
 def envoy_listener(wanted: EnvoyListener) -> Resource:
-    made = listener_pb2.Listener(name=wanted.name)
-    made.address.socket_address.address = wanted.host
-    made.address.socket_address.port_value = wanted.port
-    chain = made.filter_chains.add().filters.add()
+    listener = listener_pb2.Listener(name=wanted.name)
+    listener.address.socket_address.address = wanted.host
+    listener.address.socket_address.port_value = wanted.port
+    chain = listener.filter_chains.add().filters.add()
     if wanted.is_tcp:
         proxy = tcp_proxy_pb2.TcpProxy(stat_prefix=wanted.service, cluster=wanted.service)
         proxy.idle_timeout.FromMilliseconds(0)  # no timeout; Envoy's default is an hour
@@ -138,15 +138,17 @@ def envoy_listener(wanted: EnvoyListener) -> Resource:
         manager.http_protocol_options.default_host_for_http_10 = wanted.service
         chain.name = "envoy.filters.network.http_connection_manager"
         chain.typed_config.CopyFrom(_any(manager))
-    return resource(wanted.name, _encoded(made))
+    return resource(wanted.name, _encoded(listener))
 
 
 def _http(service: str) -> Any:
-    made = http_connection_manager_pb2.HttpConnectionManager(stat_prefix=service)
-    made.rds.route_config_name = service
-    made.rds.config_source.CopyFrom(_ads())
-    made.http_filters.add(name="envoy.filters.http.router").typed_config.CopyFrom(_any(router_pb2.Router()))
-    return made
+    manager = http_connection_manager_pb2.HttpConnectionManager(stat_prefix=service)
+    manager.rds.route_config_name = service
+    manager.rds.config_source.CopyFrom(_ads())
+    manager.http_filters.add(name="envoy.filters.http.router").typed_config.CopyFrom(
+        _any(router_pb2.Router())
+    )
+    return manager
 
 
 def _ads() -> config_source_pb2.ConfigSource:
@@ -157,10 +159,10 @@ def _ads() -> config_source_pb2.ConfigSource:
 
 
 def _any(inner: message.Message) -> any_pb2.Any:
-    made = any_pb2.Any()
-    made.Pack(inner, deterministic=True)
-    return made
+    packed = any_pb2.Any()
+    packed.Pack(inner, deterministic=True)
+    return packed
 
 
-def _encoded(made: message.Message) -> bytes:
-    return made.SerializeToString(deterministic=True)
+def _encoded(proto: message.Message) -> bytes:
+    return proto.SerializeToString(deterministic=True)

@@ -18,7 +18,7 @@ from kvstore.transport.tls.reloaded import Reloaded
 
 SERVICE = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 MAX_STREAMS = 10_000
-STOP_GRACE_S = 0.2  # for streams, which do not end by themselves
+STOP_GRACE_S = 0.2  # kept short because xDS streams never finish on their own
 OPTIONS = (
     ("grpc.so_reuseport", 0),  # by default two processes could share the port
     ("grpc.keepalive_time_ms", 30_000),
@@ -38,6 +38,8 @@ class Tls:
 
 
 class XdsServer:
+    """Serves both variants of the aggregated discovery service (ADS) from a Catalogue."""
+
     def __init__(self, catalogue: Catalogue, host: str, port: int, tls: Tls | None = None) -> None:
         self._catalogue = catalogue
         self._nacks = NackLog()
@@ -51,7 +53,8 @@ class XdsServer:
         return join_address(self._host, self._port)
 
     async def start(self) -> None:
-        """Raises OSError if the port cannot be opened or a TLS file cannot be read. Port 0: any free port."""
+        """Starts serving, on any free port if the port is 0. Raises OSError if the port cannot be opened or a TLS file
+        cannot be read."""
         credentials = _credentials(self._tls) if self._tls is not None else None
         self._port = _free_port(self._host, self._port)
         server = grpc.aio.server(options=OPTIONS, maximum_concurrent_rpcs=MAX_STREAMS)
@@ -95,7 +98,7 @@ def _credentials(tls: Tls) -> grpc.ServerCredentials:
     files: Reloaded[Any] = Reloaded(
         [name for name in names if name],
         lambda: [Path(name).read_bytes() if name else None for name in names],
-        OSError,  # they are just being replaced: the last ones stay
+        OSError,  # the files are being replaced; keep the previous content
         lambda changed, problem: None,
     )
 

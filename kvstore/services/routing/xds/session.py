@@ -20,7 +20,7 @@ from kvstore.services.routing.xds.kinds import MAX_NAMES, Kind, Nack, TooManyNam
 from kvstore.services.routing.xds.stream import Stream
 from kvstore.services.routing.xds.subscriptions import Subscription
 
-MAX_UNKNOWN_TYPES = 10  # that are logged for one stream
+MAX_UNKNOWN_TYPES = 10  # unknown resource types that are logged per stream
 MAX_LOGGED_NAMES = 5  # in one log line
 NACK_LOG_INTERVAL_S = 10.0  # between log lines about the same rejection
 MAX_REMEMBERED_NACKS = 256
@@ -33,7 +33,7 @@ class Malformed(Exception):
 
 
 class NackLog:
-    """Logs rejections of all clients. One with the same reason is repeated after NACK_LOG_INTERVAL_S."""
+    """Logs the rejections (NACKs) of all clients. The same rejection is logged at most once per NACK_LOG_INTERVAL_S."""
 
     def __init__(self) -> None:
         self._logged_at: dict[tuple[object, ...], float] = {}  # by kind, names and error
@@ -61,7 +61,7 @@ class NackLog:
 
 
 class Session:
-    """context: of the gRPC call. nacks: of all sessions."""
+    """Serves one client's xDS stream. `context` is the gRPC call's context, and `nacks` is shared by all sessions."""
 
     def __init__(
         self, catalogue: Catalogue, nacks: NackLog, variant: type[Subscription], context: Any
@@ -73,11 +73,11 @@ class Session:
         self._stream = Stream(variant)
         self._client = str(context.peer())
         self._zone = ""
-        self._is_known = False  # whether the first request has come, which names the client
+        self._is_known = False  # whether the first request, which identifies the client, has arrived
         self._unknown_types: set[str] = set()  # type URLs that a warning was logged for
 
     async def run(self, requests: AsyncIterator[bytes]) -> None:
-        """Serves the stream until the client ends it. Ends it with an error status after an invalid request."""
+        """Serves the stream until the client closes it. An invalid request aborts the stream with an error status."""
         wake = asyncio.Event()
         self._catalogue.listeners.add(wake.set)
         reading = asyncio.ensure_future(self._read(requests, wake))
@@ -144,7 +144,7 @@ class Session:
 
 
 def _program(node: Any) -> str:
-    """The client's program, with its version if it sends that."""
+    """Returns the client's user agent, with its version if the client sent one."""
     if node.HasField("user_agent_build_version"):
         version = node.user_agent_build_version.version
         return f"{node.user_agent_name} {version.major_number}.{version.minor_number}.{version.patch}"

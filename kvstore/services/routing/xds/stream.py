@@ -32,38 +32,43 @@ class Stream:
     def receive(self, request: Any, now: float) -> Nack | None:
         """Returns a Nack if the request rejects a reply. Raises TooManyNames."""
         kind = Kind(request.type_url)
-        known = self._subscriptions.get(kind)
-        if known is None:
-            known = self._subscriptions[kind] = self.variant(kind)
-            known.begin(request)
+        subscription = self._subscriptions.get(kind)
+        if subscription is None:
+            subscription = self._subscriptions[kind] = self.variant(kind)
+            subscription.begin(request)
             return None
-        nack, is_last = None, request.response_nonce == known.nonce
+        nack, is_last = None, request.response_nonce == subscription.nonce
         if request.HasField("error_detail"):
             error = " ".join(request.error_detail.message.split())[:MAX_ERROR_CHARACTERS] or "no reason given"
-            nack = Nack(kind, tuple(known.changed) if is_last else (), error, known.backoff.rejected(now))
+            nack = Nack(
+                kind,
+                tuple(subscription.changed) if is_last else (),
+                error,
+                subscription.backoff.rejected(now),
+            )
         elif request.response_nonce and is_last:
-            known.backoff.accepted()
-        known.change(request)
+            subscription.backoff.accepted()
+        subscription.change(request)
         return nack
 
     def next_replies(self, snapshot: Snapshot | None, now: float) -> list[Any]:
-        """snapshot: None while the instances are not known; then there are no replies."""
+        """Returns the replies that are due. There are none while `snapshot` is None because instances are unknown."""
         self.deadline = None
         if snapshot is None:
             return []
         replies = []
         for kind in Kind:
-            if (known := self._subscriptions.get(kind)) is None:
+            if (subscription := self._subscriptions.get(kind)) is None:
                 continue
-            reply = known.next_reply(snapshot[kind], now)
-            if known.held_until is not None:
-                self.deadline = min(self.deadline or known.held_until, known.held_until)
+            reply = subscription.next_reply(snapshot[kind], now)
+            if subscription.held_until is not None:
+                self.deadline = min(self.deadline or subscription.held_until, subscription.held_until)
             if reply is None:
                 continue
             if kind is Kind.CLUSTER and Kind.ENDPOINTS in self._subscriptions:
                 # After a change of a cluster Envoy waits for its endpoints, even if they are the same.
-                self._subscriptions[Kind.ENDPOINTS].send_again(known.changed)
+                self._subscriptions[Kind.ENDPOINTS].send_again(subscription.changed)
             self._reply_count += 1
-            reply.nonce = known.nonce = str(self._reply_count)
+            reply.nonce = subscription.nonce = str(self._reply_count)
             replies.append(reply)
         return replies

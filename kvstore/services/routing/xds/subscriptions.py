@@ -2,22 +2,22 @@
 
 The rules come from Envoy's documentation, "xDS REST and gRPC protocol":
 
-- A client that names no clusters or listeners in its first request subscribes to all of them, and one that names "*".
+- A client subscribes to all clusters or listeners by naming none in its first request, or by naming "*".
 - A client that rejects a reply keeps its earlier resources. It is not sent the same version again, and a new one only
   after a pause.
 
 State of the world (StreamAggregatedResources): each request lists all subscribed names, and is answered if they have
-changed. A reply with clusters or listeners has all that the client should have. One of another kind has those that have
-changed, and says nothing of those that are gone.
+changed. A reply with clusters or listeners contains all that the client should have. A reply of another kind contains
+only the changed resources and does not report deletions.
 
 Incremental (DeltaAggregatedResources): requests add and remove single names. The first one also lists the resources
 that the client has from an earlier stream. Each subscribed name is answered, with the resource or with its absence,
 even if the client had subscribed to it before. Replies have the resources that have changed, and the names of those
 that do not exist.
 
-One rule differs. A request with an outdated nonce should be ignored, but here its names count. A client that drops a
-name and subscribes to it again while a reply is on its way has forgotten the resource, and no later request would
-show that.
+One rule deviates from the protocol. A request with an outdated nonce should be ignored, but here its names are applied.
+A client that drops a name and subscribes to it again while a reply is in flight has forgotten the resource, and no
+later request would reveal that.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ ABSENT = ""  # the version of a resource that does not exist
 class PushBackoff:
     """Pauses between updates for a client that rejects them. A rejected version is never sent again. A new version is
     sent after a pause, which doubles with each rejection in a row. Otherwise a client could reject every one of many
-    updates a second."""
+    updates per second."""
 
-    until: float = 0.0  # when the next update may be sent; 0: at once
+    until: float = 0.0  # when the next update may be sent; 0 means immediately
     _rejections: int = 0
 
     def rejected(self, now: float) -> float:
@@ -61,20 +61,20 @@ class PushBackoff:
 
 @dataclass(slots=True)
 class Subscription(ABC):
-    """What both variants have in common."""
+    """A client's subscription to one kind of resources, with the logic common to both protocol variants."""
 
-    LABEL: ClassVar[str]  # of the variant
-    METHOD: ClassVar[str]  # of the gRPC service
-    REQUEST: ClassVar[Any]  # type of the message
+    LABEL: ClassVar[str]  # the variant's name in the log
+    METHOD: ClassVar[str]  # the gRPC method name
+    REQUEST: ClassVar[Any]  # the request message type
 
     kind: Kind
     names: set[str] = field(default_factory=set)  # subscribed by name
     is_wildcard: bool = False  # subscribed to all resources
     sent: dict[str, str] = field(default_factory=dict)  # name -> version that the client has, or ABSENT
-    requested: set[str] = field(default_factory=set)  # names to answer at once, even during a pause
+    requested: set[str] = field(default_factory=set)  # names to send immediately, even during a pause
     is_reply_due: bool = False  # a request must be answered, even if nothing has changed
     nonce: str = ""  # of the last reply
-    changed: Sequence[str] = ()  # what was new to the client in the last reply, also names of what is gone
+    changed: Sequence[str] = ()  # names that the last reply added, changed or removed
     held_until: float | None = None  # when a held-back update may be sent; None: there is none
     backoff: PushBackoff = field(default_factory=PushBackoff)
 
@@ -88,7 +88,8 @@ class Subscription(ABC):
 
     @abstractmethod
     def make_reply(self, changed: Sequence[Resource], gone: Sequence[str], wanted: Sequence[Resource]) -> Any:
-        """A reply without a nonce; None if there is nothing to tell. wanted: all that the client should have."""
+        """Returns a reply without a nonce, or None if there is nothing to send. `wanted` holds all resources that the
+        client should have."""
 
     def wants(self, name: str) -> bool:
         return self.is_wildcard or name in self.names
@@ -113,7 +114,7 @@ class Subscription(ABC):
             self.requested.add(name)
 
     def next_reply(self, resources: Mapping[str, Resource], now: float) -> Any:
-        """The reply to send now, still without a nonce, which then counts as sent; None if there is none."""
+        """Returns the reply to send now, without a nonce, and records it as sent. Returns None if no reply is due."""
         wanted = dict.fromkeys(self.sent.keys() | self.requested, ABSENT)  # name -> version
         wanted |= {name: resources[name].version if name in resources else ABSENT for name in self.names}
         if self.is_wildcard:
@@ -128,9 +129,9 @@ class Subscription(ABC):
         self.sent |= {name: wanted[name] for name in changed}
         self.sent = {n: version for n, version in self.sent.items() if version != ABSENT or n in self.names}
         self.requested, self.is_reply_due = set(), False
-        there = [resources[name] for name in sorted(wanted) if wanted[name] != ABSENT]
+        existing = [resources[name] for name in sorted(wanted) if wanted[name] != ABSENT]
         gone = [name for name in sorted(changed) if wanted[name] == ABSENT]
-        return self.make_reply([one for one in there if one.name in changed], gone, there)
+        return self.make_reply([one for one in existing if one.name in changed], gone, existing)
 
     @property
     def answers_with_all(self) -> bool:
