@@ -1,1 +1,1 @@
-"""One file per etcd service: requests in, validated; encoded replies out. Knows no transport."""
+"""The client API, independent of the transport: validates requests and returns encoded responses."""

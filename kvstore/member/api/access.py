@@ -1,6 +1,6 @@
-"""Which users may call which method while authentication is on: one row for each path of each service.
+"""Defines which users may call each RPC while authentication is enabled. The table has one row per method path.
 
-A path without a row is refused, even to root, so that a new method that is forgotten here opens no security hole.
+A path without a row is rejected, even for root, so forgetting to list a new method does not open a security hole.
 tests/unit/api/test_access.py compares the table with the protos.
 """
 
@@ -25,11 +25,11 @@ from kvstore.pb import (
 
 
 class Rule(Enum):
-    OPEN = "anybody, without a name"
+    OPEN = "any client, without authentication"
     USER = "any user"
     ROOT = "users with the role root"
-    REQUEST = "what the request is about decides (kvstore/member/state/auth/authorize.py)"
-    MESSAGE = "the same for each message of a long stream: the service asks"
+    REQUEST = "depends on the contents of the request (kvstore/member/state/auth/authorize.py)"
+    MESSAGE = "like REQUEST, but the service checks each message of a long-lived stream"
 
 
 def _under(service: str, rule: Rule, names: str) -> dict[str, Rule]:
@@ -40,7 +40,7 @@ RULES: Mapping[str, Rule] = {
     **_under("etcdserverpb.KV", Rule.REQUEST, "Range RangeStream Put DeleteRange Txn"),
     **_under("etcdserverpb.KV", Rule.ROOT, "Compact"),
     **_under("etcdserverpb.Watch", Rule.MESSAGE, "Watch"),
-    # Who may not read the keys of all gets none.
+    # LeaseLeases also requires read permission for the keys of every lease. The service checks that.
     **_under("etcdserverpb.Lease", Rule.USER, "LeaseGrant LeaseLeases"),
     **_under("etcdserverpb.Lease", Rule.REQUEST, "LeaseRevoke LeaseTimeToLive"),
     **_under("etcdserverpb.Lease", Rule.MESSAGE, "LeaseKeepAlive"),
@@ -73,7 +73,7 @@ RULES: Mapping[str, Rule] = {
 
 
 def _requests() -> dict[str, type[Message]]:
-    found: dict[str, type[Message]] = {}
+    request_types: dict[str, type[Message]] = {}
     for module in (
         *(etcdserverpb_pb2, v3lockpb_pb2, v3electionpb_pb2),
         *(health_pb2, readiness_pb2, quota_pb2, overview_pb2, changes_pb2),
@@ -81,8 +81,8 @@ def _requests() -> dict[str, type[Message]]:
         for service in module.DESCRIPTOR.services_by_name.values():
             for method in service.methods:
                 kind = message_factory.GetMessageClass(method.input_type)
-                found[f"/{service.full_name}/{method.name}"] = kind
-    return found
+                request_types[f"/{service.full_name}/{method.name}"] = kind
+    return request_types
 
 
 REQUESTS: Mapping[str, type[Message]] = _requests()

@@ -1,9 +1,9 @@
-"""What all services do with a call: they check its user, replicate its command, and answer it.
+"""Request handling shared by all services: authorize the user, replicate the command and send the response.
 
     call ─► Guard ─► service ─► WritePipeline.submit() ─► Reply ─► client
 
-A reply is the encoded header followed by the encoded body, because protobuf fields can be concatenated. So the state
-machine encodes bodies without knowing which member answers.
+A response is the encoded header followed by the encoded body, because protobuf fields can be concatenated. The state
+machine can therefore encode bodies without knowing which member responds.
 """
 
 from __future__ import annotations
@@ -51,13 +51,13 @@ class Context:
     now: Callable[[], float]
     call_later: Callable[[float, Callable[[], None]], object]
     tokens: Tokens | None = None  # None: simple tokens
-    certificates: bool = False  # --client-cert-auth: a client's certificate names its user
+    certificates: bool = False  # --client-cert-auth: the client certificate identifies the user
     health: HealthMeter = field(default_factory=HealthMeter)
     prepare_deletions: PrepareDeletions = lambda _, propose: propose()
-    """LargeDeletions.prepare()."""
+    """The hook for LargeDeletions.prepare(). The default proposes the write without preparation."""
     announced: dict[bytes, float] = field(default_factory=dict)
-    """When an instance was last announced here, by the key without the instance's name. For metrics: a service may come
-    and go between two scrapes."""
+    """The time of the last announcement on this member, by service prefix (the key without the instance name). Metrics
+    need it because a service may appear and disappear between two scrapes."""
     auth: AuthStore = field(init=False)
     usages: Usages = field(default_factory=Usages)
     guard: Guard = field(init=False)
@@ -84,20 +84,21 @@ class Context:
         self.headers = HeaderEncoder(self.cluster_id, self.member_id, self.driver.node)
 
     def unary(self, kind: type[M], handler: Callable[[UnaryCall, M], None]) -> UnaryMethod:
-        """A method whose handler gets the decoded request."""
+        """Returns a unary method that passes the decoded request to `handler`."""
         return UnaryMethod(lambda call, data: handler(call, decoded(kind, data)))
 
     def read(self, call: UnaryCall, answer: Callable[[], None]) -> None:
-        """Calls answer() once the local state has everything that was acknowledged before this call. See read()."""
+        """Calls answer() once the local state includes every write acknowledged before this RPC. See read()."""
         read(self.driver.read, call, answer)
 
     def reply(self, call: UnaryCall, response: Message | None = None, revision: int | None = None) -> None:
-        """Ends the call with OK. `response` has no header. `revision` is the current one by default; 0 omits it."""
+        """Completes the RPC with status OK. `response` must not contain a header. `revision` defaults to the current
+        revision; 0 omits it."""
         header = self.headers.encode(self.machine.revision if revision is None else revision)
         call.reply(header if response is None else header + response.SerializeToString())
 
     def answer_late(self, call: UnaryCall, revision: int, reply: LateReply) -> None:
-        """Answers a transaction of this revision, after reading its ranges."""
+        """Reads the deferred ranges of the transaction that was applied at `revision`, then sends its response."""
         machine, keyspace, oldest = self.machine, self.machine.keyspace, reply.oldest(revision)
         view = ReadView(keyspace, oldest)
 
@@ -119,7 +120,8 @@ class Context:
     def later(
         self, delay_s: float, go_on: Callable[[], None], failed: Callable[[errors.StoreError], None]
     ) -> None:
-        """Calls go_on() later, for a caller that waits. If that raises an exception, the caller is told."""
+        """Calls go_on() after `delay_s` seconds on behalf of a waiting client. If it raises an exception, logs the
+        exception and calls `failed` with an Internal error."""
 
         def guarded() -> None:
             try:
@@ -131,7 +133,7 @@ class Context:
         self.call_later(delay_s, guarded)
 
     def require_feature_version(self, level: int) -> None:
-        """Raises OlderMembers if some members do not know all commands of this level."""
+        """Raises OlderMembers if any member does not support feature version `level`."""
         older = self.machine.cluster.members_older_than(level)
         if older:
             raise errors.OlderMembers(older)
@@ -150,7 +152,7 @@ def simple_tokens(
 
 
 class Reply:
-    """Answers a call with the outcome of its write. A class, because a closure for each put costs more."""
+    """Responds to an RPC with the outcome of its write. An instance is cheaper than a closure for each put."""
 
     __slots__ = ("call", "context")
 
@@ -176,8 +178,8 @@ class Reply:
 
 
 class Custom(Reply):
-    """Passes the outcome of a call's write to a function. Unlike the bare function, it reports an abandoned call, so
-    that the write is not carried out after its deadline."""
+    """Passes the outcome of a write to a function. Unlike a bare function, it reports when the RPC is abandoned, so
+    that the write is not proposed after its deadline."""
 
     __slots__ = ("_done",)
 
@@ -200,7 +202,7 @@ class Undoable(Custom):
 
 
 class Then(Reply):
-    """Calls then(revision, body) with the outcome of a call's write, or fails the call."""
+    """Calls then(revision, body) if the write succeeds, and fails the RPC otherwise."""
 
     __slots__ = ("_then",)
 
@@ -211,7 +213,7 @@ class Then(Reply):
     def __call__(self, outcome: Outcome) -> None:
         if isinstance(outcome, tuple):
             revision, body = outcome
-            assert isinstance(body, bytes), "a write of the member's own reads no ranges"
+            assert isinstance(body, bytes), "an internal write has no deferred ranges"
             self._then(revision, body)
         else:
             fail(self.call, outcome)

@@ -19,14 +19,14 @@ STATUS = "/etcdserverpb.Maintenance/Status"
 
 
 def has_cluster_data(driver: Driver) -> bool:
-    """Returns whether the member has ever applied one of its own writes, and so everything that was committed before
-    its first start. Every member writes its own record at startup. The answer comes from the database, so a restarted
-    member needs no quorum for it."""
+    """Returns whether the member has ever applied one of its own writes, and therefore everything that was committed
+    before its first start. Every member writes its own record at startup. The result comes from the database, so a
+    restarted member does not need a quorum."""
     return driver.machine.last_batch(driver.member_id) != (0, 0)
 
 
 class DataGate:
-    """Opens when has_cluster_data() becomes true, or when a linearizable read succeeds, which is usually sooner."""
+    """Holds requests until has_cluster_data() is true or a linearizable read succeeds, which is usually sooner."""
 
     def __init__(
         self, driver: Driver, now: Callable[[], float], election_timeout_s: float, on_open: Callable[[], None]
@@ -41,8 +41,8 @@ class DataGate:
         driver.on_turn.append(self._check)
 
     def holds(self, path: str) -> bool:
-        """Returns whether a call of this method has to wait. Status is answered, with the error "no leader" in it,
-        after an election timeout without a leader: disaster recovery needs it to find the latest log."""
+        """Returns whether a request for this method has to wait. After an election timeout without a leader, Status is
+        served (and reports "no leader"), because disaster recovery uses it to find the most recent log."""
         if path == STATUS and not self._driver.leader_id:
             return self._now() - self._leader_seen_at < self._election_timeout_s
         return path != LIVENESS_PROBE

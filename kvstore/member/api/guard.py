@@ -63,7 +63,7 @@ def read(wait: Callable[[ReadDone], None], call: UnaryCall, answer: Callable[[],
 
 
 def decoded(kind: type[M], data: bytes) -> M:
-    """The request. Raises MalformedRequest."""
+    """Returns the decoded request. Raises MalformedRequest."""
     try:
         return kind.FromString(data)
     except DecodeError as error:
@@ -71,16 +71,16 @@ def decoded(kind: type[M], data: bytes) -> M:
 
 
 class Guard:
-    """Whether a call may reach its service: there is a leader if the client requires one, and the user has the
-    permission. Answers the call if the service refuses it, by raising a StoreError.
+    """Admits an RPC to its service if the user has permission and, when the client requires a leader, the cluster has
+    one. Also turns a StoreError that the service raises into the RPC's error status.
 
         call ─► wrap()ped method ─┬─ authentication off: the service itself
                                   └─ on: identify the user (token or certificate), check access.py, then the service
         write ─► sign() ─► the log ─► checked again when applied, with the same result on every member (authorize.py)
 
-    The first check uses this member's current state and only refuses early. The binding checks come later: for a write
-    when it is applied, for a linearizable read when it is answered, for an open stream whenever users or permissions
-    change.
+    The first check uses this member's current state and only serves to reject early. The authoritative check comes
+    later: for a write when it is applied, for a linearizable read when it is served, and for an open stream whenever
+    users or permissions change.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class Guard:
         *,
         certificates: bool = False,
     ) -> None:
-        """certificates: without a token, the common name of the client's certificate is the user."""
+        """If `certificates` is true, a request without a token runs as the common name of the client certificate."""
         self.tokens = tokens
         self.changed: list[Callable[[], None]] = []
         """Called when users, roles or permissions have changed, or authentication was turned on or off."""
@@ -116,7 +116,7 @@ class Guard:
         return self._auth.enabled
 
     def client_of(self, call: Call) -> Hashable:
-        """Identifies a client for fair scheduling: a user with all their connections, or else one connection."""
+        """Identifies a client for fair scheduling: the user if authenticated, otherwise the connection."""
         if self._auth.enabled:
             with contextlib.suppress(errors.StoreError):
                 return self.identity(call).user
@@ -125,7 +125,7 @@ class Guard:
     # For services, while authentication is on
 
     def identity(self, call: Call) -> Identity:
-        """The user of the call. Raises NoUserName, InvalidAuthToken, AuthStoreOld, PermissionDenied."""
+        """Returns the caller's identity. Raises NoUserName, InvalidAuthToken, AuthStoreOld or PermissionDenied."""
         metadata = call.metadata
         token = metadata.get("token")
         if token is None:
@@ -144,9 +144,11 @@ class Guard:
         return identity
 
     def stream_identity(self, call: StreamCall, known: Identity | None) -> Identity:
-        """The user of an open stream. known: as found before. Who showed a token stays the same, even when it expires,
-        and when the user gets another password: so programs go on until they are given the new one. A certificate is
-        proof at any time, so it also outlasts authentication being off for a while. Raises as identity()."""
+        """Returns the identity of an open stream. `known` is the identity determined earlier, if any.
+
+        A stream that presented a token keeps its user after the token expires or the password changes, so that
+        applications keep running until they receive the new password. A certificate can be checked at any time, so it
+        also stays valid if authentication is temporarily disabled. Raises the same errors as identity()."""
         auth = self._auth
         if (
             known is not None
@@ -171,14 +173,14 @@ class Guard:
             raise errors.PermissionDenied
 
     def sign(self, identity: Identity, kind: Kind, payload: bytes) -> tuple[Kind, bytes]:
-        """The command with the caller's identity, for the log."""
+        """Wraps a command with the caller's identity for the Raft log."""
         command = AuthorizedCommand(
             user=identity.user, revision=identity.revision, kind=kind, payload=payload
         )
         return Kind.AUTHORIZED, command.SerializeToString()
 
     def access(self, identity: Identity) -> Access:
-        """The user's permissions. Raises InvalidAuthToken if the identity is not valid any more."""
+        """Returns the user's permissions. Raises InvalidAuthToken if the identity is no longer valid."""
         access = self._auth.access(identity.user)
         if access is None or not self._auth.holds(identity):
             raise errors.InvalidAuthToken
@@ -187,7 +189,7 @@ class Guard:
     # Wrapping methods
 
     def wrap(self, methods: Methods) -> Methods:
-        """The same methods, which check their rule first."""
+        """Returns the methods, each wrapped so that its access rule is checked first."""
         wrapped: dict[str, UnaryMethod | StreamMethod] = {}
         for path, method in methods.items():
             if isinstance(method, UnaryMethod):
@@ -260,7 +262,7 @@ class Guard:
         except TokenAhead:
             return True
         except errors.StoreError:
-            pass  # the first message is refused
+            pass  # the stream's first message will be rejected
         return False
 
     def _auth_changed(self) -> None:

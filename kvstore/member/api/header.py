@@ -20,10 +20,10 @@ class HeaderEncoder:
         self._header_start = self._header_end = b""
 
     def encode(self, revision: int) -> bytes:
-        """The encoded header field of a reply; revision 0 leaves the revision out.
+        """Returns the encoded header field of a response. Revision 0 omits the revision.
 
-        Each write has another revision, but 128 in a row differ only in one byte. What is before and after that byte is
-        cached: 0.2 us for a reply instead of 0.6."""
+        Every write has a different revision, but 128 consecutive revisions differ in only one byte. Caching the bytes
+        before and after it reduces the cost per response from 0.6 us to 0.2 us."""
         term, high = self._node.term, revision >> 7
         if high and self._cached != (high, term):
             self._cached = (high, term)

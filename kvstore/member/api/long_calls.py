@@ -19,7 +19,7 @@ from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.shared.scheduler import Job
 
 STARTED_MAX: Final = 8
-"""The number of calls that may keep a partial response between steps, each of another client. Others wait."""
+"""The number of RPCs, at most one per client, that may keep a partial response between steps. Other RPCs wait."""
 SMALL_RESPONSE_BYTES: Final = 2 << 20
 """A response up to this size is never rejected because of others, so that a slow reader cannot block ordinary reads."""
 
@@ -59,8 +59,9 @@ class LongCalls:
         refuse: Callable[[errors.StoreError], None],
         on_end: Callable[[], None] = _nothing,
     ) -> None:
-        """Runs the job that begin() returns, which replies at its end. An unfinished job may be discarded and begun
-        again. `refuse` receives its error. `on_end` is called once, when the call is answered, refused or cancelled."""
+        """Runs the job that begin() returns, which sends the response when it finishes. An unfinished job may be
+        discarded and restarted. `refuse` receives the job's error. `on_end` is called once, when the RPC is completed,
+        rejected or canceled."""
         self._start(_Work(call, self._client_of(call), begin, refuse, on_end))
 
     def _start(self, work: _Work, *, is_resumed: bool = False) -> None:
@@ -95,7 +96,7 @@ class LongCalls:
                     job.close()
 
     def _admit(self, work: _Work) -> bool:
-        """Returns whether a call may keep its partial response. Otherwise it waits, and later begins again."""
+        """Returns whether an RPC may keep its partial response. If not, the RPC is queued and restarted later."""
         if len(self._started) < STARTED_MAX:
             self._started.setdefault(work.client, work)
         work.is_waiting = self._started.get(work.client) is not work
@@ -120,7 +121,7 @@ class LongCalls:
         work.on_end()
 
     def _resume_next(self) -> None:
-        """Gives the free place to the next client that has none."""
+        """Gives the free slot to the next waiting client that does not have one."""
         for client in self._waiting:
             if client not in self._started:
                 queue = self._waiting.pop(client)

@@ -1,13 +1,13 @@
 """Computes and checks bcrypt hashes of passwords, outside the event loop.
 
 A hash takes tens of milliseconds by design, so requests for them are queued and limited:
-  - each user has a queue, and the queues take turns: guessing one user's password does not delay others;
-  - after a wrong password that user's queue pauses, longer after each further one;
-  - programs that log in together with the same password wait for one hash;
-  - a wrong password that comes again is refused at once: programs that still have an old one delay nobody;
-  - all unknown names share one queue, and their passwords are hashed too, so that neither the time nor the answer
+  - each user has a queue, served round-robin, so guessing one user's password does not delay other users;
+  - after a wrong password that user's queue pauses, and each further failure lengthens the pause;
+  - clients that log in concurrently with the same password share one hash computation;
+  - a repeated wrong password is rejected immediately, so clients with an outdated password delay no one;
+  - all unknown names share one queue, and their passwords are hashed too, so that neither the timing nor the response
     reveals which users exist;
-  - queues have a maximum length, above which requests are refused.
+  - queues have a maximum length, above which requests are rejected.
 Only PasswordThread, which does the work, uses a thread.
 """
 
@@ -31,8 +31,8 @@ PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 1.0
 REFUSED_MAX = 1024
 COST_MIN, COST_MAX = 4, 16
-"""Of hashes made elsewhere. While a hash of cost 16 is computed, which takes 3 s, nobody else can log in. A higher
---bcrypt-cost raises the limit."""
+"""The accepted bcrypt costs of hashes that were computed elsewhere. A hash of cost 16 takes 3 s, during which no other
+user can log in. A higher --bcrypt-cost raises the limit."""
 _HASH = re.compile(rb"(\$2[abxy]\$(\d\d)\$[./A-Za-z0-9]{21})([./A-Za-z0-9])([./A-Za-z0-9]{31})")
 _LETTERS = b"./ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"  # of bcrypt's base64
 _UNKNOWN_USERS = ""  # name of the queue for all unknown users
@@ -44,7 +44,7 @@ exception."""
 
 
 Caller = tuple[Callable[[bool], None], Callable[[], bool]]
-"""(done, wanted) of check()."""
+"""The `done` and `wanted` arguments of one call to check()."""
 
 
 @dataclass(slots=True)
@@ -60,6 +60,8 @@ class _Job:
 
 
 class Passwords:
+    """Queues password checks and new hashes, and runs them one at a time."""
+
     def __init__(
         self,
         *,
@@ -88,15 +90,15 @@ class Passwords:
         done: Callable[[bool], None],
         wanted: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Calls done(whether the password is right) once, unless the check is not wanted any more when its turn comes.
-        hashed None: no such user, or one without a password. Raises TooManyRequests, and AuthenticationFailed if the
-        same was wrong before."""
-        given = password.encode()
+        """Calls `done` once with whether the password is correct, unless wanted() has become false by then. `hashed` is
+        None if the user does not exist or has no password. Raises TooManyRequests, or AuthenticationFailed if the same
+        attempt has already failed."""
+        password_bytes = password.encode()
         usable = self.usable(hashed or b"")
-        right_length = len(given) <= PASSWORD_BYTES_MAX
+        right_length = len(password_bytes) <= PASSWORD_BYTES_MAX
         against = usable or self._dummy_hash
         queue = user if hashed is not None else _UNKNOWN_USERS
-        attempt, callers = (user, given, against), [(done, wanted)]
+        attempt, callers = (user, password_bytes, against), [(done, wanted)]
         if self._refused and _digest(attempt) in self._refused:
             raise errors.AuthenticationFailed
         for job in self._queues.get(queue, ()):
@@ -107,7 +109,7 @@ class Passwords:
         def work() -> bool:
             import bcrypt  # loaded in the thread, and only if there are passwords
 
-            matches = bcrypt.checkpw(given[:PASSWORD_BYTES_MAX], against)
+            matches = bcrypt.checkpw(password_bytes[:PASSWORD_BYTES_MAX], against)
             return matches and bool(usable) and right_length
 
         def finished(result: bool | errors.Internal) -> None:
@@ -129,24 +131,24 @@ class Passwords:
         self._add(queue, _Job(work, finished, attempt, callers))
 
     def usable(self, hashed: bytes) -> bytes:
-        """The hash as Python's bcrypt takes it; b"" if it is none, or costs too much. Other programs ignore the last
-        four bits of the salt, and some set them."""
-        found = _HASH.fullmatch(hashed)
-        if found is None or not COST_MIN <= int(found[2]) <= max(COST_MAX, self._cost):
+        """Returns the hash in the form that Python's bcrypt accepts, or b"" if it is malformed or its cost is out of
+        range. Other implementations ignore the last four bits of the salt, and some set them."""
+        match = _HASH.fullmatch(hashed)
+        if match is None or not COST_MIN <= int(match[2]) <= max(COST_MAX, self._cost):
             return b""
-        last = _LETTERS.index(found[3]) & 0x30
-        return found[1] + _LETTERS[last : last + 1] + found[4]
+        last = _LETTERS.index(match[3]) & 0x30
+        return match[1] + _LETTERS[last : last + 1] + match[4]
 
     def make(self, password: str, done: Callable[[bytes | errors.Internal], None]) -> None:
-        """Calls done(hash). Raises PasswordTooLong, TooManyRequests."""
-        given = password.encode()
-        if len(given) > PASSWORD_BYTES_MAX:
+        """Hashes the password and calls done(hash). Raises PasswordTooLong or TooManyRequests."""
+        password_bytes = password.encode()
+        if len(password_bytes) > PASSWORD_BYTES_MAX:
             raise errors.PasswordTooLong
 
         def work() -> bytes:
             import bcrypt
 
-            return bcrypt.hashpw(given, bcrypt.gensalt(self._cost))
+            return bcrypt.hashpw(password_bytes, bcrypt.gensalt(self._cost))
 
         self._add(_NEW_HASHES, _Job(work, done))
 
@@ -202,7 +204,7 @@ class Passwords:
 
 
 def _digest(attempt: tuple[str, bytes, bytes]) -> bytes:
-    """Stands for it until the user has another password. The stored hash, which is part of it, has a salt."""
+    """Returns a digest that identifies a login attempt until the password changes. It covers the salted stored hash."""
     import hashlib  # late, because it loads OpenSSL
 
     return hashlib.sha256(repr(attempt).encode()).digest()
@@ -222,10 +224,10 @@ class PasswordThread:
         def finished(future: Future[Any]) -> None:
             if future.cancelled():
                 return
-            problem = future.exception()
-            if problem is not None:
-                log.unexpected(problem)
-            self._loop.call_soon_threadsafe(done, future.result() if problem is None else errors.Internal())
+            error = future.exception()
+            if error is not None:
+                log.unexpected(error)
+            self._loop.call_soon_threadsafe(done, future.result() if error is None else errors.Internal())
 
         future.add_done_callback(finished)
 

@@ -1,12 +1,12 @@
 """Enforces quotas on requests per second, with a token bucket for each prefix on each member. Pure: `now` is passed
 in.
 
-Each member allows an equal share of the quota, without asking the others, so that all together never allow more. A
-client that uses one member only gets that member's share.
+Each member allows an equal fraction of the quota without coordination, so the cluster as a whole never exceeds it. A
+client that uses only one member gets only that member's fraction.
 
-These count: Range, RangeStream, Put, DeleteRange, Txn and each announcement, once for each quota whose prefix matches
-one of its keys or range starts, including the compares of a transaction. Requests that fail for other reasons count as
-well. Watches, leases, locks and elections do not.
+Range, RangeStream, Put, DeleteRange, Txn and announcements count once against each quota whose prefix matches one of
+their keys or range starts, including the compares of a transaction. Requests that fail for other reasons count as well.
+Watches, leases, locks and elections do not count.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from kvstore.shared.token_bucket import TokenBucket
 
 
 class RateLimits:
+    """Enforces this member's fraction of each prefix's request rate quota."""
+
     def __init__(self, quotas: Quotas, member_count: Callable[[], int], now: Callable[[], float]) -> None:
         self._now = now
         self._quotas = quotas
@@ -27,24 +29,24 @@ class RateLimits:
         self._buckets: dict[bytes, TokenBucket] = {}
 
     def admit(self, keys: Iterable[bytes]) -> None:
-        """Counts one request on these keys. Raises PrefixQuotaExceeded, and then counts nothing."""
+        """Counts one request for these keys. Raises PrefixQuotaExceeded, in which case nothing is counted."""
         if not self._quotas.rated:
             return
         now = self._now()
-        asked = {quota.prefix: quota for key in keys for quota in self._rated(key)}
-        if not asked:
+        quotas = {quota.prefix: quota for key in keys for quota in self._rated(key)}
+        if not quotas:
             return
         members = max(1, self._member_count())
         buckets = []
-        for prefix in sorted(asked):
-            quota = asked[prefix]
+        for prefix in sorted(quotas):
+            quota = quotas[prefix]
             share = quota.qps_max / members
             bucket = self._bucket(prefix, share, now)
             if bucket.refill(now) < 1:
                 quota.refused["qps"] += 1
                 raise errors.PrefixQuotaExceeded(_reason(quota, share, bucket.wait_s()))
             buckets.append(bucket)
-        for bucket in buckets:  # only now, so that a refused request counts for none
+        for bucket in buckets:  # after all checks, so that a rejected request consumes no tokens
             bucket.take(now)
 
     def _rated(self, key: bytes) -> Iterator[Quota]:
@@ -55,7 +57,7 @@ class RateLimits:
             quota = quota.outer
 
     def _bucket(self, prefix: bytes, per_s: float, now: float) -> TokenBucket:
-        """The prefix's bucket, which holds the requests of one second, but at least one."""
+        """Returns the prefix's token bucket, whose capacity is one second of requests and at least one request."""
         burst = max(per_s, 1.0)
         bucket = self._buckets.get(prefix)
         if bucket is not None:
@@ -68,14 +70,14 @@ class RateLimits:
 
 
 def _reason(quota: Quota, share: float, wait_s: float) -> str:
-    text = f"quota on {shown(quota.prefix)} exceeded: {quota.qps_max} requests a second allowed"
+    text = f"quota on {shown(quota.prefix)} exceeded: {quota.qps_max} requests per second allowed"
     if share < quota.qps_max:
         text += f", {share:.4g} of them at this member"
     return f"{text}, all in use; the next in {max(1, round(wait_s * 1000))} ms"
 
 
 def txn_keys(request: TxnRequest) -> Iterator[bytes]:
-    """The keys of all compares and operations, in both branches and nested transactions."""
+    """Yields the keys of all compares and operations, in both branches and in nested transactions."""
     for compare in request.compare:
         yield compare.key
     for op in (*request.success, *request.failure):

@@ -1,4 +1,4 @@
-"""The common part of streams whose clients send one request, or some that do not depend on one another."""
+"""The base class for streams on which the client sends one request, or several independent requests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvstore.rpc import Status, StreamCall
 
 
 class ServerStream(Generic[M]):
-    """Base class. Subclasses define `kind`, the type of the request, and begin()."""
+    """Decodes requests and closes the stream on errors. Subclasses define `kind` (the request type) and begin()."""
 
     kind: type[M]
 
@@ -38,10 +38,10 @@ class ServerStream(Generic[M]):
             self._call.finish(status, text)
 
     def half_closed(self) -> None:
-        """The stream goes on, since the client may still be listening."""
+        """Keeps the stream open, because the client may still be listening."""
 
     def cancelled(self) -> None:
         self._ended = True
 
     def drained(self) -> None:
-        """The client has read everything. Nothing waits for that, unless a subclass says so."""
+        """Called when the client has read all buffered responses. Does nothing unless a subclass overrides it."""

@@ -1,5 +1,5 @@
-"""Handlers that stand between a client's stream and a service's own handler, and end it when the service must not go
-on: the user may not do this (GuardedStream), or there is no leader (RequireLeaderInterceptor)."""
+"""Wrappers around a service's stream handler that close the stream when it must not continue: when the user lacks
+permission (GuardedStream), or when there is no leader (RequireLeaderInterceptor)."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ write."""
 
 
 class StreamWrapper:
-    """Passes everything on to the service's handler, which subclasses may open later."""
+    """Forwards all stream events to the service's handler, which subclasses may create later."""
 
     def __init__(self, call: StreamCall, handler: StreamHandler | None = None) -> None:
         self._call = call
         self._handler = handler
         self._half_closed = False
-        self._ended = False  # nothing more is passed on in either direction
+        self._ended = False  # nothing more is forwarded in either direction
 
     def message(self, data: bytes) -> None:
         if self._handler is not None and not self._ended:
@@ -75,30 +75,29 @@ class StreamWrapper:
         self.finish(*status_of(problem))
 
     def finish(self, status: int, text: str) -> None:
-        """Ends the stream from this side."""
+        """Closes the stream from the server side."""
         if not self._ended:
             self.cancelled()
             self._call.finish(status, text)
 
 
 OpenStreams = weakref.WeakKeyDictionary[S, None]
-"""The open streams of one kind, in the order in which they were opened. Those that have ended are forgotten by
-themselves."""
+"""The open streams of one kind, in the order in which they were opened. Closed streams drop out automatically."""
 
 
 def requires_leader(call: UnaryCall | StreamCall) -> bool:
-    """Whether the client would rather get an error than an answer from a member without a leader."""
+    """Returns whether the client prefers an error to a response from a member without a leader."""
     return call.metadata.get("hasleader") == "true"
 
 
 class RequireLeaderInterceptor:
     """Ends streams whose client requires a leader (metadata `hasleader: true`) when there is none.
 
-    As in etcd, a new stream fails at once, and an open one when there has been no leader for three election timeouts.
-    So no client waits on a member that is cut off. For unary calls the guard checks.
+    As in etcd, a new stream fails immediately, and an open stream fails after three election timeouts without a leader,
+    so that no client waits on a partitioned member. The guard performs this check for unary RPCs.
 
-    Exempt are calls that only this member answers: operators use them to find out that there is no leader. So is
-    Announce: an instance should outlast a time without a leader, and the end of its stream would start its grace
+    RPCs that this member serves locally are exempt, because operators use them to diagnose a missing leader. Announce
+    is exempt too: an instance should survive a period without a leader, and closing its stream would start its grace
     period."""
 
     def __init__(self, context: Context) -> None:
@@ -162,7 +161,8 @@ class GuardedStream(StreamWrapper):
         self._handler.message(data)
 
     def _permitted(self) -> bool:
-        """False if the stream has failed. The user is identified once and stays the same while the stream is open."""
+        """Checks the permission. If it is denied, fails the stream and returns False. The user is identified once and
+        stays the same while the stream is open."""
         try:
             self._identity = self._guard.stream_identity(self._call, self._identity)
             self._guard.check_path(self._path, self._identity, self._request)
@@ -172,7 +172,7 @@ class GuardedStream(StreamWrapper):
         return True
 
     def check_again(self) -> None:
-        """Called when permissions have changed: the stream may be a long one."""
+        """Repeats the check after permissions have changed, because the stream may be long-lived."""
         if self._handler is not None and not self._ended and self._guard.enabled:
             self._permitted()
 

@@ -1,10 +1,10 @@
 """Tokens, which clients send instead of their password after logging in.
 
-simple   random letters and the index of the log entry that granted it to every member; 0: a member without a leader
-         granted it, for itself. Expires when it has not been used on this member for --auth-token-ttl, when the member
-         restarts, or when the password changes.
-jwt      signed, so that members need not store it. Has the user, the auth revision of the login, and an expiry time.
-         Expires then, or when the password changes.
+simple   Random letters plus the index of the log entry that granted the token on every member. Index 0 means that a
+         member without a leader granted it locally. It expires when it has not been used on this member for
+         --auth-token-ttl, when the member restarts, or when the password changes.
+jwt      Signed, so that members need not store it. It contains the user, the auth revision of the login and an expiry
+         time. It expires at that time, or when the password changes.
 
 Both stand for an Identity (kvstore/member/state/auth/store.py). The replicated state decides whether that is still
 valid.
@@ -32,7 +32,7 @@ SWEEP_EVERY_S = 1.0
 VERIFIED_MAX = 10_000
 TTL_S = 300.0
 LEEWAY_S = 60.0
-"""So far may the clock of a program that makes its own tokens be ahead."""
+"""How many seconds the clock of an application that issues its own tokens may be ahead."""
 _FAMILIES = ("RS", "PS", "ES", "HS")
 METHODS = (*(f"{family}{size}" for family in _FAMILIES for size in (256, 384, 512)), "EdDSA")
 
@@ -69,7 +69,7 @@ class SimpleTokens:
         return token
 
     def identity(self, token: str) -> Identity:
-        """The token's user. Restarts its time to live. Raises InvalidAuthToken."""
+        """Returns the token's identity and restarts its TTL. Raises InvalidAuthToken."""
         identity = self.auth.tokens.get(token)
         if identity is None:
             _, _, index = token.rpartition(".")
@@ -97,7 +97,8 @@ class SimpleTokens:
 
 @dataclass(eq=False, repr=False)
 class JwtTokens:
-    """sign_key None: this member verifies tokens but cannot create them. wall_s: returns seconds since 1970."""
+    """Signs and verifies JSON Web Tokens. If `sign_key` is None, this member can only verify. `wall_s` returns the Unix
+    time in seconds."""
 
     auth: AuthStore
     method: str
@@ -113,7 +114,7 @@ class JwtTokens:
         return self.sign_key is not None
 
     def sign(self, identity: Identity) -> str:
-        """Takes a millisecond with a long RSA key, so call it in a thread."""
+        """Returns a signed token. This takes a millisecond with a long RSA key, so call it in a thread."""
         claims = {
             "username": identity.user,
             "revision": identity.revision,
@@ -122,14 +123,14 @@ class JwtTokens:
         return self.signatures.encode(json.dumps(claims).encode(), self.sign_key, self.method)
 
     def identity(self, token: str) -> Identity:
-        """The token's user. Raises InvalidAuthToken, or AuthStoreOld if the user has changed since."""
-        known = self._verified.get(token)
-        if known is None:
-            known = self._verify(token)
+        """Returns the token's identity. Raises InvalidAuthToken, or AuthStoreOld if the user changed after login."""
+        verified = self._verified.get(token)
+        if verified is None:
+            verified = self._verify(token)
             if len(self._verified) >= VERIFIED_MAX:
                 self._verified.clear()
-            self._verified[token] = known
-        identity, ends_at = known
+            self._verified[token] = verified
+        identity, ends_at = verified
         if ends_at <= self.wall_s():
             del self._verified[token]
             raise errors.InvalidAuthToken
@@ -140,9 +141,9 @@ class JwtTokens:
         return identity
 
     def _verify(self, token: str) -> tuple[Identity, float]:
-        """(identity, expiry). Accepts the same claims as etcd: username and revision are required, exp and nbf are
-        checked if they are there, and other claims, such as the audience, are ignored. iat says when the token was
-        made, not from when on it is valid (RFC 7519, 4.1.6)."""
+        """Returns the identity and the expiry time. Accepts the same claims as etcd: username and revision are
+        required, exp and nbf are checked if present, and other claims, such as the audience, are ignored. iat is the
+        time of issue, not the start of validity (RFC 7519, 4.1.6)."""
         import jwt
 
         try:
@@ -162,7 +163,7 @@ class JwtTokens:
         return Identity(user, int(revision)), float(times.get("exp", "inf"))
 
     def tick(self) -> None:
-        """Nothing expires here: each token has its expiry time."""
+        """Does nothing, because each token carries its own expiry time."""
 
 
 def _is_number(value: object) -> TypeGuard[float]:
@@ -184,29 +185,29 @@ class TokenOptions:
 
 
 def parse_options(text: str) -> TokenOptions:
-    """Raises ValueError with the reason."""
+    """Parses the value of --auth-token. Raises ValueError with the reason."""
     kind, *rest = text.split(",")
-    given: dict[str, str] = {}
+    options: dict[str, str] = {}
     for part in rest:
         name, equals, value = part.partition("=")
-        if not equals or name in given or name not in ("sign-method", "pub-key", "priv-key", "ttl"):
+        if not equals or name in options or name not in ("sign-method", "pub-key", "priv-key", "ttl"):
             raise ValueError(f"invalid token option {part!r}")
-        given[name] = value
+        options[name] = value
     if kind == "simple":
-        if given:
+        if options:
             raise ValueError("simple takes no options; --auth-token-ttl says how long a token lasts")
         return TokenOptions("simple")
     if kind != "jwt":
         raise ValueError("must be simple, or jwt with its options")
-    method = given.get("sign-method", "")
+    method = options.get("sign-method", "")
     if method not in METHODS:
         raise ValueError(f"sign-method must be one of {', '.join(METHODS)}")
-    public_file, private_file = given.get("pub-key", ""), given.get("priv-key", "")
+    public_file, private_file = options.get("pub-key", ""), options.get("priv-key", "")
     if not private_file and (method.startswith("HS") or not public_file):
         raise ValueError(
             "priv-key is missing" if method.startswith("HS") else "pub-key or priv-key is missing"
         )
-    ttl_s = parse_duration(given["ttl"]) if "ttl" in given else TTL_S
+    ttl_s = parse_duration(options["ttl"]) if "ttl" in options else TTL_S
     if ttl_s <= 0:
         raise ValueError("ttl must be positive")
     return TokenOptions("jwt", method, public_file, private_file, ttl_s)
@@ -228,7 +229,7 @@ def open_jwt(options: TokenOptions, auth: AuthStore, *, wall_s: Callable[[], flo
             raise ValueError(f"{options.method} with {options.private_file}: the file is empty")
         if len(private) < bytes_wanted:
             log.warn(
-                "the secret that signs tokens is short: whoever guesses it can log in as anybody",
+                "the secret that signs tokens is short: anyone who guesses it can log in as any user",
                 file=options.private_file,
                 bytes=len(private),
                 recommended_bytes=bytes_wanted,
@@ -242,7 +243,7 @@ def open_jwt(options: TokenOptions, auth: AuthStore, *, wall_s: Callable[[], flo
             if sign_key is not None:
                 probe = algorithm.sign(b"probe", sign_key)
                 if not algorithm.verify(b"probe", verify_key, probe):
-                    raise ValueError("pub-key and priv-key do not belong together")
+                    raise ValueError("pub-key does not match priv-key")
         except (jwt.PyJWTError, AttributeError, TypeError, ValueError) as error:
             files = ", ".join(each for each in (options.public_file, options.private_file) if each)
             raise ValueError(f"{options.method} with {files}: {error}") from None
@@ -258,8 +259,8 @@ def open_jwt(options: TokenOptions, auth: AuthStore, *, wall_s: Callable[[], flo
 
 
 def _hmac_signatures(method: str) -> PyJWS:
-    """HMAC signatures with any secret, as in Go. PyJWT refuses secrets that look like a key file or JSON, which is a
-    risk only if the token's header may choose the method; here --auth-token decides."""
+    """Returns an HMAC signer that accepts any secret, as Go does. PyJWT rejects secrets that look like a key file or
+    JSON, which are a risk only if the token's header may choose the method; here --auth-token decides."""
     import jwt
     from jwt.algorithms import HMACAlgorithm
 
@@ -277,7 +278,7 @@ def _hmac_signatures(method: str) -> PyJWS:
 
 
 def _bare_key(pem: bytes) -> bytes:
-    """The public key of a certificate; other PEM data unchanged. Raises ValueError."""
+    """Returns the public key of a certificate, or other PEM data unchanged. Raises ValueError."""
     if b"-----BEGIN CERTIFICATE-----" not in pem:
         return pem
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat

@@ -1,4 +1,4 @@
-"""The one path from a client's write to the log.
+"""The pipeline through which every client write reaches the Raft log.
 
 submit() ─► rate limits ─► preparation ─► space ─► window for large transactions ─► size ─► signing ─► driver
 """
@@ -116,7 +116,7 @@ class WritePipeline:
             self._release_window(0)
 
     def _release_window(self, cost: int) -> None:
-        """Frees room in the window, and proposes waiting transactions. Clients take turns."""
+        """Frees room in the window, and proposes waiting transactions, round-robin by client."""
         self._window_left += cost
         if self._is_filling_window:  # a transaction was rejected immediately
             return

@@ -1,14 +1,15 @@
-"""Which browsers may call the HTTP server: by the Host header, and by the page that the request comes from.
+"""Decides which browser requests the HTTP server accepts, based on the Host header and the origin of the page.
 
-A browser sends a page's requests to any address that it can reach, also to a member on localhost. So a request that may
-change something has to come from a page that a member serves itself, or from an origin that --cors names. Programs
-other than browsers send neither Origin nor Sec-Fetch-Site, and are not affected.
+A browser sends a page's requests to any address that it can reach, including a member on localhost. A request that may
+change something must therefore come from a page that a member serves, or from an origin listed in --cors. Clients other
+than browsers send neither Origin nor Sec-Fetch-Site, and are not affected.
 
-DNS rebinding (CVE-2018-5702) makes a foreign page look like a member's own: its name is given the member's address.
-Such a name is neither an address, nor without a dot, nor among the members' client URLs. --host-whitelist refuses other
-names for all requests. Neither applies with TLS, because a certificate is for certain hosts anyway.
+DNS rebinding (CVE-2018-5702) makes a foreign page look like a member's own by pointing its host name at the member's
+address. A host name is therefore trusted only if it is an IP address, has no dot, or appears in the members' client
+URLs. In addition, --host-whitelist rejects all requests for names that it does not list. Neither check applies with
+TLS, because a certificate is valid only for specific hosts.
 
-"*" allows everything, and is the default of the list of hosts.
+"*" allows everything, and is the default of --host-whitelist.
 """
 
 from __future__ import annotations
@@ -23,22 +24,24 @@ HEADERS = "accept, content-type, authorization"
 
 
 class AccessControl:
+    """Applies --cors and --host-whitelist to HTTP requests."""
+
     def __init__(
         self, *, origins: Sequence[str], hosts: Sequence[str], members: Callable[[], Collection[str]] = tuple
     ) -> None:
-        """origins: those that may call besides the members' own. members: returns the origins of the members' client
-        URLs, so that a page goes on with another member when the one that served it is gone."""
+        """`origins` are allowed in addition to the members' own. `members` returns the origins of the members' client
+        URLs, so that a page can fail over to another member when the one that served it is down."""
         self._origins = frozenset(origins)
         self._hosts = frozenset(hosts) or {ANY}
         self._members = members
 
     def host_allowed(self, host: str) -> bool:
-        """host: the value of the Host header."""
+        """Returns whether `host`, the value of the Host header, is allowed."""
         return ANY in self._hosts or hostname(host) in self._hosts
 
     def origin_allowed(self, origin: str, host: str = "", *, site: str = "", secure: bool = False) -> bool:
-        """Whether a request that may change something is accepted. site: the value of Sec-Fetch-Site, from browsers
-        that leave out the origin. secure: the connection uses TLS."""
+        """Returns whether a request that may change something is accepted. `site` is the value of Sec-Fetch-Site, for
+        browsers that omit the origin. `secure` is true if the connection uses TLS."""
         if ANY in self._origins or origin in self._origins:
             return True
         if not origin:
@@ -48,7 +51,7 @@ class AccessControl:
         return urlsplit(origin).netloc == host.lower() and (secure or self._is_own_name(hostname(host)))
 
     def _is_own_name(self, name: str) -> bool:
-        """Whether nobody else can have given this name a member's address."""
+        """Returns whether a host name is safe from DNS rebinding."""
         return (
             "." not in name
             or _is_address(name)
@@ -56,8 +59,8 @@ class AccessControl:
         )
 
     def cors_headers(self, origin: str) -> Mapping[str, str]:
-        """The CORS headers of a reply to a page from this origin, none if it is not allowed. origin "": the request
-        has none."""
+        """Returns the CORS headers for a response to `origin`, or none if it is not allowed. `origin` is "" if the
+        request has no Origin header."""
         if ANY in self._origins:
             allowed = ANY
         elif origin and (origin in self._origins or origin in self._members()):
@@ -75,7 +78,7 @@ class AccessControl:
 
 
 def hostname(host: str) -> str:
-    """Without the port, and without an IPv6 address's brackets."""
+    """Returns the host without its port, and without the brackets of an IPv6 address."""
     if host.startswith("["):
         return host[1:].partition("]")[0]
     name, colon, port = host.rpartition(":")
@@ -93,8 +96,8 @@ def _is_address(name: str) -> bool:
 def host_refusal(host: str) -> str:
     name = hostname(host)
     return (
-        f'The Host header names "{name}", which is not among the hosts this member answers for.\n'
-        "Without TLS this is what protects it from DNS rebinding (CVE-2018-5702). Use TLS, or allow the host:\n"
+        f'The Host header "{name}" is not among the hosts that this member accepts.\n'
+        "Without TLS, this check protects against DNS rebinding (CVE-2018-5702). Use TLS, or allow the host:\n"
         f"  --host-whitelist={name}\n"
     )
 

@@ -28,7 +28,7 @@ COMPRESSED_FROM_BYTES = 4 << 10
 GZIP_LEVEL = 6
 
 
-# etcd's message to a client whose certificate would name its user over gRPC.
+# etcd's message to a client whose certificate would identify its user over gRPC.
 CERTIFICATE_TEXT = (
     "CommonName of client sending a request against gateway will be ignored and not used as expected\n"
 )
@@ -36,7 +36,8 @@ CERTIFICATE_TEXT = (
 
 @dataclass(eq=False, repr=False)
 class App:
-    """users_by_certificate: returns whether the common name of a certificate is currently a user over gRPC."""
+    """Checks access and dispatches HTTP requests to the pages and the gateway. `users_by_certificate` returns whether a
+    certificate's common name currently identifies the user over gRPC."""
 
     pages: Mapping[str, PageHandler]
     access: AccessControl
@@ -112,8 +113,8 @@ class App:
         return await gateway.serve(request, binding)
 
     def _expects_user_of_certificate(self, request: web.Request, path: str) -> bool:
-        """Whether the client may believe that its certificate names its user. Who logs in, or has done so, does not;
-        and a browser sends the certificate whether its user wants that or not."""
+        """Returns whether the client may wrongly expect its certificate to identify its user. That is not the case for
+        a client that is logging in or sends a token, nor for a browser, which sends the certificate regardless."""
         if not self.users_by_certificate() or request.transport is None or path == LOGIN:
             return False
         if "Authorization" in request.headers or "Origin" in request.headers:
@@ -122,7 +123,7 @@ class App:
 
 
 def accepts_gzip(accept_encoding: str) -> bool:
-    """Whether a request's Accept-Encoding names gzip, and not with a weight of 0 (RFC 9110 12.5.3)."""
+    """Returns whether Accept-Encoding lists gzip with a weight other than 0 (RFC 9110 12.5.3)."""
     for coding in accept_encoding.lower().split(","):
         name, _, weight = coding.partition(";")
         if name.strip() == "gzip":

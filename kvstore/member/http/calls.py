@@ -1,4 +1,4 @@
-"""Calls of the JSON gateway as services see them (kvstore/rpc.py). Independent of the HTTP library.
+"""Presents JSON gateway requests to services as RPCs (kvstore/rpc.py). Independent of the HTTP library.
 
 A unary call is a future. A stream is a queue with one writer, which sends each message as a line of JSON. A message
 stays in buffered_bytes until the socket has taken it, so that services notice slow clients.
@@ -20,26 +20,26 @@ from kvstore.shared.meters import NOBODY
 from kvstore.transport.wire.headers import DEADLINE_TEXT
 
 UNREAD_BYTES_MAX = 4 << 20  # unread replies, above which no further requests are read
-if TYPE_CHECKING:  # A member that an upgrade has left running imports this module, and may have no scheduler.
+if TYPE_CHECKING:  # After an upgrade, a still-running older member may import this, and has no scheduler.
     from kvstore.shared.scheduler import Job, Scheduler
 
 WriteLine = Callable[..., Awaitable[None]]
-"""write(text, http): http is the status of the response, if this is its first line. Returns when there is room for
-more. Raises OSError if the client has disconnected."""
+"""write(text, http) sends one line. `http` is the response status, used if this is the first line. Returns when there
+is room for more. Raises OSError if the client has disconnected."""
 
 
 class Answer(NamedTuple):
     status: int
     text: str
     parts: list[bytes] | None = None
-    """Of the encoded message, if the status is OK."""
+    """The parts of the encoded message, if the status is OK."""
 
 
 class HttpCall:
-    """client: see UnaryCall.client."""
+    """The state that unary and streaming gateway requests share. For `client`, see UnaryCall.client."""
 
-    common_name = ""  # as in etcd, certificates do not name the user of a gateway call
-    path = ""  # of the method, such as "/etcdserverpb.KV/Put"; set by the gateway
+    common_name = ""  # as in etcd, certificates do not identify the user of a gateway request
+    path = ""  # the method path, such as "/etcdserverpb.KV/Put"; set by the gateway
     certificate = (
         ""  # the common name of the client's certificate, for the change log only; set by the gateway
     )
@@ -56,6 +56,8 @@ class HttpCall:
 
 
 class UnaryHttpCall(HttpCall):
+    """A unary RPC whose response the gateway awaits with answer()."""
+
     def __init__(self, metadata: Mapping[str, str], deadline: float | None, client: Hashable = None) -> None:
         super().__init__(metadata, deadline, client)
         self._on_cancelled: Callable[[], None] | None = None
@@ -83,7 +85,7 @@ class UnaryHttpCall(HttpCall):
             self._answer.set_result(answer)
 
     async def answer(self) -> Answer:
-        """The service's answer, or DEADLINE_EXCEEDED. Cancelled if the client disconnects."""
+        """Returns the service's response, or DEADLINE_EXCEEDED. Is canceled if the client disconnects."""
         try:
             async with asyncio.timeout_at(self.deadline):
                 return await self._answer
@@ -101,6 +103,8 @@ class UnaryHttpCall(HttpCall):
 
 
 class StreamHttpCall(HttpCall):
+    """A streaming RPC: the service queues messages, and run() writes them to the client as JSON lines."""
+
     def __init__(self, metadata: Mapping[str, str], deadline: float | None, client: Hashable = None) -> None:
         super().__init__(metadata, deadline, client)
         self.ending: Answer | None = None  # set only by finish()
@@ -174,8 +178,8 @@ class StreamHttpCall(HttpCall):
 
 
 async def encoded(kind: type[Message], parts: list[bytes], scheduler: Scheduler | None) -> list[bytes]:
-    """Converts a reply to JSON parts, and takes the list over. A large reply is converted in a job, because a thread
-    would hold the GIL, for which the event loop would wait after each of its system calls."""
+    """Converts a response to JSON parts, and consumes the list. A large response is converted in a job, because a
+    thread would hold the GIL, and the event loop would wait for it after each system call."""
     if scheduler is None or sum(map(len, parts)) <= WHOLE_BYTES_MAX:
         return list(reply_json(kind, parts))
     return await scheduler.run(_collected(reply_json(kind, parts)))

@@ -1,7 +1,7 @@
 """Probes: /health as in etcd, /livez and /readyz as for Kubernetes, and /writez, which etcd does not have.
 
     livez    this member can read its state; if not, restart it
-    readyz   it also reaches a majority, is no learner that is to be promoted, and its data are not known to be corrupt
+    readyz   it also reaches a quorum, is not a learner awaiting promotion, and has no known corruption
     writez   it would also accept a write: there is space, and log and disk work. Writes nothing to the key space.
 
 A check returns "" or the reason of its failure. The checks of a probe run concurrently.
@@ -31,6 +31,8 @@ _ONE_KEY = RangeRequest(key=b"\0", keys_only=True, limit=1, serializable=True)
 
 
 class Checks:
+    """Implements the individual health checks, and groups them into probes."""
+
     def __init__(self, context: Context) -> None:
         self._context = context
         self._meter = context.health
@@ -48,8 +50,8 @@ class Checks:
         return routes
 
     async def health(self, query: Query) -> Page:
-        """Healthy if there is no alarm, a leader, and a linearizable read works. ?serializable=true checks this member
-        only."""
+        """Reports healthy if no alarm is active, there is a leader, and a linearizable read succeeds.
+        ?serializable=true checks only this member."""
         excluded, local = query.get("exclude", ()), query.get("serializable", [""])[0] == "true"
         reason = ""
         alarms = [AlarmType.Name(alarm.alarm) for alarm in self._context.machine.alarms]
@@ -90,7 +92,7 @@ class Checks:
         conf = self._context.driver.node.conf
         learner = self._context.member_id in (*conf.learners, *conf.learners_next)
         record = self._context.machine.cluster.members.get(self._context.member_id)
-        is_read_only = record is not None and record.read_only  # it is complete without a vote
+        is_read_only = record is not None and record.read_only  # it is never promoted
         return "not supported for learner" if learner and not is_read_only else ""
 
     async def leader(self) -> str:
@@ -105,15 +107,15 @@ class Checks:
         return ""
 
     async def quorum(self) -> str:
-        """Uses a linearizable read, which needs a majority as a write does."""
+        """Performs a linearizable read, which needs a quorum just as a write does."""
         try:
             async with asyncio.timeout(STALL_TIMEOUT_S):
                 return await self.linearizable_read()
         except TimeoutError:
-            return f"no majority answered within {STALL_TIMEOUT_S:g} s"
+            return f"no quorum responded within {STALL_TIMEOUT_S:g} s"
 
     async def log(self) -> str:
-        """Checks that everything given to the write-ahead log by now becomes durable."""
+        """Checks that everything submitted to the write-ahead log so far becomes durable."""
         driver = self._context.driver
         target, loop = driver.submitted_to, asyncio.get_running_loop()
         deadline = loop.time() + STALL_TIMEOUT_S
@@ -124,24 +126,24 @@ class Checks:
         return ""
 
     async def disk(self) -> str:
-        """Writes and syncs a small file beside the log. If that hangs, later probes wait for the same attempt, so that
+        """Writes and syncs a small file next to the log. If that hangs, later probes wait for the same attempt, so that
         at most one thread is blocked."""
         loop = asyncio.get_running_loop()
         if self._disk_probe is None or self._disk_probe.done():
-            folder = os.path.join(self._context.config.data_dir, "member")
-            self._disk_probe = loop.run_in_executor(None, _write_and_sync, os.path.join(folder, "writez"))
+            member_dir = os.path.join(self._context.config.data_dir, "member")
+            self._disk_probe = loop.run_in_executor(None, _write_and_sync, os.path.join(member_dir, "writez"))
         try:
             async with asyncio.timeout(STALL_TIMEOUT_S):
                 await asyncio.shield(self._disk_probe)
         except TimeoutError:
             return f"the disk has not synced a small file within {STALL_TIMEOUT_S:g} s"
         except OSError as error:
-            return f"the disk refuses a small file: {error.strerror or error}"
+            return f"cannot write a small test file: {error.strerror or error}"
         return ""
 
 
 def probe_routes(root: str, checks: Mapping[str, Check], meter: HealthMeter | None = None) -> list[Route]:
-    """Routes of the probe, and of each of its checks below it."""
+    """Returns the route of a probe, and a route under it for each of its checks."""
 
     async def run(chosen: Mapping[str, Check], query: Query) -> Page:
         reasons = await asyncio.gather(*(check() for check in chosen.values()))
@@ -156,7 +158,7 @@ def probe_routes(root: str, checks: Mapping[str, Check], meter: HealthMeter | No
             return Page("only one of allowlist and exclude can be given\n", 400)
         unknown = ", ".join(sorted(allowed - checks.keys()))
         if unknown:  # answering ok without running the requested check would be wrong
-            return Page(f"there is no check {unknown}; there are {', '.join(checks)}\n", 400)
+            return Page(f"unknown check {unknown}; the checks are {', '.join(checks)}\n", 400)
         chosen = [name for name in checks if (name in allowed if allowed else name not in excluded)]
         return await run({name: checks[name] for name in chosen}, query)
 

@@ -1,4 +1,4 @@
-"""The JSON gateway: a POST below /v3/ calls the same methods as gRPC.
+"""The JSON gateway: a POST under /v3/ calls the same methods as gRPC.
 
     unary     the first JSON value in the body ─► one JSON reply
     stream    each JSON object in the body, as it arrives ─► lines of {"result": …}; the last may be {"error": …}
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
     from kvstore.shared.scheduler import Scheduler
 
 INLINE_BODY_BYTES_MAX = 64 << 10  # larger bodies are converted to messages in a thread
-STREAMED_ABOVE_BYTES = 1 << 20  # of a reply
+STREAMED_ABOVE_BYTES = 1 << 20  # larger responses are written part by part
 METADATA_PREFIX = "grpc-metadata-"
-HEARTBEAT_S = 30.0  # of websockets, to notice dead clients
+HEARTBEAT_S = 30.0  # the WebSocket ping interval, to detect dead clients
 STOPPED_TEXT = "etcdserver: server stopped"
 
 
 class Refused(Exception):
-    """The call was refused before it reached its service."""
+    """The request was rejected, with a gRPC status and optionally a specific HTTP status."""
 
     def __init__(self, status: int, text: str, http: int | None = None) -> None:
         super().__init__(text)
@@ -52,6 +52,8 @@ class ClientGone(Exception):
 
 
 class Gateway:
+    """Translates JSON requests over HTTP or WebSocket into RPCs, and their responses back into JSON."""
+
     def __init__(
         self,
         methods: Methods,
@@ -92,7 +94,8 @@ class Gateway:
             return failed(refusal.status, refusal.text, refusal.http)
 
     async def serve_websocket(self, request: web.Request, binding: Binding) -> web.StreamResponse:
-        """The same over a websocket. Each text message is a request or a part of one, and each reply is a message."""
+        """Serves a method over a WebSocket. Each incoming message is a request or part of one, and each response is
+        sent as one message."""
         socket = web.WebSocketResponse(
             protocols=("Bearer",), max_msg_size=self._body_bytes_max, heartbeat=HEARTBEAT_S, compress=False
         )
@@ -124,7 +127,7 @@ class Gateway:
         return method
 
     def _describe(self, call: HttpCall, request: web.Request, binding: Binding) -> None:
-        """Tells the call its method and its client."""
+        """Sets the RPC's method path and client information."""
         call.path, call.usage = binding.method, self._usages.of(request.remote or "")
         call.certificate = common_name(request.get_extra_info("peercert") or {})
 
@@ -144,7 +147,7 @@ class Gateway:
     ) -> list[bytes]:
         data = await self._message(binding, body)
         if deadline is not None and deadline <= asyncio.get_running_loop().time():
-            raise Refused(Status.DEADLINE_EXCEEDED, DEADLINE_TEXT)  # not to carry out a write too late
+            raise Refused(Status.DEADLINE_EXCEEDED, DEADLINE_TEXT)  # never start an expired write
         call = UnaryHttpCall(metadata_of(request), deadline, request.transport)
         self._describe(call, request, binding)
         _call_service(lambda: method.handler(call, data))
@@ -289,7 +292,7 @@ class _ChunkedWriter:
 
 
 async def _response(request: web.Request, parts: list[bytes]) -> web.StreamResponse:
-    """A reply of JSON. A large one is not copied as a whole, and waits for the client."""
+    """Returns a JSON response. A large one is written part by part, at the client's pace, without a full copy."""
     size = sum(map(len, parts))
     if size <= STREAMED_ABOVE_BYTES:
         return web.Response(body=b"".join(parts), content_type=JSON)
@@ -297,7 +300,7 @@ async def _response(request: web.Request, parts: list[bytes]) -> web.StreamRespo
     response.content_type, response.content_length = JSON, size
     await response.prepare(request)
     parts.reverse()
-    while parts:  # to free all at the end would take long
+    while parts:  # freeing all parts at the end would stall the event loop
         await response.write(parts.pop())
         await asyncio.sleep(0)  # write() does not wait for a client that reads fast enough
     await response.write_eof()
@@ -310,7 +313,7 @@ async def _fail(write: WriteLine, status: int, text: str) -> None:
 
 
 async def _websocket_messages(socket: web.WebSocketResponse) -> AsyncIterator[bytes]:
-    """The received messages. Raises ClientGone at the end, because websockets cannot be half closed."""
+    """Yields the received messages. Raises ClientGone at the end, because a WebSocket cannot be half-closed."""
     async for message in socket:
         if message.type in (web.WSMsgType.TEXT, web.WSMsgType.BINARY):
             text = message.data
@@ -319,30 +322,30 @@ async def _websocket_messages(socket: web.WebSocketResponse) -> AsyncIterator[by
 
 
 def metadata_of(request: web.Request) -> Mapping[str, str]:
-    """The call's metadata: the token, and all Grpc-Metadata-<name> headers, of which the first of a name counts."""
+    """Returns the RPC's metadata: the token, and the first Grpc-Metadata-<name> header of each name."""
     metadata: dict[str, str] = {}
     for name, value in request.headers.items():
         lowered = name.lower()
         if lowered.startswith(METADATA_PREFIX):
             metadata.setdefault(lowered[len(METADATA_PREFIX) :], value)
-    given = request.headers.get("Authorization", "")
+    authorization = request.headers.get("Authorization", "")
     protocol = request.headers.get("Sec-WebSocket-Protocol", "")
-    if not given and "Bearer" in protocol:
-        given = protocol.partition("Bearer")[2].lstrip(", ")
-    if given:
-        metadata["authorization"] = given
-        metadata.setdefault("token", given.removeprefix("Bearer ").strip())
+    if not authorization and "Bearer" in protocol:
+        authorization = protocol.partition("Bearer")[2].lstrip(", ")
+    if authorization:
+        metadata["authorization"] = authorization
+        metadata.setdefault("token", authorization.removeprefix("Bearer ").strip())
     return metadata
 
 
 def _deadline(request: web.Request) -> float | None:
-    given = request.headers.get("Grpc-Timeout")
-    if not given:
+    header = request.headers.get("Grpc-Timeout")
+    if not header:
         return None
-    seconds = timeout_s(given.encode(errors="replace"))
+    seconds = timeout_s(header.encode(errors="replace"))
     if seconds < 0:
-        raise Refused(Status.INVALID_ARGUMENT, f"invalid grpc-timeout: {given}")
-    return asyncio.get_running_loop().time() + seconds if seconds else None  # 0 is none, as in etcd
+        raise Refused(Status.INVALID_ARGUMENT, f"invalid grpc-timeout: {header}")
+    return asyncio.get_running_loop().time() + seconds if seconds else None  # 0: no deadline, as in etcd
 
 
 def _call_service(call: Callable[[], T]) -> T:
@@ -354,6 +357,6 @@ def _call_service(call: Callable[[], T]) -> T:
 
 
 def failed(status: int, text: str, http: int | None = None) -> web.Response:
-    """The reply to a call that has failed. http: if it is not the usual status for that."""
+    """Returns the HTTP response for a failed RPC. `http` overrides the usual HTTP status for `status`."""
     body, number = error_body(status, text).encode(), http_status(status) if http is None else http
     return web.Response(body=body, status=number, content_type=JSON)

@@ -1,9 +1,9 @@
 """Converts messages to JSON and back, in etcd's format. Uses google.protobuf.json_format, with stricter checks.
 
-Out: proto names (ID, TTL, raft_term), 64-bit integers as strings, bytes in base64, enums by name, zeroes left out. In:
-everything that the gateways of etcd accept, old ones with Go's jsonpb and new ones with protojson. That is proto names
-or camelCase, null for missing values, numbers as strings, enums by name or number, and standard or URL-safe base64,
-with or without padding and line ends. Unknown names are ignored.
+Output uses proto names (ID, TTL, raft_term), 64-bit integers as strings, base64 for bytes and names for enums, and
+omits zero values. Input may be anything that etcd's gateways accept, whether with Go's jsonpb (older) or protojson
+(newer): proto names or camelCase, null for missing values, numbers as strings, enums by name or number, and standard or
+URL-safe base64, with or without padding and line breaks. Unknown names are ignored.
 
 json_format alone ignores characters that are not base64, and accepts "1_000" and true as numbers and a list as a
 message. That would turn a client's mistake into a different request. So the values are checked here first, against the
@@ -27,11 +27,11 @@ from google.protobuf.message import Message
 M = TypeVar("M", bound=Message)
 WHOLE_BYTES_MAX = 8 << 10
 PIECE_BYTES = 4 << 10
-"""A larger message is converted to JSON in pieces of this size: a millisecond, if they have many small fields."""
-BASE64_BYTES = 48 << 10  # a multiple of 3, so that only the last piece is padded
+"""A message above WHOLE_BYTES_MAX is converted in chunks of this many bytes, which take up to a millisecond each."""
+BASE64_BYTES = 48 << 10  # a multiple of 3, so that only the last chunk is padded
 _DIVISIBLE = (FieldDescriptor.TYPE_MESSAGE, FieldDescriptor.TYPE_BYTES)
-_HEAD_BYTES_MAX = 20  # of a field's tag and length
-DEPTH_MAX = 90  # of nested messages; protobuf's limit is 100
+_HEAD_BYTES_MAX = 20  # the size of a field's tag and length
+DEPTH_MAX = 90  # the nesting depth of messages; protobuf's limit is 100
 
 _DIGITS = re.compile(r"-?[0-9]{1,20}")
 _NUMBER = re.compile(r"-?[0-9]{1,20}(\.[0-9]{1,20})?([eE][+-]?[0-9]{1,2})?")
@@ -41,11 +41,11 @@ _NAMES: dict[str, dict[str, FieldDescriptor]] = {}  # message name -> all accept
 
 
 class BadRequest(ValueError):
-    """One line for the client that says what is wrong in the JSON."""
+    """The JSON request is invalid. The one-line message is sent to the client."""
 
 
 def parse(text: bytes) -> object:
-    """The first JSON value in text. The rest is ignored, as in etcd. An empty text counts as {}."""
+    """Returns the first JSON value in `text`, and ignores the rest, as etcd does. Empty input counts as {}."""
     try:
         decoded = text.decode("utf-8").lstrip(" \t\r\n")
         return _decoder.raw_decode(decoded)[0] if decoded else {}
@@ -73,8 +73,8 @@ def to_message(value: object, kind: type[M]) -> M:
 
 
 def reply_json(kind: type[Message], parts: list[bytes]) -> Iterator[bytes]:
-    """Converts an encoded reply, in parts that follow one another, to JSON: about a millisecond for each part of that.
-    Empties the list meanwhile, because to free all at the end would take long."""
+    """Converts an encoded response, given as consecutive parts, to JSON. Each yielded part takes about a millisecond.
+    The list is emptied along the way, because freeing all parts at the end would stall the event loop."""
     return _object(kind, _Encoded(parts), sum(map(len, parts)))
 
 
@@ -96,7 +96,7 @@ class _Encoded:
 
 
 def _object(kind: type[Message], encoded: _Encoded, size: int) -> Iterator[bytes]:
-    """The message in the next `size` bytes."""
+    """Yields the JSON of the message in the next `size` bytes."""
     opening, open_list = "{", ""  # the repeated field to which the last part belongs
     for name, is_list, value in _fields(kind, encoded, size):
         start = "," if name == open_list else f'{"]" if open_list else ""}{opening}"{name}":{"[" * is_list}'
@@ -112,7 +112,7 @@ def _object(kind: type[Message], encoded: _Encoded, size: int) -> Iterator[bytes
 def _fields(
     kind: type[Message], encoded: _Encoded, size: int
 ) -> Iterator[tuple[str, bool, str | Iterator[bytes]]]:
-    """(name, whether it is repeated, JSON of its value or of its next values)."""
+    """Yields the name of each field, whether it is repeated, and the JSON of its value or of its next values."""
     while size > 0:
         if size > WHOLE_BYTES_MAX:
             window = encoded.peek(min(size, max(PIECE_BYTES, _HEAD_BYTES_MAX)))
@@ -151,7 +151,7 @@ _encoder = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False)
 
 
 def _no_constant(name: str) -> object:
-    raise BadRequest(f"invalid JSON: {name} is no JSON value")
+    raise BadRequest(f"invalid JSON: {name} is not a JSON value")
 
 
 _decoder = json.JSONDecoder(parse_constant=_no_constant)
@@ -162,15 +162,15 @@ def _message(value: object, kind: Descriptor, path: str, depth: int) -> dict[str
         raise _wrong(path, "a JSON object", value)
     if depth > DEPTH_MAX:
         raise BadRequest("invalid request: nested too deeply")
-    known = _NAMES.get(kind.full_name)
-    if known is None:
-        known = {name: field for field in kind.fields for name in (field.name, field.json_name)}
-        _NAMES[kind.full_name] = known
+    fields_by_name = _NAMES.get(kind.full_name)
+    if fields_by_name is None:
+        fields_by_name = {name: field for field in kind.fields for name in (field.name, field.json_name)}
+        _NAMES[kind.full_name] = fields_by_name
     checked: dict[str, Any] = {}
     chosen: dict[str, str] = {}  # oneof -> the first field given for it
-    for name, given in value.items():
-        field = known.get(name)
-        if field is None or given is None:
+    for name, field_value in value.items():
+        field = fields_by_name.get(name)
+        if field is None or field_value is None:
             continue
         inner = f"{path}.{name}" if path else name
         if field.containing_oneof is not None:
@@ -180,11 +180,13 @@ def _message(value: object, kind: Descriptor, path: str, depth: int) -> dict[str
                     f"invalid request: {_subject(path)}can have only one of {other} and {field.name}"
                 )
         if not field.is_repeated:
-            checked[name] = _single(given, field, inner, depth)
-        elif isinstance(given, list):
-            checked[name] = [_single(each, field, f"{inner}[{i}]", depth) for i, each in enumerate(given)]
+            checked[name] = _single(field_value, field, inner, depth)
+        elif isinstance(field_value, list):
+            checked[name] = [
+                _single(each, field, f"{inner}[{i}]", depth) for i, each in enumerate(field_value)
+            ]
         else:
-            raise _wrong(inner, "a JSON array", given)
+            raise _wrong(inner, "a JSON array", field_value)
     return checked
 
 
@@ -210,9 +212,9 @@ def _bytes(value: object, path: str) -> str:
     """The value as standard base64 with padding, which json_format decodes correctly."""
     if not isinstance(value, str):
         raise _wrong(path, "a base64 string", value)
-    given = value.translate(_STANDARD)
-    standard = given.rstrip("=")
-    if len(given) - len(standard) not in (0, -len(standard) % 4):
+    padded = value.translate(_STANDARD)
+    standard = padded.rstrip("=")
+    if len(padded) - len(standard) not in (0, -len(standard) % 4):
         raise BadRequest(f"invalid request: {_subject(path)}must be base64")
     standard += "=" * (-len(standard) % 4)
     try:
@@ -266,7 +268,7 @@ def _type_name(value: object) -> str:
 
 
 def end_of_field(data: bytes, at: int) -> int:
-    """Where the field ends that begins here; `at` if not even its length is complete."""
+    """Returns the end offset of the field that starts at `at`, or `at` if its tag or length is incomplete."""
     tag, value_at = _number(data, at)
     kind = tag & 7
     if value_at == at or kind in (1, 5):
@@ -278,16 +280,16 @@ def end_of_field(data: bytes, at: int) -> int:
 
 
 def head_of_field(data: bytes) -> tuple[int, int]:
-    """The number of the first field, and where its content begins if it has a length."""
+    """Returns the number of the first field and, if it is length-delimited, the offset of its content."""
     tag, length_at = _number(data, 0)
     return tag >> 3, _number(data, length_at)[1]
 
 
 def _number(data: bytes, at: int) -> tuple[int, int]:
-    """The varint that begins here, and where it ends; `at` if it is not complete."""
+    """Returns the varint at `at` and its end offset. The offset is `at` if the varint is incomplete."""
     number = 0
-    for place in range(at, min(at + 10, len(data))):
-        number |= (data[place] & 0x7F) << 7 * (place - at)
-        if data[place] < 0x80:
-            return number, place + 1
+    for index in range(at, min(at + 10, len(data))):
+        number |= (data[index] & 0x7F) << 7 * (index - at)
+        if data[index] < 0x80:
+            return number, index + 1
     return 0, at

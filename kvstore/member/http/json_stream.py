@@ -33,7 +33,8 @@ class JsonObjects:
         self._in_string = False
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Raises TooLarge, and BadRequest for anything that is no object."""
+        """Adds data and returns the completed objects. Raises TooLarge, or BadRequest for input that is not an
+        object."""
         self._buffer += data
         objects: list[bytes] = []
         while self._scan(objects):
@@ -48,34 +49,34 @@ class JsonObjects:
             raise BadRequest("invalid JSON: the body ends within an object")
 
     def _scan(self, objects: list[bytes]) -> bool:
-        """Scans to the next quote or bracket. False if more data is needed."""
+        """Scans to the next quote or bracket. Returns False if more data is needed."""
         buffer = self._buffer
         if not self._depth:
             self._start_object()
             return bool(self._depth)
         if self._in_string:
-            found = _INSIDE.search(buffer, self._position)
-            if found is None:
+            match = _INSIDE.search(buffer, self._position)
+            if match is None:
                 self._position = len(buffer)
                 return False
-            if found[0] == b'"':
+            if match[0] == b'"':
                 self._in_string = False
-                self._position = found.end()
-            elif found.end() < len(buffer):
-                self._position = found.end() + 1  # past the escaped character
+                self._position = match.end()
+            elif match.end() < len(buffer):
+                self._position = match.end() + 1  # past the escaped character
             else:
-                self._position = found.start()
+                self._position = match.start()
                 return False
             return True
-        found = _OUTSIDE.search(buffer, self._position)
-        if found is None:
+        match = _OUTSIDE.search(buffer, self._position)
+        if match is None:
             self._position = len(buffer)
             return False
-        self._position = found.end()
-        if found[0] == b'"':
+        self._position = match.end()
+        if match[0] == b'"':
             self._in_string = True
             return True
-        self._depth += 1 if found[0] in b"{[" else -1
+        self._depth += 1 if match[0] in b"{[" else -1
         if not self._depth:
             if self._position > self._bytes_max:
                 raise TooLarge(self._bytes_max)

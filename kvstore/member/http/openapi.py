@@ -43,8 +43,8 @@ def _object(required: str, **properties: Any) -> dict[str, Any]:
 _ERROR = _object(
     "code message error",
     code={"type": "integer", "description": "gRPC status code"},
-    message={"type": "string", "description": "etcd's own text"},
-    error={"description": "the message once more; of a stream an object with grpc_code and http_code"},
+    message={"type": "string", "description": "etcd's error message"},
+    error={"description": "the message again or, for a stream, an object with grpc_code and http_code"},
     details={"type": "array"},
 )
 _STREAM_ERROR = _object(
@@ -54,9 +54,9 @@ _STREAM_ERROR = _object(
     details={"type": "array"},
 )
 _CHECKS = {
-    "/livez": "state on this member can be read",
-    "/readyz": "this member reaches a majority, and no data are known to be corrupt",
-    "/writez": "a write would be taken; writes nothing to the key space",
+    "/livez": "checks that this member can read its state",
+    "/readyz": "checks that this member reaches a quorum and has no known corruption",
+    "/writez": "checks that a write would be accepted, without writing to the key space",
 }
 
 
@@ -101,7 +101,7 @@ def document_html() -> str:
     return (
         "<!doctype html><meta charset=utf-8><title>kvstore: HTTP API</title>"
         "<style>body{font-family:sans-serif;margin:2em}td{padding:.15em 1em .15em 0}</style>"
-        f"<h1>kvstore {VERSION}: HTTP API</h1><p>Described for programs in "
+        f"<h1>kvstore {VERSION}: HTTP API</h1><p>The machine-readable description is "
         '<a href="/openapi.json">openapi.json</a>.</p>'
         f"<table>{pages}</table><h2>JSON gateway</h2><table>{rows}</table>"
     )
@@ -121,14 +121,14 @@ def _operation(binding: Binding, path: str, schemas: dict[str, Any]) -> dict[str
         "responses": {
             "200": {"description": "OK", "content": _json(reply)},
             "default": {
-                "description": "the call failed",
+                "description": "the request failed",
                 "content": _json({"$ref": "#/components/schemas/Error"}),
             },
         },
         "security": [{}, {"token": []}],
     }
     if binding.streams:
-        operation["responses"]["200"]["description"] = "one such object a line, until the stream ends"
+        operation["responses"]["200"]["description"] = "one object per line, until the stream ends"
         operation["responses"]["default"]["content"] = _json({"type": "object", "required": ["error"]})
     if path != binding.paths[0]:
         operation["deprecated"] = True
@@ -146,7 +146,7 @@ def _pages() -> dict[str, Any]:
     pages: dict[str, Any] = {
         "/version": _get("versions", {"200": {"description": "OK", "content": _json(version)}}),
         "/health": _get(
-            "whether the cluster serves, as etcd judges it",
+            "checks the health of the cluster, by etcd's criteria",
             {number: {"description": "", "content": _json(health)} for number in ("200", "503")},
             {"serializable": {"enum": ["true", "false"]}, "exclude": {"enum": ["NOSPACE", "CORRUPT"]}},
         ),

@@ -10,10 +10,10 @@ JSON = "application/json"
 TEXT = "text/plain; charset=utf-8"
 HTML = "text/html; charset=utf-8"
 CONSOLE = "/console"
-"""Where browsers that ask for / are sent, if there is such a page."""
+"""The path to which browsers that request / are redirected, if the console is enabled."""
 
 Query = Mapping[str, Sequence[str]]
-"""name -> all its values"""
+"""The query parameters of a request: all values, by name."""
 
 
 @dataclass(frozen=True)

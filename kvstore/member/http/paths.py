@@ -1,9 +1,9 @@
 """The JSON paths of all methods, derived from the proto descriptors, with etcd's exceptions.
 
-    /v3/<folder>/<method in lower case>     KV.DeleteRange -> /v3/kv/deleterange
+    /v3/<service>/<method in lower case>     KV.DeleteRange -> /v3/kv/deleterange
 
-Methods of a group, such as MemberAdd and UserGet, have the group as a folder (/v3/cluster/member/add). If a method's
-name begins with its service, that part is dropped (LeaseGrant -> /v3/lease/grant).
+Methods of a group, such as MemberAdd and UserGet, have the group as a path segment (/v3/cluster/member/add). If a
+method's name begins with its service, that part is dropped (LeaseGrant -> /v3/lease/grant).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from kvstore.pb import changes_pb2, etcdserverpb_pb2, overview_pb2, quota_pb2, v3electionpb_pb2, v3lockpb_pb2
 
 ROOT = "/v3"
-OLD_ROOT = "/v3beta"  # of etcd 3.3, still accepted
+OLD_ROOT = "/v3beta"  # the prefix in etcd 3.3, still accepted
 
 _FILES: tuple[FileDescriptor, ...] = (
     etcdserverpb_pb2.DESCRIPTOR,
@@ -86,12 +86,12 @@ def bindings() -> Iterator[Binding]:
 
 
 def table() -> dict[str, Binding]:
-    """path -> binding, including older paths."""
+    """Returns the bindings by path, including older paths."""
     return {path: binding for binding in bindings() for path in binding.paths}
 
 
 def canonical(path: str) -> str:
-    """The path with the current root."""
+    """Returns the path with the old /v3beta prefix replaced by /v3."""
     if path.startswith(OLD_ROOT + "/"):
         return ROOT + path[len(OLD_ROOT) :]
     return path

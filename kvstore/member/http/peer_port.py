@@ -49,6 +49,6 @@ class PeerPages:
         return Page("false", content_type="text/plain", headers=self._headers)
 
     async def leases(self, query: Query) -> Page:
-        """etcd's followers renew leases at their leader, and take this member for it if it has taken the leader's
-        place. An unknown page would tell them that the lease has ended."""
+        """Responds with 405. etcd's followers renew leases at their leader, and may still send renewals here after this
+        member has replaced that leader. They would interpret a 404 as an expired lease."""
         return Page("Method Not Allowed\n", 405)

@@ -31,7 +31,7 @@ STOP_GRACE_S = 0.5  # for unfinished replies when the member stops
 
 
 class LazyHttp:
-    """An HTTP server that is made for the first request."""
+    """An HTTP server that is created when the first request arrives."""
 
     def __init__(self) -> None:
         self._loading: asyncio.Task[web.AppRunner] | None = None
@@ -39,7 +39,7 @@ class LazyHttp:
         self._app: App | None = None
 
     def make_app(self) -> App:
-        """aiohttp is imported by now."""
+        """Creates the application. Called after aiohttp has been imported."""
         raise NotImplementedError
 
     def protocol(self) -> asyncio.Protocol:
@@ -80,10 +80,10 @@ class LazyHttp:
 
 
 class HttpServer(LazyHttp):
-    """Of a member."""
+    """A member's HTTP server, with its pages and optionally the JSON gateway."""
 
     def __init__(self, context: Context, methods: Methods | None) -> None:
-        """methods None: serves pages only, no gateway."""
+        """If `methods` is None, only pages are served, without the gateway."""
         super().__init__()
         self._context = context
         self._methods = methods
@@ -94,7 +94,7 @@ class HttpServer(LazyHttp):
             Route("/docs", self._docs),
             *Checks(context).routes(),
         ]
-        """Pages besides the gateway. Others may be added before the first request."""
+        """The pages outside the gateway. More may be added before the first request."""
 
     def make_app(self) -> App:
         from kvstore.member.http.app import App
@@ -128,7 +128,7 @@ class HttpServer(LazyHttp):
         return json_page(versions)
 
     async def _debug_vars(self, query: Query) -> Page:
-        """The variables of Go's expvar that exist here."""
+        """Serves the subset of Go's expvar variables that applies to kvstore."""
         node = self._context.driver.node
         raft = {
             "id": f"{self._context.member_id:x}",
@@ -179,7 +179,7 @@ class ProtocolUntilLoaded(asyncio.Protocol):
         try:
             runner = await self._server.load()
         except Exception as error:
-            log.error("the HTTP side cannot be loaded", error=repr(error))
+            log.error("cannot load the HTTP server", error=repr(error))
             transport.abort()
             return
         if self._lost or runner.server is None:

@@ -47,27 +47,27 @@ EMPTY = {
     "etcd_disk_backend_defrag_duration_seconds": doubling(0.1, 13),
     "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds": doubling(0.5, 14),
 }
-"""The buckets of histograms that are always empty, where they are not those of a disk."""
+"""The buckets of histograms that are always empty, for those that do not use DISK_SECONDS."""
 WITH_FRACTION = {"kvstore_archive_behind_seconds"}
 """Metrics whose whole values end in .0, because scripts wait for that exact line. All others are formatted as in
 etcd."""
 Samples = Iterable[tuple[Sequence[str], float]]
-"""(values of the labels, number)"""
+"""Pairs of label values and a sample value."""
 Lines = Iterator[str]
-"""Made one at a time, so that the event loop can do other work in between. prometheus-client makes a whole family at
-once, and cannot name a counter without _total, as etcd does."""
+"""Output lines, generated lazily so that the event loop can do other work in between. prometheus-client is not used for
+this, because it renders an entire family in one call and cannot name a counter without _total, as etcd does."""
 _ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
 
 
 def lines(reading: Reading, instances: Mapping[tuple[str, str], int], scrapes: Sequence[int]) -> Lines:
-    """The text of /metrics, without process_text(). instances: numbers by (service, state). scrapes: numbers of
-    successful and failed ones."""
+    """Yields the lines of /metrics, except those of process_text(). `instances` holds counts by (service, state), and
+    `scrapes` holds the numbers of successful and failed scrapes."""
     for family in chain(_families(reading, scrapes), [_instances(instances)]):
         yield from family
 
 
 def process_text() -> str:
-    """Blocking: it counts the open files."""
+    """Returns the process metrics as text. Blocks, because it counts the open files."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     return generate_latest(registry).decode().replace(".0\n", "\n")
@@ -194,7 +194,7 @@ def _peers(reading: Reading) -> Iterator[Lines]:
 
 
 def _quotas(reading: Reading) -> Iterator[Lines]:
-    """Metrics that etcd does not have. Missing limits have no sample."""
+    """Yields the quota metrics, which etcd does not have. A limit that is not set has no sample."""
     limits, used, refused = [], [], []
     for prefix, record, refusals in reading.quotas:
         allowed = {"bytes": record.bytes_max, "keys": record.keys_max, "qps": record.qps_max}
@@ -207,7 +207,8 @@ def _quotas(reading: Reading) -> Iterator[Lines]:
 
 
 def _instances(numbers: Mapping[tuple[str, str], int]) -> Lines:
-    """A metric that etcd does not have. A service has a sample for each state, so that none ready is 0, not nothing."""
+    """Returns the instance counts, which etcd does not have. Every state has a sample, so that a service without ready
+    instances reports 0 instead of no data."""
     services = sorted({service for service, _ in numbers})
     places = [(service, state.value) for service in services for state in State]
     return _family("kvstore_service_instances", [(place, numbers.get(place, 0)) for place in places])
@@ -233,20 +234,20 @@ class _Method:
 
 
 def _kind_of(service: str, method: str) -> str:
-    """The grpc_type of a streaming method according to its proto; bidi_stream if there is none."""
+    """Returns the grpc_type of a streaming method from its proto definition, or bidi_stream if it has none."""
     try:
-        found = descriptor_pool.Default().FindServiceByName(service).methods_by_name[method]
+        descriptor = descriptor_pool.Default().FindServiceByName(service).methods_by_name[method]
     except KeyError:
         return "bidi_stream"
-    if found.client_streaming:
-        return "bidi_stream" if found.server_streaming else "client_stream"
+    if descriptor.client_streaming:
+        return "bidi_stream" if descriptor.server_streaming else "client_stream"
     return "server_stream"
 
 
 def _calls(reading: Reading) -> Iterator[Lines]:
-    everything = reading.sources.call_metrics.all()
+    all_counts = reading.sources.call_metrics.all()
     methods = [
-        _Method(path, is_stream, [each for each in everything if each.path == path])
+        _Method(path, is_stream, [each for each in all_counts if each.path == path])
         for path, is_stream in reading.paths.items()
     ]
     yield _family("grpc_server_started_total", [(method.labels, method.started) for method in methods])
@@ -272,7 +273,7 @@ def _calls(reading: Reading) -> Iterator[Lines]:
     yield _histogram("etcd_server_request_duration_seconds", requests)
     by_version: Counter[tuple[str, str]] = Counter()
     kinds = {method.path: "unary" if method.kind == "unary" else "stream" for method in methods}
-    for each in everything:
+    for each in all_counts:
         by_version[kinds[each.path], each.version] += each.started
     yield _family("etcd_server_client_requests_total", sorted(by_version.items()))
 
@@ -288,9 +289,9 @@ def _float_text(number: float) -> str:
 
 
 def merged(histograms: Sequence[Histogram], bounds: Sequence[float]) -> Histogram:
-    """The sum of several histograms with the same buckets."""
-    whole = Histogram(bounds)
-    for each in histograms:
-        whole.counts = [a + b for a, b in zip(whole.counts, each.counts)]
-        whole.sum += each.sum
-    return whole
+    """Returns the sum of several histograms with the same buckets."""
+    total = Histogram(bounds)
+    for histogram in histograms:
+        total.counts = [a + b for a, b in zip(total.counts, histogram.counts)]
+        total.sum += histogram.sum
+    return total

@@ -1,7 +1,7 @@
 """Counts the announced instances by service and state, for /metrics.
 
-A service whose last instance has gone is counted for a day more, with none ready. An alert that sees no number would
-never fire, or end while the service is still down.
+A service whose last instance is gone is reported for another day with zero ready instances. Without a sample, an alert
+would never fire, or would clear while the service is still down.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ REMEMBERED_S = 24 * 3600.0
 
 
 class InstanceCounts:
-    """Keeps what it has decoded, because decoding thousands of instances takes long and few change between two
-    scrapes. Scrapes may run at the same time, in several threads."""
+    """Counts instances and caches their decoded records, because decoding thousands of them is slow and few change
+    between scrapes. Scrapes may run concurrently in several threads."""
 
     def __init__(self) -> None:
         self._table = InstanceTable()
@@ -30,20 +30,20 @@ class InstanceCounts:
     def count(
         self, stored: Mapping[bytes, bytes], announced: Mapping[bytes, float], now: float
     ) -> Counter[tuple[str, str]]:
-        """stored: KeyValue bytes by key, all below instance.ROOT. announced: Context.announced. Returns numbers by
-        (service, state)."""
+        """Returns the instance counts by (service, state). `stored` holds the encoded KeyValues under instance.ROOT by
+        key, and `announced` is Context.announced."""
         with self._lock:
             gone = self._stored.keys() - stored.keys()
             changed = [key for key, pair in stored.items() if self._stored.get(key) != pair]
             self._table.apply(Item(key, None) for key in gone)
             self._table.apply(Item(key, KeyValue.FromString(stored[key]).value) for key in changed)
             self._stored = stored
-            found = Counter((one.service, one.state.value) for _, one in self._table)
+            counts = Counter((instance.service, instance.state.value) for _, instance in self._table)
             for key, at in announced.items():
                 if key.startswith(ROOT.encode()):
                     service = key.decode(errors="replace").removeprefix(ROOT)
                     self._seen_at[service] = max(at, self._seen_at.get(service, at))
-            self._seen_at |= {service: now for service, _ in found}
+            self._seen_at |= {service: now for service, _ in counts}
             self._seen_at = {service: at for service, at in self._seen_at.items() if now - at < REMEMBERED_S}
-            found.update({(service, State.READY.value): 0 for service in self._seen_at})
-            return found
+            counts.update({(service, State.READY.value): 0 for service in self._seen_at})
+            return counts

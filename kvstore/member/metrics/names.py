@@ -1,10 +1,11 @@
-"""All metrics: type, name{labels}, =the attribute that has the value, help text.
+"""The table of all metrics. A row has the form: type name{labels} =attribute help text.
 
-An attribute belongs to one of Sources.parts(). Where there is none, sources.py or families.py provides the value.
+The attribute holds the metric's value and is a path from Sources.parts(). For a row without an attribute, sources.py or
+families.py provides the value.
 
-Names and types are etcd's, even odd ones: some totals are gauges, and some counters do not end in _total. Metrics of
-parts that do not exist here (a v2 store, bbolt's pages) are present but empty, and their help text says so: a dashboard
-could take a missing metric for a member that is down.
+Names and types are etcd's, even the odd ones: some totals are gauges, and some counters do not end in _total. Metrics
+of components that kvstore lacks (a v2 store, bbolt's pages) are present but empty, and their help text says so, because
+a dashboard could mistake a missing metric for a member that is down.
 """
 
 from __future__ import annotations
@@ -147,17 +148,18 @@ histogram grpc_server_handling_seconds{grpc_service,grpc_method,grpc_type} A cal
 counter grpc_server_msg_received_total{grpc_service,grpc_method,grpc_type} Received messages.
 counter grpc_server_msg_sent_total{grpc_service,grpc_method,grpc_type} Sent messages.
 counter grpc_server_started_total{grpc_service,grpc_method,grpc_type} Started calls.
-gauge kvstore_archive_behind_seconds Age of the oldest change that cannot be restored from the archive; 0: none.
-gauge kvstore_database_replaced_time_seconds =machine.replaced_at When this member has replaced a damaged database,
-  since 1970; 0: never.
-gauge kvstore_quota_limit{prefix,limit} Limits of a prefix.
-counter kvstore_quota_refusals_total{prefix,limit} Requests refused by a quota.
-gauge kvstore_quota_used{prefix,limit} Current use of a prefix.
-histogram kvstore_ready_to_routed_seconds =ready_to_routed From the time an instance was ready until a router that
-  tells this member had it in its proxy.
-gauge kvstore_service_instances{service,state} Announced instances of a service.
-counter kvstore_slow_leader_transfers_total =slow_leader.transfers Transfers of leadership by this member because it
-  was the slowest.
+gauge kvstore_archive_behind_seconds Age in seconds of the oldest change that cannot be restored from the archive yet,
+  or 0 if the archive is up to date.
+gauge kvstore_database_replaced_time_seconds =machine.replaced_at Unix time at which this member last replaced a
+  corrupt database, or 0 if it never has.
+gauge kvstore_quota_limit{prefix,limit} Configured quota of a key prefix, by limit (bytes, keys or qps).
+counter kvstore_quota_refusals_total{prefix,limit} Number of requests rejected by the quota of a key prefix, by limit.
+gauge kvstore_quota_used{prefix,limit} Current usage of a key prefix that has a quota, by limit (bytes or keys).
+histogram kvstore_ready_to_routed_seconds =ready_to_routed Time from an instance becoming ready until a router added
+  it to its proxy, for the routers that report to this member.
+gauge kvstore_service_instances{service,state} Number of announced instances, by service and state.
+counter kvstore_slow_leader_transfers_total =slow_leader.transfers Number of times this member transferred leadership
+  because it was the slowest member.
 gauge os_fd_limit Maximum number of open files.
 gauge os_fd_used Number of open files.
 gauge process_virtual_memory_max_bytes Maximum size of the address space.

@@ -1,7 +1,7 @@
-"""GET /metrics. The text has some 2,000 lines, and the event loop makes a few of them in each iteration.
+"""Serves GET /metrics. The output has about 2,000 lines, and the event loop renders a few of them per iteration.
 
-A thread would delay calls more: they would wait for the GIL after each system call. The code for the text is imported
-at the first scrape.
+Rendering in a thread would delay requests more, because they would wait for the GIL after each system call. The
+rendering code is imported at the first scrape.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ METRICS = "/metrics"
 
 
 class MetricsPage:
+    """The handler of /metrics. It also counts successful and failed scrapes."""
+
     def __init__(self, sources: Sources) -> None:
         self._sources = sources
         self._instances: InstanceCounts | None = None
@@ -89,7 +91,7 @@ class MetricsServer:
         self._servers: list[Server] = []
 
     async def serve(self, listeners: Sequence[tuple[socket.socket, AddTls | None]]) -> None:
-        """listeners: bound sockets, each with the function that adds TLS, or None for plain HTTP."""
+        """Serves on `listeners`: bound sockets, each with the function that adds TLS, or None for plain HTTP."""
         for sock, add_tls in listeners:
             self._servers.append(await serve(sock, {}, http1_factory=self._http.protocol, add_tls=add_tls))
 

@@ -1,6 +1,6 @@
 """Collects the values of all metrics. Only this module knows both the names of metrics and the objects that count.
 
-read() runs on the event loop, because that owns these objects, and is fast. families.py converts the result to text.
+read() is fast and runs on the event loop, which owns these objects. families.py converts the result to text.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class LateHeartbeats:
 
 @dataclass
 class Reading:
-    """The metrics at one time, except what the meters count: that may still grow until it is converted."""
+    """A snapshot of the metrics. The meters are not copied, so their counts may still grow until they are rendered."""
 
     sources: Sources
     values: dict[str, float]
@@ -68,6 +68,8 @@ class Reading:
 
 @dataclass
 class Sources:
+    """The components of a member that provide metric values."""
+
     context: Context
     methods: Methods
     call_metrics: CallMetrics
@@ -78,16 +80,16 @@ class Sources:
     slow_leader: SlowLeader
     watches: WatchService
     late_heartbeats: LateHeartbeats
-    ready_to_routed: Histogram  # as routers have told this member
+    ready_to_routed: Histogram  # as reported to this member by routers
     archive_behind_s: Callable[[], float] | None = None  # None: nothing is archived
 
     def read(self) -> Reading:
         from kvstore.member.metrics.names import ROWS  # loaded by the first scrape
 
         parts = self.parts()
-        found = {name: attrgetter(row.attribute)(parts) for name, row in ROWS.items() if row.attribute}
-        histograms = {name: value for name, value in found.items() if isinstance(value, Histogram)}
-        numbers = {name: value for name, value in found.items() if name not in histograms}
+        values = {name: attrgetter(row.attribute)(parts) for name, row in ROWS.items() if row.attribute}
+        histograms = {name: value for name, value in values.items() if isinstance(value, Histogram)}
+        numbers = {name: value for name, value in values.items() if name not in histograms}
         return Reading(
             sources=self,
             values={**numbers, **self._server(), **_process()},
@@ -110,7 +112,7 @@ class Sources:
         start, end = prefix_range(SERVICES)
         instances: dict[bytes, bytes] = {}
         while True:
-            keyspace = self.context.machine.keyspace  # another one after a snapshot is installed
+            keyspace = self.context.machine.keyspace  # replaced when a snapshot is installed
             with ReadView(keyspace, keyspace.revision) as view:
                 page = view.page(start, end)
             instances.update(zip([kv.key for kv in page.pairs()], map(bytes, page.encoded_pairs)))
@@ -120,7 +122,7 @@ class Sources:
             yield
 
     def _features(self) -> dict[tuple[str, str], bool]:
-        """Whether the feature of each gate of etcd 3.6 is active here, by whatever flag."""
+        """Returns whether the feature behind each gate of etcd 3.6 is active, regardless of which flag enabled it."""
         config = self.context.config
         return {
             ("AllAlpha", "ALPHA"): False,
@@ -141,7 +143,7 @@ class Sources:
         return {(node, kind): False for node in machine.cluster.members for kind in kinds} | raised
 
     def parts(self) -> SimpleNamespace:
-        """What the attributes in names.py begin with."""
+        """Returns the namespace in which the attribute paths of names.py are resolved."""
         machine = self.context.machine
         others = {
             "machine": machine,

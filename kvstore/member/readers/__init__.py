@@ -1,1 +1,1 @@
-"""Only the entry point of the former read processes remains."""
+"""Keeps the entry point of the read processes that older versions used, for upgrades."""

@@ -1,8 +1,8 @@
 """etcdserverpb.Auth: users, roles, permissions, and logging in with a password for a token.
 
-Passwords do not leave this module: the member that was called computes the hash, and only that is replicated. Changes
-are answered when applied on this member, reads after a read index. The guard checks permissions before the call, and
-reads check them again before they answer, because a change may have been applied in between.
+Passwords do not leave this module: the member that receives the request computes the hash, and only the hash is
+replicated. A change is acknowledged once this member has applied it, and a read is served after a read index. The guard
+checks permissions first. Reads check them again before responding, because a change may have been applied in between.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ _ALL = Permission(permType=Permission.READWRITE, range_end=b"\0")
 
 
 class AuthService:
+    """Implements the RPCs of etcdserverpb.Auth."""
+
     def __init__(self, context: Context, passwords: Passwords, run: Run) -> None:
         self._context = context
         self._auth = context.auth
@@ -85,7 +87,7 @@ class AuthService:
             self._with_hash(call, Kind.USER_ADD, request, empty_password=True)
 
     def user_change_password(self, call: UnaryCall, request: pb.AuthUserChangePasswordRequest) -> None:
-        """Without a password and a hash the user cannot log in by password afterwards, as in etcd."""
+        """If the request has neither a password nor a hash, password login is disabled for the user, as in etcd."""
         self._with_hash(call, Kind.USER_CHANGE_PASSWORD, request, empty_password=False)
 
     def _with_hash(
@@ -96,8 +98,8 @@ class AuthService:
         *,
         empty_password: bool,
     ) -> None:
-        """Proposes the request with the password replaced by its hash. Without a password the client's own hash is
-        used. empty_password: with neither, the password is the empty string."""
+        """Proposes the request with the password replaced by its hash. Without a password, the hash that the client
+        supplied is used. If there is neither and `empty_password` is true, the empty string is hashed."""
         password = request.password
         request.ClearField("password")
         if not password and (request.hashedPassword or not empty_password):
@@ -154,8 +156,8 @@ class AuthService:
     # Logging in
 
     def authenticate(self, call: UnaryCall, request: pb.AuthenticateRequest) -> None:
-        """Without a leader this member checks the password by its own state, and grants a token of its own: when a
-        majority is lost, root has to see what is left."""
+        """Checks the password and returns a token. Without a leader, the member uses its local state and grants a token
+        that only it accepts, so that root can inspect the cluster after quorum is lost."""
         name, password = request.name, request.password
         if not self._context.driver.leader_id:
             self._check(call, name, password)
@@ -176,7 +178,7 @@ class AuthService:
             return
         record = auth.users.get(name)
         hashed = None if record is None or record.user.options.no_password else record.user.password
-        identity = Identity(name, auth.revision)  # of the hash that is checked, not of later changes
+        identity = Identity(name, auth.revision)  # the auth revision at which this hash is current
         if hashed and not self._passwords.usable(hashed):
             log.warn("the stored hash of this password cannot be checked: set a new password", user=name)
 

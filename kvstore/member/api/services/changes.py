@@ -1,4 +1,4 @@
-"""kvstore.v1.Changes: who changed which key, when and how. Reads are linearizable, and done in slices."""
+"""kvstore.v1.Changes: who changed which key, when and how. Reads are linearizable and run in time slices."""
 
 from __future__ import annotations
 
@@ -33,15 +33,17 @@ from kvstore.shared.scheduler import Job
 
 LIMIT_MAX: Final = 1_000
 SEARCHED_PIECES_MAX: Final = 1_000
-"""Searched for one response, which may then have no changes, and says where to go on."""
+"""The number of change log chunks searched per response. The response may be empty, with a position to resume from."""
 VERSIONS_BYTES: Final = 1 << 20
-"""A response with this much has no further versions."""
+"""No more versions are added to a response once it holds this many bytes."""
 FIRST_REVISION: Final = 1
 """The revision of an empty store, which no change has."""
 Request = TypeVar("Request", pb.ChangesListRequest, pb.ChangesVersionsRequest)
 
 
 class ChangesService:
+    """Serves queries of the change log and of a key's version history."""
+
     def __init__(self, context: Context) -> None:
         self._context = context
 
@@ -143,7 +145,7 @@ class ChangesService:
         machine, change_log = self._context.machine, self._context.machine.storage.change_log
         keyspace, limit = machine.keyspace, _limit(request.limit)
         response, compacted = pb.ChangesVersionsResponse(), keyspace.compact_revision
-        current, left = keyspace.current(request.key), VERSIONS_BYTES
+        current, remaining_bytes = keyspace.current(request.key), VERSIONS_BYTES
         record: Buffer | None = None if current is None else current.record
         if record is not None:
             record = version_at(record, _newest(request.max_revision, machine.revision), keyspace.version)
@@ -151,29 +153,29 @@ class ChangesService:
             revision, is_deleted = main_of(record), bool(record[FLAGS_AT])
             if is_deleted and revision < compacted:
                 break  # removed, or about to be
-            if len(response.versions) == limit or left <= 0:
+            if len(response.versions) == limit or remaining_bytes <= 0:
                 response.more = True
                 return response
             at_ms, author = change_log.author_of(request.key, revision, REVISION.unpack_from(record)[1])
             change = _message(Changed(revision, 0, request.key, is_deleted, at_ms, author))
             pair = None if is_deleted else KeyValue.FromString(bytes(record[KV_AT:]))
             response.versions.append(pb.Version(change=change, kv=pair))
-            left -= len(record)
+            remaining_bytes -= len(record)
             previous = bytes(record[PREVIOUS_AT:ANCHOR_AT])
             if previous == NO_REVISION:
                 return response
             if revision <= compacted:
                 break
-            if keyspace.budget.should_yield(keyspace.budget.items // 8, len(record)):  # it has parsed a piece
+            if keyspace.budget.should_yield(keyspace.budget.items // 8, len(record)):  # a chunk was parsed
                 yield
             record = keyspace.version(previous)
         response.compacted = compacted > 0
         return response
 
 
-def _newest(wanted: int, revision: int) -> bytes:
-    """The highest position to look at. A command that is applied in part has changes above the current revision."""
-    return bound(min(wanted, revision) if wanted > 0 else revision)
+def _newest(requested: int, revision: int) -> bytes:
+    """Returns the highest position to search, excluding a partially applied command above the current revision."""
+    return bound(min(requested, revision) if requested > 0 else revision)
 
 
 def _revision_below(position: bytes) -> int:
@@ -185,8 +187,8 @@ def _position(change: Changed) -> tuple[int, int]:
     return change.revision, change.sub
 
 
-def _limit(wanted: int) -> int:
-    return min(wanted, LIMIT_MAX) if wanted > 0 else LIMIT_MAX
+def _limit(requested: int) -> int:
+    return min(requested, LIMIT_MAX) if requested > 0 else LIMIT_MAX
 
 
 def _is_wanted(change: Changed, request: pb.ChangesListRequest) -> bool:

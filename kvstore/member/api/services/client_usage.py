@@ -1,4 +1,4 @@
-"""kvstore.v1.Overview/Clients: who uses this member, for `kvctl top`."""
+"""kvstore.v1.Overview/Clients: reports each client's usage of this member, for `kvctl top`."""
 
 from __future__ import annotations
 

@@ -1,13 +1,13 @@
 """etcdserverpb.Cluster: lists, adds, removes, updates and promotes members.
 
 A member that is added as a voter is listed as a voter, as in etcd, although it gets its vote only when it has caught up
-(kvstore/member/replication/member_changes.py). Status.isLearner tells whether it has.
+(kvstore/member/replication/member_changes.py). Status.isLearner reports whether it is still waiting for its vote.
 
-MemberAdd has two options of our own, as request metadata, which etcd ignores. With `kvstore-promote: true` the leader
-promotes the learner as soon as it has caught up. With `kvstore-replaces: <id>` (hexadecimal) it also removes that
-member then. A client that must not call an etcd with them uses the path /kvstore.Cluster/MemberAdd, which etcd does not
-have. A member added with /kvstore.Cluster/MemberAddReadOnly never gets a vote, and does not count towards
---max-learners.
+MemberAdd accepts two kvstore options as request metadata, which etcd ignores. With `kvstore-promote: true`, the leader
+promotes the learner as soon as it has caught up. With `kvstore-replaces: <id>` (hexadecimal), the leader also removes
+that member at the same point. A client that depends on these options uses the path /kvstore.Cluster/MemberAdd, which
+etcd does not implement. A member added with /kvstore.Cluster/MemberAddReadOnly never gets a vote and does not count
+toward --max-learners.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ DEFAULT_PORTS = {"http": ":80", "https": ":443"}
 
 
 def listed_members(machine: StateMachine) -> list[pb.Member]:
-    """All members as of the applied state, by ascending id."""
+    """Returns all members in the applied state, in ascending order of ID."""
     conf = decode_conf(machine.cluster.conf)
     learners = {*conf.learners, *conf.learners_next}
-    known = []
+    members = []
     for member_id, record in sorted(machine.cluster.members.items()):
         member = pb.Member()
         member.CopyFrom(record.member)
         member.isLearner = member_id in learners and not record.voter
-        known.append(member)
-    return known
+        members.append(member)
+    return members
 
 
 def client_origins(machine: StateMachine) -> list[str]:
-    """The members' client URLs, written as browsers write the origin of a page from there."""
+    """Returns the members' client URLs in the form that browsers use for the Origin header."""
     urls = [urlsplit(url) for record in machine.cluster.members.values() for url in record.member.clientURLs]
     return [
         f"{url.scheme}://{url.netloc.lower().removesuffix(DEFAULT_PORTS[url.scheme])}"
@@ -58,6 +58,8 @@ def client_origins(machine: StateMachine) -> list[str]:
 
 
 class ClusterService:
+    """Implements the membership RPCs on top of MemberChanges."""
+
     def __init__(self, context: Context, changes: MemberChanges) -> None:
         self._context = context
         self._changes = changes
@@ -127,7 +129,7 @@ class ClusterService:
         self._request(call, change, lambda member_id: self._reply_caught_up(call, pb.MemberPromoteResponse))
 
     def member_update(self, call: UnaryCall, request: pb.MemberUpdateRequest) -> None:
-        """Changes a member's peer URLs. This is an ordinary command, and no change of the raft configuration."""
+        """Changes a member's peer URLs. This is an ordinary command, not a Raft configuration change."""
         _check_urls(request.peerURLs)
         context, member = self._context, pb.Member(ID=request.ID, peerURLs=request.peerURLs)
 
@@ -142,8 +144,8 @@ class ClusterService:
         return listed_members(self._context.machine)
 
     def _request(self, call: UnaryCall, change: MemberChange, done: Callable[[int], None]) -> None:
-        """Requests the change after a read index, so that the check of the caller's permission is up to date. Unlike
-        for other writes, it is not repeated when the change is applied."""
+        """Requests the change after a read index, so that the caller's permission is checked against current state.
+        Unlike for other writes, the check is not repeated when the change is applied."""
         context = self._context
 
         def ended(member_id: int, problem: errors.StoreError | None) -> None:
@@ -159,8 +161,8 @@ class ClusterService:
         context.read(call, request)
 
     def _reply_caught_up(self, call: UnaryCall, response: Callable[..., Message]) -> None:
-        """Replies with the list of members after a read index, so that it includes all acknowledged changes. response:
-        called with `members`."""
+        """Responds with the member list after a read index, so that the list includes all acknowledged changes.
+        `response` builds the message from the keyword argument `members`."""
         self._context.read(call, lambda: self._reply(call, response(members=self.members())))
 
     def _reply(self, call: UnaryCall, response: Message) -> None:
@@ -168,7 +170,7 @@ class ClusterService:
 
 
 def _check_urls(urls: Sequence[str]) -> None:
-    """Raises BadMemberUrls if there is none, or one that is invalid."""
+    """Raises BadMemberUrls if `urls` is empty or contains an invalid URL."""
     try:
         if [parse_url(url) for url in urls]:
             return

@@ -1,4 +1,4 @@
-"""v3electionpb.Election: the first in the queue (lock_queue.py) leads. The value of its key is its proclamation."""
+"""v3electionpb.Election: the first caller in the queue (lock_queue.py) is the leader, and its key holds its value."""
 
 from __future__ import annotations
 
@@ -35,6 +35,8 @@ BUFFER_BYTES_MAX = 1 << 20
 
 
 class ElectionService:
+    """Implements the RPCs of v3electionpb.Election."""
+
     def __init__(self, context: Context, new_lease_id: Callable[[], int]) -> None:
         self._context = context
         self._new_lease_id = new_lease_id
@@ -85,7 +87,7 @@ class ElectionService:
         if leader.lease:
             proclaim()
             return
-        leader.lease = self._new_lease_id()  # without a lease the key would lead for ever
+        leader.lease = self._new_lease_id()  # without a lease the key would remain leader forever
         grant_session(context, call, leader.lease, proclaim)
 
     def _proclaim(
@@ -107,7 +109,7 @@ class ElectionService:
         )
 
     def resign(self, call: UnaryCall, request: pb.ResignRequest) -> None:
-        """Succeeds even if the caller does not lead any more."""
+        """Gives up leadership. Succeeds even if the caller is no longer the leader."""
         if not _is_named(call, request):
             return
         context = self._context
@@ -119,9 +121,9 @@ class ElectionService:
 
         def answer() -> Job[None]:
             context.guard.check(call, request)
-            revision, found = yield from find_holder(context.machine, prefix_of(request.name))
-            if found is not None:
-                context.reply(call, pb.LeaderResponse(kv=found), revision)
+            revision, holder = yield from find_holder(context.machine, prefix_of(request.name))
+            if holder is not None:
+                context.reply(call, pb.LeaderResponse(kv=holder), revision)
             else:
                 call.fail(Status.UNKNOWN, NO_LEADER)
 
@@ -129,7 +131,7 @@ class ElectionService:
 
 
 def _is_named(call: UnaryCall, request: pb.ProclaimRequest | pb.ResignRequest) -> bool:
-    """Whether the request names the leader's key. Fails the call if it does not. Raises EmptyKey."""
+    """Returns whether the request specifies the leader's key, and fails the RPC if not. Raises EmptyKey."""
     if not request.HasField("leader"):
         call.fail(Status.UNKNOWN, NO_LEADER_KEY)
         return False
@@ -172,12 +174,12 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
 
     def _look(self) -> Job[None]:
         machine = self._context.machine
-        revision, found = yield from find_holder(machine, self._prefix)
+        revision, holder = yield from find_holder(machine, self._prefix)
         if self._ended:
             return
-        if found is not None:
-            self._leader = found.key
-            self._send(revision, found)
+        if holder is not None:
+            self._leader = holder.key
+            self._send(revision, holder)
             self._watcher = machine.hub.watch(self._leader, b"", revision + 1, sink=self)
         else:
             self._leader = b""
@@ -196,7 +198,7 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
         if watcher is not self._watcher:
             return
         if not self._leader:
-            self._observe_again()  # the first of them leads if it still exists
+            self._observe_again()  # the first new key is the leader if it still exists
             return
         for event in WatchResponse.FromString(b"".join(parts)).events:
             if event.type == Event.DELETE:

@@ -1,4 +1,4 @@
-"""grpc.health.v1.Health: says that the process serves. For the health of the cluster see /health and Status."""
+"""grpc.health.v1.Health: reports that the process is serving. For cluster health, see /health and Status."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""kvstore.v1.Readiness/Hints: notifies routers of announcements and withdrawals before these are in the log.
+"""kvstore.v1.Readiness/Hints: notifies routers of announcements and deregistrations before they are committed.
 
     announcer ──► this member ─┬─► hint ──► routers: route to it
-                               └─► log, majority, applied ──► watch ──► routers: confirmed
+                               └─► log, quorum, applied ──► watch ──► routers: confirmed
 
-Hints are not stored. Nothing waits for them, and a router that is slow or not connected misses them. An instance is
-ready even before a majority has logged its announcement; if that never happens, routers drop the hint.
+Hints are not stored, nothing waits for them, and a slow or disconnected router misses them. An instance receives
+traffic even before a quorum has logged its announcement. If the announcement is never committed, routers drop the hint.
 """
 
 from __future__ import annotations
@@ -25,10 +25,13 @@ from kvstore.rpc import StreamCall
 UNREAD_MAX_BYTES: Final = 64 * 1024
 DELAY_S: Final = 0.002
 NOTIFIED_MAX: Final = 200
-"""Routers, those that came first. To tell more would take longer than the log does, from which the others learn it."""
+"""The number of routers notified, in order of connection. Notifying more would be slower than the log, from which the
+other routers learn of the change."""
 
 
 class Hints:
+    """Tracks the routers that subscribe to hints, and sends each hint to those whose key range matches."""
+
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
         self._listeners: dict[HintStream, KeyRange] = {}
@@ -37,8 +40,8 @@ class Hints:
         return HintStream(call, self._listeners)
 
     def announcing(self, key: bytes, value: bytes, lease_id: int) -> bool:
-        """Hints that an instance is announced. False if no router was notified, for example because another instance
-        holds the key, so that the announcement may be refused."""
+        """Hints that an instance is being announced. Returns False if no router was notified, for example because
+        another instance holds the key and the announcement may be rejected."""
         if not self._listeners:
             return False
         before = self._machine.keyspace.current(key)
@@ -46,14 +49,14 @@ class Hints:
         return is_free and self._notify(Hint.ANNOUNCING, key, value)
 
     def withdrawing(self, key: bytes, lease_id: int, session: int) -> bool:
-        """Hints that an instance is withdrawn. False if no router was notified, for example because another stream
-        holds the instance by now, so that nothing will be withdrawn."""
+        """Hints that an instance is being deregistered. Returns False if no router was notified, for example because
+        another stream has taken over the instance and nothing will be deregistered."""
         lease = self._machine.lessor.get(lease_id)
         return lease is not None and lease.session == session and self._notify(Hint.WITHDRAWING, key)
 
     def ending(self, lease_id: int) -> Callable[[], None] | None:
         """Hints that an instance whose grace period has ended will be withdrawn. Call the returned function once the
-        expiry has been applied: it takes the hint back for an instance that returned in time. Returns None if no
+        expiry has been applied: it retracts the hint for an instance that reconnected in time. Returns None if no
         router was notified."""
         keys = self._machine.lessor.keys(lease_id) if self._listeners else []
         notified = [key for key in keys if self._notify(Hint.WITHDRAWING, key)]
@@ -87,7 +90,7 @@ class Hints:
 
 
 class HintStream(ServerStream[HintsRequest]):
-    """Sends hints from its first request on. Those that do not fit are dropped."""
+    """Sends hints after the first request. Hints are dropped while the send buffer is full."""
 
     kind = HintsRequest
 
@@ -108,12 +111,12 @@ class HintStream(ServerStream[HintsRequest]):
 
 
 class DelayedProposals:
-    """All proposals that one member makes for announcers, in order. Those of which routers have been notified follow
-    2 ms later, so that the routers run first.
+    """Submits this member's proposals for announcers in order. A proposal that was hinted to routers is delayed by 2
+    ms, so that the routers run first.
 
-    Writing a log entry wakes two threads of every member, for which a router and its proxy on the same machine would
-    have to wait: on two cores READY=1 → first answer takes 4.0 ms without the delay, and 2.8 ms with it. Where members
-    have machines of their own it changes nothing, since notified routers do not wait for the log
+    Writing a log entry wakes two threads in every member, which compete for the CPU with a router and its proxy on the
+    same host. On two cores, the time from READY=1 to the first response is 4.0 ms without the delay and 2.8 ms with it.
+    The delay makes no difference if members have dedicated hosts, because notified routers do not wait for the log
     (docs/explanation/decisions/0007-hints.md)."""
 
     def __init__(self, driver: Driver, call_later: Callable[[float, Callable[[], None]], object]) -> None:
@@ -122,7 +125,7 @@ class DelayedProposals:
         self._waiting: list[tuple[int, bytes, Done, bytes]] = []
 
     def enqueue(self, kind: int, payload: bytes, done: Done, author: bytes, *, notified: bool) -> None:
-        """author: see Driver.enqueue(). notified: whether routers have received a hint of it."""
+        """Enqueues a proposal like Driver.enqueue(). `notified` is true if routers have received a hint about it."""
         if not notified and not self._waiting:
             self._driver.enqueue(kind, payload, done, author)
             return
@@ -132,5 +135,5 @@ class DelayedProposals:
 
     def _enqueue_waiting(self) -> None:
         waiting, self._waiting = self._waiting, []
-        for each in waiting:
-            log.contained(self._driver.enqueue, *each)
+        for proposal in waiting:
+            log.contained(self._driver.enqueue, *proposal)

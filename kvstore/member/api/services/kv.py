@@ -1,8 +1,8 @@
 """etcdserverpb.KV: Range, Put, DeleteRange, Txn, Compact.
 
-Writes are validated, replicated as the client's own bytes, and answered when applied on this member. Linearizable reads
-wait for a read index; serializable ones are answered from local state at once. Read permission is checked at the moment
-of reading, because permissions are part of the state.
+Writes are validated, replicated as the bytes that the client sent, and acknowledged once this member has applied them.
+Linearizable reads wait for a read index; serializable reads are served immediately from local state. Read permission is
+checked at the moment of reading, because permissions are part of the state.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ Read = pb.RangeRequest | pb.TxnRequest
 
 
 class KvService:
+    """Implements the RPCs of etcdserverpb.KV."""
+
     def __init__(self, context: Context) -> None:
         self._context = context
         self._writes = context.writes
@@ -80,7 +82,7 @@ class KvService:
         self._context.writes.submit(call, Kind.COMPACT, request.SerializeToString(), done)
 
     def _await_space(self, reply: Reply, outcome: Outcome) -> None:
-        """Answers a physical compaction once superseded versions are removed from this member's disk."""
+        """Responds to a physical compaction once superseded versions are removed from this member's disk."""
         machine = self._context.machine
         if isinstance(outcome, tuple) and machine.freed_revision < machine.compact_revision:
             if not reply.call.cancelled:
@@ -106,7 +108,7 @@ class KvService:
             self._writes.submit(call, Kind.TXN, data, done, (), cost)
             return
         request = decoded(pb.TxnRequest, data)
-        request.DiscardUnknownFields()  # they could be marks of compares
+        request.DiscardUnknownFields()  # a client must not supply precomputed compare results
         checks.check_txn(request, self._max_txn_ops)
         keys = txn_keys(request) if self._machine.quotas.rated else ()
         if checks.is_read_only(request):

@@ -1,7 +1,7 @@
 """etcdserverpb.Lease. Grants and revocations are replicated. Renewals are handled by the leader alone.
 
-The leader answers a renewal only after a read index has confirmed that it still leads: a leader that stalled while
-another was elected must not promise anything (etcd 15247). Other members forward renewals to it.
+The leader acknowledges a renewal only after a read index has confirmed its leadership: a leader that stalled while
+another was elected must not extend a lease (etcd issue 15247). Other members forward renewals to the leader.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ TTL_MAX_S: Final = 9_000_000_000
 
 
 class LeaseService:
+    """Implements the RPCs of etcdserverpb.Lease."""
+
     def __init__(self, context: Context, lease_manager: LeaseManager, random: Random) -> None:
         self._context = context
         self._lease_manager = lease_manager
@@ -97,11 +99,11 @@ class LeaseService:
             return
 
         def answer() -> Job[None]:
-            context.guard.check(call, request)  # here, since it is about the keys that are listed
+            context.guard.check(call, request)  # checked now, against the keys that will be listed
             lease = context.machine.lessor.get(request.ID)
             reply = pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
             if lease is not None and remaining_ms is not None:
-                reply.TTL = max(0, remaining_ms - 1) // 1000  # some time has passed, even if no millisecond
+                reply.TTL = max(0, remaining_ms - 1) // 1000  # some time has passed, even if under 1 ms
                 reply.grantedTTL = lease.ttl_ms // 1000
             parts = [context.headers.encode(context.machine.revision) + reply.SerializeToString()]
             if request.keys and lease is not None and lease.keys:
@@ -118,15 +120,15 @@ class LeaseService:
         context = self._context
 
         def answer() -> Job[None]:
-            """Who may read the keys of all leases may list them, as in etcd."""
+            """Lists the leases. As in etcd, the user needs read permission for the keys of all leases."""
             access = context.guard.access(context.guard.identity(call)) if context.auth.enabled else None
             parts = [context.headers.encode(context.machine.revision)]
             budget = context.machine.scheduler.budget
             for leases in budget.batches((yield from context.machine.lessor.by_expiry(context.now()))):
                 if access is not None and not all(may_read_keys_of(access, lease) for lease in leases):
                     raise errors.PermissionDenied
-                found = [pb.LeaseStatus(ID=lease.id) for lease in leases]
-                parts.append(pb.LeaseLeasesResponse(leases=found).SerializeToString())
+                statuses = [pb.LeaseStatus(ID=lease.id) for lease in leases]
+                parts.append(pb.LeaseLeasesResponse(leases=statuses).SerializeToString())
                 if budget.should_yield(len(leases)):
                     yield
             call.reply_in_parts(parts)
@@ -211,11 +213,11 @@ class KeepAliveStream:
         self._unanswered.clear()
 
     def drained(self) -> None:
-        """Nothing waits: replies are small, and there are at most REQUESTS_MAX."""
+        """Does nothing: responses are small, and at most REQUESTS_MAX are pending."""
 
 
 class Batch:
-    """Requests that arrived together, and how many of them are answered."""
+    """Keep-alive requests that arrived together, and the number of responses sent for them."""
 
     __slots__ = ("answered", "header", "renewals")
 
@@ -229,15 +231,15 @@ class Batch:
         return self.answered == len(self.renewals.lease_ids)
 
     def take_replies(self) -> list[bytes]:
-        """The encoded replies that come next, up to the first renewal that is not done."""
+        """Returns the next encoded responses, up to the first renewal that is still pending."""
         replies: list[bytes] = []
         header, lease_ids, ttls_ms = self.header, self.renewals.lease_ids, self.renewals.ttls_ms
-        body = pb.LeaseKeepAliveResponse()  # one for all, because creating it costs more than encoding it
-        for place in range(self.answered, len(lease_ids)):
-            ttl_ms = ttls_ms[place]
+        body = pb.LeaseKeepAliveResponse()  # reused, because creating it costs more than encoding it
+        for index in range(self.answered, len(lease_ids)):
+            ttl_ms = ttls_ms[index]
             if ttl_ms == WAITING:
                 break
-            body.ID = lease_ids[place]
+            body.ID = lease_ids[index]
             # 0 means that the lease does not exist.
             body.TTL = 0 if ttl_ms == NO_LEASE else max(1, ttl_ms // 1000)
             replies.append(header + body.SerializeToString())

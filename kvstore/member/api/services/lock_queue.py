@@ -1,16 +1,16 @@
-"""A queue out of keys and leases, for locks and elections, with the same keys as in etcd.
+"""The wait queue behind locks and elections. It is built from keys and leases, with the same key layout as in etcd.
 
-Each caller has a key of its own, NAME/LEASE in hexadecimal, which is attached to its lease. The oldest such key is
-first in the queue; other keys below NAME/ do not count (shared/lock_keys.py). A waiter watches only the key just
-before its own, so that each deletion wakes one waiter.
+Each caller has its own key, NAME/LEASE in hexadecimal, which is attached to its lease. The oldest such key is first in
+the queue; other keys under NAME/ are ignored (shared/lock_keys.py). A waiter watches only the key just before its own,
+so that each deletion wakes one waiter.
 
-    join ─► one transaction: put the key, unless it is there ─► look ────┬─ none ─► read index: still mine? ─► granted
-                                          ▲                              └─ watch the youngest of them
-                                          └──────────── it was deleted ◄────────┘
+    join ─► put the key if absent ─► find older keys ─┬─ none ─► read index: own key still exists? ─► granted
+                                            ▲         └─ watch the newest of them
+                                            └──── it was deleted ◄────┘
 
-All steps between the first and the last read this member's own state, which has applied the transaction by then. That
-is safe because keys older than one's own can only disappear. A lock is lost with its lease: a caller that must not act
-after that compares the key's create revision in its own transactions.
+All steps between the first and the last read this member's local state, which includes the put by then. That is safe
+because older keys can only disappear. A lock is lost when its lease expires. A caller that must not act after that
+compares the key's create revision in its own transactions.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ def prefix_of(name: bytes) -> bytes:
 
 
 def queue_end(prefix: bytes) -> bytes:
-    """The range_end for all keys with this prefix, which ends in "/"."""
+    """Returns the range_end that covers all keys with this prefix, which must end in "/"."""
     return prefix[:-1] + b"0"
 
 
 def find_holder(machine: StateMachine, prefix: bytes, before: int = 0) -> Job[tuple[int, KeyValue | None]]:
-    """The store's revision, and the first key in the queue; with `before`, the last one that was created before that
-    revision. Anybody may name a prefix with a million keys."""
-    revision, found = machine.revision, None
+    """Returns the store's revision and the first key in the queue or, with `before`, the last key created before that
+    revision. This is a job because a client may specify a prefix with a million keys."""
+    revision, holder = machine.revision, None
     sign, best = (-1, 0) if before else (1, revision + 1)
     with ReadView(machine.keyspace, revision) as view:
         for page in view.pages(prefix, queue_end(prefix)):
@@ -61,14 +61,14 @@ def find_holder(machine: StateMachine, prefix: bytes, before: int = 0) -> Job[tu
                     and not 0 < before <= created
                     and is_holder(prefix, kv.key, kv.lease)
                 ):
-                    found, best = kv, sign * created
+                    holder, best = kv, sign * created
             if page.has_more:
                 yield
-    return revision, found
+    return revision, holder
 
 
 def created_at(key: bytes, revision: int) -> pb.Compare:
-    """True if the key was created at that revision; 0: if it does not exist."""
+    """Returns a compare that succeeds if the key was created at `revision` or, for 0, if it does not exist."""
     return pb.Compare(key=key, target=pb.Compare.CREATE, result=pb.Compare.EQUAL, create_revision=revision)
 
 
@@ -77,7 +77,7 @@ def put_op(key: bytes, value: bytes, lease_id: int) -> pb.RequestOp:
 
 
 def grant_session(context: Context, call: UnaryCall, lease_id: int, granted: Callable[[], None]) -> None:
-    """Grants a lease of SESSION_TTL_S for a caller without one. Nobody renews it."""
+    """Grants a lease of SESSION_TTL_S for a caller without a lease. The lease is never renewed."""
     request = pb.LeaseGrantRequest(ID=lease_id, TTL=SESSION_TTL_S)
     done = Then(context, call, lambda revision, body: granted())
     context.writes.submit(call, Kind.LEASE_GRANT, request.SerializeToString(), done, cost=LEASE_COST_BYTES)
@@ -112,10 +112,10 @@ class KeyObserver:
 
 
 class Waiter(KeyObserver):
-    """One caller in the queue, until it is first, refused or cancelled.
+    """One caller in the queue, until it reaches the front, is rejected or cancels.
 
-    granted() is called once, unless the call fails or the caller cancels: then the key is deleted. revision: at which
-    the key was created. joined_at: of the transaction that put it.
+    granted() is called once, unless the RPC fails or the caller cancels, in which case the key is deleted. `revision`
+    is the key's create revision, and `joined_at` is the revision of the transaction that joined the queue.
     """
 
     def __init__(
@@ -130,7 +130,8 @@ class Waiter(KeyObserver):
         granted: Callable[[Waiter], None],
         queue: str,
     ) -> None:
-        """lease_id 0: a lease of SESSION_TTL_S is granted, which nobody renews. queue: etcd's name for it, in texts."""
+        """If `lease_id` is 0, a lease of SESSION_TTL_S is granted and never renewed. `queue` is the prefix of etcd's
+        error messages: "mutex" or "election"."""
         super().__init__(context, call)
         self.prefix = prefix_of(name)
         self.lease_id = lease_id
@@ -183,7 +184,7 @@ class Waiter(KeyObserver):
             self._observe()
 
     def _look(self) -> Job[None]:
-        """Watches the key just before this one, until it is deleted. Without one this caller is first."""
+        """Watches the preceding key until it is deleted. If there is no such key, this caller is first."""
         machine = self._context.machine
         revision, ahead = yield from find_holder(machine, self.prefix, self.revision)
         if self._ended:
@@ -194,15 +195,15 @@ class Waiter(KeyObserver):
             self._context.driver.read(self._confirm)
 
     def _confirm(self, problem: errors.StoreError | None) -> None:
-        """Checks that its own key has not expired with its lease while it waited."""
+        """Checks that the caller's key has not expired with its lease during the wait."""
         if self._ended:
             return
         if problem is not None:
             self.refuse(problem)
             return
         _, body = self._context.machine.range(pb.RangeRequest(key=self.key, keys_only=True))
-        found = pb.RangeResponse.FromString(body).kvs
-        if found and found[0].create_revision == self.revision:
+        kvs = pb.RangeResponse.FromString(body).kvs
+        if kvs and kvs[0].create_revision == self.revision:
             self._ended = True
             self._granted(self)
         else:
@@ -220,7 +221,7 @@ class Waiter(KeyObserver):
     def compacted(self, watcher: Watcher, compact_revision: int) -> None:
         self._observe_again()
 
-    # Ends
+    # Leaving the queue
 
     def refuse(self, problem: errors.StoreError | str) -> None:
         if not self._ended:
@@ -233,14 +234,14 @@ class Waiter(KeyObserver):
                 fail(self._call, problem)
 
     def _cancelled(self) -> None:
-        """The caller has cancelled."""
+        """Leaves the queue because the caller has canceled the RPC."""
         if not self._ended:
             self._ended = True
             self._stop_watching()
             self._leave()
 
     def _leave(self) -> None:
-        """Deletes the key, if possible now; else it expires with its lease."""
+        """Tries to delete the key. If that fails, the key expires with its lease."""
         if self.revision:
             leave(self._context, self._call, self.key, self.revision, lambda outcome: None)
 
@@ -257,7 +258,7 @@ def leave(
 
 
 class LockService:
-    """v3lockpb.Lock: the first in the queue has the lock. Anybody may release it by deleting its key."""
+    """v3lockpb.Lock: the first caller in the queue holds the lock. Any client can release it by deleting the key."""
 
     def __init__(self, context: Context, new_lease_id: Callable[[], int]) -> None:
         self._context = context

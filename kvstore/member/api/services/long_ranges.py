@@ -1,7 +1,7 @@
-"""Looks at the ranges of a write before it is proposed, while others go on.
+"""Scans the ranges of a write before it is proposed, without blocking other requests.
 
-Compares are done in advance (state/compares.py), and large deletions are found. One that does not fit into memory is
-refused: it would end every member, and again at each start.
+The scan evaluates compares in advance (state/apply/compares.py) and detects large deletions. A
+deletion that does not fit into memory is rejected, because it would crash every member, and again after each restart.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from kvstore.shared.scheduler import Job
 
 PASSES_MAX: Final = 3
 LEFT_REVISIONS: Final = 100
-"""Another pass looks at what has changed during the last one, if that is more than this."""
+"""If more revisions than this were written during a pass, another pass examines the changes."""
 RESERVED_BYTES: Final = 64 << 20
 """Memory reserved for everything except the deletion."""
 KEY_COST: Final = 550
 """Bytes of memory for each deleted key, until it is stored."""
 INLINE_BYTES_MAX: Final = 2_000
 PAGES_BYTES_MAX: Final = 512 << 20
-"""LMDB copies the half-full pages of pairs that are inline, and keeps at most so many in memory."""
+"""The maximum bytes of dirty pages that LMDB keeps in memory. It copies the half-full pages of inline pairs."""
 
 
 def has_ranges(request: TxnRequest) -> bool:
-    """Whether it compares or deletes more than single keys, in any branch."""
+    """Returns whether any branch of the transaction compares or deletes a range rather than a single key."""
     return any(
-        any(compare.range_end for compare in each.compare)
-        or any(op.request_delete_range.range_end for op in (*each.success, *each.failure))
-        for each in _with_nested(request)
+        any(compare.range_end for compare in transaction.compare)
+        or any(op.request_delete_range.range_end for op in (*transaction.success, *transaction.failure))
+        for transaction in _with_nested(request)
     )
 
 
@@ -64,10 +64,12 @@ def prepare(machine: StateMachine, request: TxnRequest, bytes_max: int) -> Job[t
 
 
 def large_of(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[list[Selection]]:
-    """Those that members should prepare. Raises DeletionTooLarge."""
+    """Returns the deletions that are large enough for members to prepare. Raises DeletionTooLarge."""
     yield from _check_memory(machine, deletions)
     large = []
-    for number, selection in enumerate([selected_by(each) for each in deletions if each.range_end]):
+    for number, selection in enumerate(
+        [selected_by(deletion) for deletion in deletions if deletion.range_end]
+    ):
         if number:
             yield
         if machine.deletions.is_large(selection):
@@ -76,7 +78,8 @@ def large_of(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[
 
 
 def _check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[None]:
-    """Raises DeletionTooLarge. Visits no key if all of them would fit."""
+    """Raises DeletionTooLarge if the deletions do not fit into memory. Skips the scan if deleting all keys would
+    fit."""
     keyspace, room = machine.keyspace, max(machine.memory_bytes - RESERVED_BYTES, machine.memory_bytes // 5)
     if KEY_COST * keyspace.key_count + 2 * machine.space.stored_bytes <= room:
         return

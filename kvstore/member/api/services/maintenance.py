@@ -21,7 +21,7 @@ SEMANTIC_VERSION = re.compile(r"\d+\.\d+(\.\d+([-+][0-9A-Za-z.+-]+)?)?")
 """MAJOR.MINOR, or a semantic version."""
 TRANSFER_POLL_S = 0.005
 DEFRAGMENT_WAIT_S = 3.0
-"""Below etcdctl's default timeout of 5 s."""
+"""The longest that Defragment waits, in seconds. It is below etcdctl's default timeout of 5 s."""
 DEFRAGMENT_POLL_S = 0.01
 EMPTY_HASH = 1084519789
 """The hash that etcd reports for a store without revisions. A hash of 0 would be omitted from a JSON response."""
@@ -30,6 +30,8 @@ NEVER_COMPACTED = -1
 
 
 class MaintenanceService:
+    """Implements the RPCs of etcdserverpb.Maintenance, except Snapshot and Hash (snapshot.py)."""
+
     def __init__(self, context: Context) -> None:
         self._context = context
 
@@ -45,7 +47,7 @@ class MaintenanceService:
         }
 
     def status(self, call: UnaryCall, data: bytes) -> None:
-        """Answers without a leader too: operators use it to find out that there is none."""
+        """Reports this member's status. Works without a leader, because operators use it to diagnose that case."""
         context, machine, node = self._context, self._context.machine, self._context.driver.node
         reply = pb.StatusResponse(
             version=ETCD_VERSION,
@@ -68,8 +70,8 @@ class MaintenanceService:
         context.reply(call, reply)
 
     def move_leader(self, call: UnaryCall, request: pb.MoveLeaderRequest) -> None:
-        """Transfers leadership to a voter; only the leader can do this. Answers when the voter leads, or fails after an
-        election timeout."""
+        """Transfers leadership to a voter; only the leader can do this. Responds once the voter is the leader, or fails
+        after an election timeout."""
         context, driver, target = self._context, self._context.driver, request.targetID
         if not driver.is_leader:
             raise errors.NotLeader
@@ -90,15 +92,15 @@ class MaintenanceService:
         poll()
 
     def hash_kv(self, call: UnaryCall, request: pb.HashKVRequest) -> None:
-        """The hash of this member's own state. Needs no leader, so that members can be compared."""
+        """Responds with the hash of the local state. Needs no leader, so that members can be compared."""
         context = self._context
 
         def answer() -> Job[None]:
-            found = yield from context.machine.hash_for_client(request.revision)
+            digest = yield from context.machine.hash_for_client(request.revision)
             reply = pb.HashKVResponse(
-                hash=found.value or EMPTY_HASH,
-                compact_revision=found.compact_revision or NEVER_COMPACTED,
-                hash_revision=found.revision,
+                hash=digest.value or EMPTY_HASH,
+                compact_revision=digest.compact_revision or NEVER_COMPACTED,
+                hash_revision=digest.revision,
             )
             context.reply(call, reply)
 
@@ -107,13 +109,13 @@ class MaintenanceService:
     def alarm(self, call: UnaryCall, request: pb.AlarmRequest) -> None:
         context = self._context
         if request.action == pb.AlarmRequest.GET:
-            wanted = [
+            alarms = [
                 alarm
                 for alarm in context.machine.alarms
                 if request.alarm in (pb.AlarmType.NONE, alarm.alarm)
                 and request.memberID in (0, alarm.memberID)
             ]
-            context.reply(call, pb.AlarmResponse(alarms=wanted))
+            context.reply(call, pb.AlarmResponse(alarms=alarms))
             return
         if (request.action, request.alarm) == (pb.AlarmRequest.ACTIVATE, pb.AlarmType.CUTOVER):
             text = "the alarm CUTOVER cannot be undone, so only `kvctl migrate --cutover` raises it"
@@ -122,9 +124,9 @@ class MaintenanceService:
         change_alarm(context, call, request)
 
     def defragment(self, call: UnaryCall, data: bytes) -> None:
-        """Rewrites nothing, because freed pages are used again as they are. Answers when the space that compaction
-        and deletes have freed by now counts as free, or after DEFRAGMENT_WAIT_S. Status then gives the size without
-        free pages. No header in the reply, as in etcd."""
+        """Rewrites nothing, because freed pages are reused in place. Responds once the space freed by earlier
+        compactions and deletions is counted as free, or after DEFRAGMENT_WAIT_S. Status then reports the size without
+        free pages. The response has no header, as in etcd."""
         context, machine = self._context, self._context.machine
         freed_at, compacted_to = machine.applied_index, machine.compact_revision
         give_up_at = context.now() + DEFRAGMENT_WAIT_S
@@ -143,7 +145,7 @@ class MaintenanceService:
         poll()
 
     def downgrade(self, call: UnaryCall, request: pb.DowngradeRequest) -> None:
-        """Refused: no earlier version could read this one's data. To go back to etcd, restore a snapshot
+        """Always fails, because no older version could read this version's data. To return to etcd, restore a snapshot
         (docs/how-to/backup.md)."""
         if request.action == pb.DowngradeRequest.CANCEL:
             raise errors.NoDowngrade
@@ -167,5 +169,5 @@ def change_alarm(context: Context, call: UnaryCall, request: pb.AlarmRequest) ->
 
 
 def is_learner(conf: ConfState, member_id: int) -> bool:
-    """Whether a member has no vote. True also for one that was just added and has not received the log yet."""
+    """Returns whether a member has no vote, which includes a new member that has not received the log yet."""
     return member_id not in voters_of(conf)

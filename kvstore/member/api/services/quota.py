@@ -14,6 +14,8 @@ from kvstore.shared.scheduler import Job
 
 
 class QuotaService:
+    """Implements the RPCs that manage per-prefix quotas."""
+
     def __init__(self, context: Context) -> None:
         self._context = context
 
@@ -27,14 +29,14 @@ class QuotaService:
         }
 
     def set(self, call: UnaryCall, request: pb.QuotaSetRequest) -> None:
-        """Counts what is under a new quota's prefix first: other writes would wait for that while the command is
-        applied."""
+        """Sets a quota. The usage under a new quota's prefix is counted before proposing, because counting it while the
+        command is applied would block other writes."""
         context, machine = self._context, self._context.machine
         check_prefix(request.prefix)
         context.require_feature_version(REQUIRED_VERSIONS[Kind.QUOTA_SET])
         if context.auth.enabled:
             context.guard.check_root(call)
-        request.DiscardUnknownFields()  # they could be a count
+        request.DiscardUnknownFields()  # a client must not supply the precomputed count
 
         def prepare() -> Job[tuple[bytes, list[Selection]]]:
             payload = request.SerializeToString()

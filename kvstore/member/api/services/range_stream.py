@@ -1,14 +1,14 @@
-"""etcdserverpb.KV.RangeStream, of etcd 3.7: a range of any size, in chunks, at one revision, for as long as it takes.
+"""etcdserverpb.KV.RangeStream (etcd 3.7): streams a range of any size in chunks, at one revision, with no time limit.
 
     request ─► read index ─► chunk ─► chunk ─► … ─► the rest is counted ─► last chunk: header, more, count
-                                │ the client has not read the last ones
-                                └──► waits until it has
+                                │ the client has not read the previous chunks
+                                └──► wait for the client
 
 Each small chunk is read in one step, and other calls run in between. The revision is not pinned between
 chunks, because a slow client must not hold up compaction. If it is compacted, the stream ends with that error.
 
 Chunks are in key order and unfiltered. A request with another order or a filter is read completely, as by Range, and
-sent as one chunk; etcd refuses most of these.
+sent as one chunk; etcd rejects most such requests.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ def _is_in_key_order(request: RangeRequest) -> bool:
 
 
 class RangeStream(ServerStream[RangeRequest]):
+    """Serves one RangeStream RPC, pausing while the client is behind."""
+
     kind = RangeRequest
 
     def __init__(self, context: Context, call: StreamCall) -> None:
@@ -50,7 +52,7 @@ class RangeStream(ServerStream[RangeRequest]):
         self._next = b""  # first key of the next chunk
         self._stop: bytes | None = None
         self._sent = 0
-        self._waiting = False  # until the client has read more
+        self._waiting = False  # paused until the client has read more
 
     def begin(self, request: RangeRequest) -> None:
         self._request = request

@@ -1,13 +1,13 @@
-"""kvstore.v1.Readiness: announces an instance with one streaming call.
+"""kvstore.v1.Readiness: announces an instance over one streaming RPC.
 
-    announce ─► one entry: lease and key ─► ANNOUNCED     keep_alive ─► the leader's clock ─► RENEWED or LOST
-    withdraw ─► one entry: both gone ─► WITHDRAWN         broken stream ─► one entry: the grace runs
+    announce ─► one entry creates lease and key ─► ANNOUNCED     keep_alive ─► the leader renews ─► RENEWED or LOST
+    withdraw ─► one entry deletes both ─► WITHDRAWN              broken stream ─► one entry starts the grace period
 
-With very many instances, each gets a longer TTL than its announcer wants (AnnouncementLoad). Answers contain it,
-and announcers renew accordingly.
+With very many instances, each gets a longer TTL than its announcer requested (AnnouncementLoad). Responses contain the
+granted TTL, and announcers renew accordingly.
 
-The replicated state records which stream holds an instance, by a random session number. So a broken stream, noticed
-late, cannot withdraw an instance that another stream has taken over, even on another member.
+The replicated state records which stream holds an instance, as a random session number. A broken stream that is
+detected late therefore cannot deregister an instance that another stream has taken over, even on another member.
 """
 
 from __future__ import annotations
@@ -39,26 +39,32 @@ KILLED_BEFORE_S: Final = 0.002
 """The kernel frees a killed process's memory before it closes its sockets, so the process died at least this long
 before the disconnect. The grace period is counted from then."""
 SERVICES_MAX: Final = 10_000
-"""Services in Context.announced, the latest."""
+"""The number of most recently announced services that Context.announced keeps."""
 UNANSWERED_MAX: Final = 64
-"""Unanswered requests of one stream. More come only from clients that do not wait for replies."""
+"""The limit of pending requests per stream. Only a client that does not wait for responses exceeds it."""
 RENEWALS_PER_S: Final = 2_000
-"""Of all instances together. A leader has time for several times as many, and other work to do."""
+"""The target rate of renewals for all instances together. A leader can handle several times more, but has other
+work."""
 RENEWALS_IN_TTL: Final = 3
 FORESEEN_S: Final = 10.0
-"""Instances arrive at the present rate for this long: the first ones get a TTL that suits them all."""
+"""The current arrival rate is extrapolated for this many seconds, so that early instances get a TTL that suits the
+eventual number."""
 MANY_PER_S: Final = 50.0
 STARTING_TTL_S: Final = 10.0
-"""At least this long while so many arrive: their hosts are just starting, too, and late with their renewals."""
+"""The minimum TTL in seconds while more than MANY_PER_S instances arrive per second. Their hosts are still starting,
+and tend to renew late."""
 LATENESS_IN_TTL: Final = 20.0
-"""A TTL is this many times as long as an announcement takes."""
+"""The TTL is at least this multiple of the latency of an announcement."""
 FEW: Final = 500
-"""Instances that no member is late for. If it is, then for another reason, which a longer TTL does not help."""
+"""Up to this many instances, TTLs are not extended. A member that lags with so few has another problem, which a longer
+TTL does not solve."""
 FORGOTTEN_IN_S: Final = 10.0
-"""After this long, a third of an announcement's delay still counts."""
+"""The time constant, in seconds, with which a measured latency decays. After this time about a third remains."""
 
 
 class ReadinessService:
+    """Opens Announce and Hints streams, and holds the state that they share."""
+
     def __init__(self, context: Context, lease_manager: LeaseManager, random: Random) -> None:
         self.context = context
         self.lease_manager = lease_manager
@@ -69,7 +75,7 @@ class ReadinessService:
         self.load = AnnouncementLoad()
 
     def ttl_ms(self, wanted_ms: int) -> int:
-        """For an instance whose announcer wants wanted_ms."""
+        """Returns the TTL to grant to an instance whose announcer requests `wanted_ms`."""
         count = len(self.context.machine.lessor)
         return max(wanted_ms, min(self.load.ttl_ms(count, self.context.now()), TTL_MAX_MS))
 
@@ -80,7 +86,7 @@ class ReadinessService:
         }
 
     def _end_instance(self, lease_id: int, command: bytes, done: Done) -> None:
-        """Withdraws an instance whose grace period has ended."""
+        """Deregisters an instance whose grace period has ended."""
         decided = self.hints.ending(lease_id)
 
         def finished(outcome: Outcome) -> None:
@@ -99,6 +105,8 @@ class ReadinessService:
 
 
 class AnnounceStream:
+    """One announcer's stream. It registers, renews and deregisters a single instance."""
+
     def __init__(self, service: ReadinessService, call: StreamCall, session: int) -> None:
         self._service = service
         self._context = service.context
@@ -109,15 +117,15 @@ class AnnounceStream:
         self._session = session
         self._key = b""
         self._lease_id = 0
-        self._wanted_ttl_ms = 0  # that the announcer asks for
-        self._ttl_ms = 0  # that the lease has
+        self._wanted_ttl_ms = 0  # requested by the announcer
+        self._ttl_ms = 0  # granted to the lease
         self._grace_ms = 0
         self._announced_at = 0.0
         self._holds = False  # this stream's announcement is, or may be, in the state
         self._unanswered = 0
         self._ended = False
         self._identity: Identity | None = None  # the user, identified once
-        self._login: Identity | None = None  # the same, when the stream was opened
+        self._login: Identity | None = None  # the identity when the stream was opened
 
     # From the client
 
@@ -140,21 +148,21 @@ class AnnounceStream:
             elif kind == "withdraw":
                 self._withdraw()
             else:
-                raise errors.InvalidAnnouncement("a request says neither announce, keep_alive nor withdraw")
+                raise errors.InvalidAnnouncement("a request must set announce, keep_alive or withdraw")
         except errors.NoSpace:
             self._context.writes.reject_for_space(lambda problem: self._finish(*status_of(problem)))
         except errors.StoreError as refusal:
             self._finish(*status_of(refusal))
 
     def half_closed(self) -> None:
-        """Without further requests nothing renews the lease: treated like a broken stream."""
+        """Treats the stream as broken, because nothing can renew the lease without further requests."""
         self._finish()
 
     def cancelled(self) -> None:
         self._begin_grace()
 
     def drained(self) -> None:
-        """Nothing waits: replies are small, and there are at most UNANSWERED_MAX."""
+        """Does nothing: responses are small, and at most UNANSWERED_MAX are pending."""
 
     def _announce(self, request: Announcement) -> None:
         self._check(request)
@@ -176,7 +184,7 @@ class AnnounceStream:
         self._enqueue(kind, payload, self._announced, notified=notified)
 
     def _announce_command(self, value: bytes, *, take_over: bool = False) -> tuple[int, bytes]:
-        """Raises the guard's errors."""
+        """Returns the kind and payload of the ANNOUNCE command. Raises the guard's errors."""
         command = Announce(
             lease_id=self._lease_id,
             ttl_ms=self._ttl_ms,
@@ -193,37 +201,37 @@ class AnnounceStream:
         return kind, payload
 
     def _identify(self) -> Identity:
-        """The stream's user. Raises the guard's errors."""
+        """Returns the stream's identity. Raises the guard's errors."""
         self._identity = self._context.guard.stream_identity(self._call, self._identity)
         self._login = self._login or self._identity
         return self._identity
 
     def _check(self, request: Announcement) -> None:
-        """Raises InvalidAnnouncement, EmptyKey, RequestTooLarge."""
+        """Validates an announcement. Raises InvalidAnnouncement, EmptyKey or RequestTooLarge."""
         if not request.key:
             raise errors.EmptyKey
         if len(request.key) + len(request.value) > self._context.config.max_request_bytes:
             raise errors.RequestTooLarge
         if request.lease_id <= 0:
-            raise errors.InvalidAnnouncement("lease_id is not a positive number chosen at random")
+            raise errors.InvalidAnnouncement("lease_id must be a positive number chosen at random")
         if request.ttl_ms and not TTL_MIN_MS <= request.ttl_ms <= TTL_MAX_MS:
             raise errors.InvalidAnnouncement(
-                f"ttl_ms is {request.ttl_ms}, and not from {TTL_MIN_MS} to {TTL_MAX_MS}"
+                f"ttl_ms is {request.ttl_ms}, but must be from {TTL_MIN_MS} to {TTL_MAX_MS}"
             )
         if request.grace_ms < 0:
-            raise errors.InvalidAnnouncement(f"grace_ms is {request.grace_ms}")
+            raise errors.InvalidAnnouncement(f"grace_ms is {request.grace_ms}, but must not be negative")
         if self._key and (request.key, request.lease_id) != (self._key, self._lease_id):
-            raise errors.InvalidAnnouncement("a stream holds one instance: key and lease_id do not change")
+            raise errors.InvalidAnnouncement("a stream holds one instance: key and lease_id must not change")
 
     def _keep_alive(self) -> None:
         if not self._holds:
-            raise errors.InvalidAnnouncement("nothing is announced that could be kept alive")
+            raise errors.InvalidAnnouncement("keep_alive was sent, but nothing is announced on this stream")
         if self._context.auth.enabled:
             command = Announce(key=self._key, lease_id=self._lease_id)
             self._context.guard.check_identity(self._identify(), command)
         lease = self._context.machine.lessor.get(self._lease_id)
         if lease is not None and self._key not in lease.keys:
-            self._renewed(None, None)  # somebody has deleted the key: the announcer puts it again
+            self._renewed(None, None)  # the key was deleted, so the announcer must announce again
             return
         affordable_ms = self._service.ttl_ms(self._wanted_ttl_ms)
         stored = None
@@ -232,7 +240,7 @@ class AnnounceStream:
         if stored is None or stored.lease != self._lease_id:
             self._lease_manager.renew(self._lease_id, self._renewed)
             return
-        # Announcing the same value again changes the TTL alone: routers do not hear of it.
+        # Announcing the same value again changes only the TTL, so routers see no event.
         self._ttl_ms = affordable_ms
         kind, payload = self._announce_command(value_of(stored))
         self._enqueue(kind, payload, self._announced_again, notified=False)
@@ -287,7 +295,7 @@ class AnnounceStream:
 
     def _withdrawn(self, outcome: Outcome) -> None:
         if isinstance(outcome, errors.StoreError):
-            self._holds = True  # perhaps: so its grace period begins when the stream ends
+            self._holds = True  # possibly, so start the grace period when the stream ends
             self._hints.refused(self._key)
             self._fail(outcome)
         else:
@@ -296,7 +304,7 @@ class AnnounceStream:
     def _answer(self, kind: AnnounceResponse.Kind, revision: int) -> None:
         self._unanswered -= 1
         if not self._ended:
-            # The user has another password since.
+            # Report whether the user's password has changed since the stream was opened.
             old_login = self._login is not None and not self._context.auth.holds(self._login)
             reply = AnnounceResponse(
                 kind=kind, lease_id=self._lease_id, ttl_ms=self._ttl_ms, old_login=old_login
@@ -315,8 +323,8 @@ class AnnounceStream:
     # The end of the stream
 
     def _begin_grace(self) -> None:
-        """Starts the instance's grace period, or withdraws it at once if it has none. Repeats the proposal until it is
-        known to be applied, or the lease must have expired."""
+        """Starts the instance's grace period, or deregisters it immediately if it has none. Retries the proposal until
+        it is known to be applied, or the lease must have expired."""
         self._ended = True
         if not self._holds:
             return
@@ -343,35 +351,36 @@ class AnnounceStream:
 
 
 class AnnouncementLoad:
-    """How long the TTL of instances must be for the leader to keep up with their renewals.
+    """Computes how long the TTL of instances must be for the leader to keep up with their renewals.
 
-    Without it, a power cut could end a cluster for good: thousands of hosts start at once, the members are late, leases
-    expire though their hosts renew them, and announcing them again makes the members later still.
+    Without this, a power failure could overload a cluster permanently: thousands of hosts start at the same time, the
+    members fall behind, leases expire although their hosts renew them, and the repeated announcements add more load.
 
-    Of one member. Times are monotonic seconds."""
+    Each member has its own instance. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._per_s = 0.0  # announcements, averaged over about a second
+        self._per_s = 0.0  # announcements per second, averaged over about a second
         self._counted_at = 0.0
-        self._late_s = 0.0  # how long announcements take, the longest of late
+        self._late_s = 0.0  # the highest recent latency of an announcement
         self._late_at = 0.0
 
     def began(self, now: float) -> None:
-        """An announcement has come."""
+        """Records that an announcement has arrived."""
         self._per_s, self._counted_at = self._rate(now) + 1, now
 
     def ended(self, began: float, now: float) -> None:
-        """It is applied, or has failed."""
+        """Records the latency of an announcement that was applied or has failed."""
         self._late_s, self._late_at = max(now - began, self._lateness(now)), now
 
     def ttl_ms(self, count: int, now: float) -> int:
-        """The shortest that this member can afford; 0: any. count: of all leases."""
+        """Returns the shortest TTL that this member can sustain, or 0 for no minimum. `count` is the number of
+        leases."""
         rate = self._rate(now)
-        coming = count + FORESEEN_S * rate
-        if coming <= FEW:
+        expected_count = count + FORESEEN_S * rate
+        if expected_count <= FEW:
             return 0
         shortest_s = STARTING_TTL_S if rate > MANY_PER_S else 0.0
-        renewable_s = RENEWALS_IN_TTL * coming / RENEWALS_PER_S
+        renewable_s = RENEWALS_IN_TTL * expected_count / RENEWALS_PER_S
         return round(1000 * max(shortest_s, renewable_s, LATENESS_IN_TTL * self._lateness(now)))
 
     def _rate(self, now: float) -> float:

@@ -1,7 +1,7 @@
 """grpc.reflection.v1 and v1alpha: lets tools such as grpcurl call the services without their protos.
 
-Shows the proto files of the services and their imports, and nothing else from the descriptor pool. It reveals no data,
-so like the health service it needs no authentication.
+It exposes the proto files of the services and their imports, and nothing else from the descriptor pool. It reveals no
+data, so like the health service it needs no authentication.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class ReflectionService:
         self.services = sorted(filter(self._has_proto, served | {V1, V1ALPHA}))
 
     def _has_proto(self, service: str) -> bool:
-        """False for a service without a proto, which only this project's client calls."""
+        """Returns False for a service without a proto, which only kvstore's own client calls."""
         try:
             self._pool.FindServiceByName(service)
         except KeyError:
@@ -64,16 +64,16 @@ class ReflectionService:
         elif kind == "file_containing_extension":
             _refuse(reply, Status.NOT_FOUND, "extension not found: there are no extensions")
         else:
-            _refuse(reply, Status.INVALID_ARGUMENT, "a request must ask for something")
+            _refuse(reply, Status.INVALID_ARGUMENT, "the request does not set message_request")
         return reply
 
     @cached_property
     def _shown(self) -> dict[str, FileDescriptor]:
-        """Proto files by name."""
-        found: dict[str, FileDescriptor] = {}
+        """The exposed proto files, by name."""
+        files: dict[str, FileDescriptor] = {}
         for service in self.services:
-            _add_with_imports(found, self._pool.FindServiceByName(service).file)
-        return found
+            _add_with_imports(files, self._pool.FindServiceByName(service).file)
+        return files
 
     def _file_of(self, symbol: str) -> str:
         """The name of the file that declares a symbol, or ""."""
@@ -94,24 +94,24 @@ class ReflectionService:
         if file is None:
             _refuse(reply, Status.NOT_FOUND, otherwise)
             return
-        found: dict[str, FileDescriptor] = {}
-        _add_with_imports(found, file)
-        for one in reversed(found.values()):
+        files: dict[str, FileDescriptor] = {}
+        _add_with_imports(files, file)
+        for descriptor in reversed(files.values()):
             copy = descriptor_pb2.FileDescriptorProto()
-            one.CopyToProto(copy)
+            descriptor.CopyToProto(copy)
             reply.file_descriptor_response.file_descriptor_proto.append(copy.SerializeToString())
 
 
-def _add_with_imports(found: dict[str, FileDescriptor], file: FileDescriptor) -> None:
-    """Adds the file behind those that it imports."""
-    if file.name not in found:
+def _add_with_imports(files: dict[str, FileDescriptor], file: FileDescriptor) -> None:
+    """Adds a file after the files that it imports."""
+    if file.name not in files:
         for imported in file.dependencies:
-            _add_with_imports(found, imported)
-        found[file.name] = file
+            _add_with_imports(files, imported)
+        files[file.name] = file
 
 
 class ReflectionStream(ServerStream[ServerReflectionRequest]):
-    """Has one reply for each request."""
+    """Sends one response for each request."""
 
     kind = ServerReflectionRequest
 

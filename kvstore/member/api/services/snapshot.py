@@ -1,7 +1,7 @@
 """etcdserverpb.Maintenance: Snapshot and Hash of this member's own state, computed by a separate process.
 
-A snapshot has everything that this member had applied when it was requested. It is sent while it is made, through a
-spool file. So a slow client lets the file grow, but keeps no pages of the database.
+A snapshot contains everything that this member had applied when it was requested. It is sent while it is being created,
+through a spool file, so a slow client makes the file grow but does not pin pages of the database.
 """
 
 from __future__ import annotations
@@ -33,13 +33,15 @@ _VERSION = SnapshotResponse(version=CLUSTER_VERSION).SerializeToString()
 
 
 class SnapshotService:
+    """Implements Snapshot and Hash, and runs one export at a time."""
+
     def __init__(self, context: Context, exports: Exporter | None = None) -> None:
         config = context.config
-        folder = os.path.join(os.path.abspath(config.data_dir), "member")
+        member_dir = os.path.join(os.path.abspath(config.data_dir), "member")
         self._context = context
         self._exports = exports or Exporter(
-            os.path.join(folder, "db"),
-            os.path.join(folder, "snap"),
+            os.path.join(member_dir, "db"),
+            os.path.join(member_dir, "snap"),
             context.machine.map_bytes,
             lambda: context.machine.on_unreadable(),
         )
@@ -53,11 +55,11 @@ class SnapshotService:
         }
 
     def hash(self, call: UnaryCall, request: HashRequest) -> None:
-        """Hashes keys, leases, members, alarms, users and roles. Members with the same state answer the same."""
+        """Hashes keys, leases, members, alarms, users and roles. Members with equal state return the same hash."""
         self.start(partial(self._hash, call))
 
     def start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
-        """Raises TooManyRequests."""
+        """Runs `work` as a task. Raises TooManyRequests if STREAMS_MAX tasks are already running."""
         if len(self.tasks) >= STREAMS_MAX:
             raise errors.TooManyRequests
         task = asyncio.get_running_loop().create_task(work())
@@ -83,11 +85,11 @@ class SnapshotService:
         self._context.reply(call, HashResponse(hash=value))
 
     def snapshot(self) -> Snapshot:
-        """Raises ExportFailed."""
+        """Returns a new snapshot, which make() then fills. Raises ExportFailed."""
         return self._exports.snapshot()
 
     async def make(self, snapshot: Snapshot) -> None:
-        """Makes a snapshot of what is in LMDB, while it is sent."""
+        """Writes the contents of LMDB into `snapshot`, which can be read concurrently."""
         async with self._export_lock:
             try:
                 await snapshot.make()
@@ -104,6 +106,8 @@ class SnapshotService:
 
 
 class SnapshotStream(ServerStream[SnapshotRequest]):
+    """Sends one snapshot to a client, as fast as the client reads it."""
+
     kind = SnapshotRequest
 
     def __init__(self, service: SnapshotService, call: StreamCall) -> None:
@@ -140,7 +144,7 @@ class SnapshotStream(ServerStream[SnapshotRequest]):
                 snapshot.close()
         except TimeoutError:  # TimeoutError is an OSError too
             log.warn("a client has stopped reading its database snapshot", stalled_s=STALL_S)
-            self._call.finish(Status.DEADLINE_EXCEEDED, "kvstore: snapshot: the client reads nothing")
+            self._call.finish(Status.DEADLINE_EXCEEDED, "kvstore: snapshot: the client has stopped reading")
         except ExportFailed as error:
             log.warn("a database snapshot failed", error=str(error))
             self._call.finish(Status.INTERNAL, f"kvstore: snapshot: {error}")
@@ -149,14 +153,14 @@ class SnapshotStream(ServerStream[SnapshotRequest]):
             self._call.finish(*status_of(errors.Internal()))
 
     async def _send(self, snapshot: Snapshot, size: int) -> None:
-        for left in range(size, 0, -BLOCK_BYTES):
-            self._call.send_all(await _read_block(snapshot, left))
+        for remaining in range(size, 0, -BLOCK_BYTES):
+            self._call.send_all(await _read_block(snapshot, remaining))
             await self._room()
         digest = await snapshot.digest()
         self._call.send(_head(0, len(digest)) + digest + _VERSION)
 
     async def _room(self) -> None:
-        """Lets others have a turn, and waits until the client has read what was sent. Raises TimeoutError."""
+        """Yields to other tasks, and waits until the client has read what was sent. Raises TimeoutError."""
         self._drained.clear()
         await asyncio.sleep(0)  # also lets the connection write
         if self._call.buffered_bytes:
@@ -164,14 +168,14 @@ class SnapshotStream(ServerStream[SnapshotRequest]):
                 await self._drained.wait()
 
 
-async def _read_block(snapshot: Snapshot, left: int) -> list[bytearray]:
-    """Reads the next block into the SnapshotResponses that send it. left: the bytes of the snapshot from there on."""
+async def _read_block(snapshot: Snapshot, remaining: int) -> list[bytearray]:
+    """Reads the next block into encoded SnapshotResponses. `remaining` is the number of bytes not yet sent."""
     messages, blobs = [], []
-    end = max(left - BLOCK_BYTES, 0)
-    while left > end:
-        size = min(CHUNK_BYTES, left - end)
-        left -= size
-        head = _head(left, size)
+    end = max(remaining - BLOCK_BYTES, 0)
+    while remaining > end:
+        size = min(CHUNK_BYTES, remaining - end)
+        remaining -= size
+        head = _head(remaining, size)
         message = bytearray(len(head) + size + len(_VERSION))
         message[: len(head)], message[len(head) + size :] = head, _VERSION
         messages.append(message)
@@ -181,5 +185,5 @@ async def _read_block(snapshot: Snapshot, left: int) -> list[bytearray]:
 
 
 def _head(remaining: int, blob_bytes: int) -> bytes:
-    """A SnapshotResponse up to its blob. It has no header, as in etcd."""
+    """Encodes the part of a SnapshotResponse that precedes its blob. It has no header, as in etcd."""
     return b"".join((_REMAINING, varint(remaining), _BLOB, varint(blob_bytes)))

@@ -33,7 +33,7 @@ NO_ID: Final = -1
 _PROGRESS_CHECK_SHARE: Final = 0.01  # of the progress interval, between two checks for idle watches
 SENDS_PER_SAMPLE: Final = 16
 _KEPT_BYTES_MAX: Final = 64 << 10
-"""Of the last response with events. Larger ones would stay in memory for long."""
+"""The size in bytes up to which the last event response is cached. A larger response would hold memory for too long."""
 _CREATED, _CANCELED, _FRAGMENT = b"\x18\x01", b"\x20\x01", b"\x38\x01"
 """Encoded fields of a WatchResponse, each set to true."""
 CODE_NAMES: Final = {
@@ -41,10 +41,12 @@ CODE_NAMES: Final = {
     Status.PERMISSION_DENIED: "PermissionDenied",
     Status.UNAUTHENTICATED: "Unauthenticated",
 }
-"""grpc-go's names, which etcd uses in the text of refused watches."""
+"""grpc-go's status names, which etcd uses in the cancel reason of a rejected watch."""
 
 
 class WatchService:
+    """Tracks all watch streams, schedules their progress notifications and rechecks their permissions."""
+
     def __init__(self, context: Context, random: Random) -> None:
         self.context = context
         self._random = random
@@ -57,7 +59,7 @@ class WatchService:
         self._next_progress_check = 0.0  # when to check next which idle watches need a progress response
         self.meter = WatchMeter()
         self.sends = 0
-        # The last response with events. Most watchers of a key have a stream each, and get the same.
+        # The last event response. Watchers of one key usually have separate streams and get identical bytes.
         self.last_events = self.last_response = b""
         self.last_revision = self.last_id = 0
         context.guard.changed.append(self._permissions_changed)
@@ -75,7 +77,7 @@ class WatchService:
         self.unchecked.pop(number, None)
 
     def response(self, watch_id: int, revision: int, events: bytes) -> bytes:
-        """An encoded WatchResponse, which is kept for the next watcher."""
+        """Returns an encoded WatchResponse, and caches it for the next watcher."""
         number = b"\x10" + varint(watch_id) if watch_id else b""
         response = self.context.headers.encode(revision) + number + events
         if len(response) <= _KEPT_BYTES_MAX:
@@ -84,14 +86,14 @@ class WatchService:
         return response
 
     def _permissions_changed(self) -> None:
-        """Checks the streams a few at a time. One that is to get events is checked before."""
+        """Rechecks the streams a few at a time. A stream that is about to receive events is checked immediately."""
         self.unchecked = dict(self._streams) if self.context.auth.enabled else {}
         self.context.machine.scheduler.for_each(
             list(self.unchecked.values()), lambda stream: stream.check_permissions()
         )
 
     def tick(self) -> None:
-        """Sends progress."""
+        """Sends the progress notifications that are due."""
         now = self.context.now()
         if now >= self._next_progress_check:  # not every tick: checking ten thousand streams takes 2 ms
             self._next_progress_check = now + self._progress_interval_s * _PROGRESS_CHECK_SHARE
@@ -100,8 +102,8 @@ class WatchService:
             )
 
     def progress_after(self, now: float) -> float:
-        """The time of an idle watch's next progress response: after the configured interval, plus a random part of up
-        to a tenth of it. Part of that passes until the next check."""
+        """Returns when an idle watch's next progress notification is due: after the configured interval, plus a jitter
+        of up to a tenth of it. The wait for the next check is part of that jitter."""
         return now + self._progress_interval_s * (1 + (0.1 - _PROGRESS_CHECK_SHARE) * self._random.random())
 
     @property
@@ -114,8 +116,8 @@ class WatchService:
 
 
 class Watch:
-    """One watch of a stream; receives events from the hub. For an event it reads few objects besides itself, because
-    those of a thousand watches are in no cache."""
+    """One watch of a stream, which receives events from the hub. Delivering an event touches few other objects, because
+    with thousands of watches those objects are not in the CPU cache."""
 
     __slots__ = (
         "_call",
@@ -196,6 +198,8 @@ class Watch:
 
 
 class WatchStream:
+    """One client's Watch stream. It creates and cancels watches, and responds to progress requests."""
+
     def __init__(self, service: WatchService, call: StreamCall, number: int) -> None:
         self.service = service
         self._context = service.context
@@ -282,8 +286,8 @@ class WatchStream:
         )
 
     def _access(self) -> Access | errors.StoreError:
-        """The user's permissions, or an error. The user stays the same while the stream is open, even if the token
-        expires."""
+        """Returns the user's permissions, or an error. The user stays the same while the stream is open, even if the
+        token expires."""
         guard = self._context.guard
         try:
             self._identity = guard.stream_identity(self.call, self._identity)
@@ -292,15 +296,15 @@ class WatchStream:
             return error
 
     def _refusal(self, key: bytes, range_end: bytes) -> errors.StoreError | None:
-        """Why the user may not watch this range; None if they may."""
+        """Returns the reason why the user may not watch this range, or None if the watch is allowed."""
         access = self._access()
         if isinstance(access, errors.StoreError):
             return access
         return None if access.may_read(key, range_end) else errors.PermissionDenied()
 
     def check_permissions(self) -> None:
-        """Cancels the watches that the user may not have any more, including those from before authentication was
-        on. Does nothing unless permissions have changed since the last call."""
+        """Cancels the watches that the user is no longer permitted, including those created before authentication was
+        enabled. Does nothing unless permissions have changed since the last call."""
         if self.service.unchecked.pop(self._number, None) is None or not self._context.auth.enabled:
             return
         access = self._access()
@@ -308,7 +312,11 @@ class WatchStream:
             lost, text = list(self.watches.values()), access.text
         else:
             text = errors.PermissionDenied.text
-            lost = [each for each in self.watches.values() if not access.may_read(each.key, each.range_end)]
+            lost = [
+                watch
+                for watch in self.watches.values()
+                if not access.may_read(watch.key, watch.range_end)
+            ]
         for watch in lost:
             del self.watches[watch.id]
             self._drop(watch)
@@ -323,8 +331,8 @@ class WatchStream:
         self._send(watch_id, self._context.machine.revision, _CANCELED)
 
     def _progress(self) -> None:
-        """Answers a progress request, once for the whole stream, if every watch has been sent all events up to that
-        revision (etcd 15220). Otherwise there is no answer, and the client asks again."""
+        """Responds to a progress request, once for the entire stream, if every watch has been sent all events up to the
+        current revision (etcd issue 15220). Otherwise no response is sent, and the client retries."""
         if all(w.watcher is not None and self._hub.synced(w.watcher) for w in self.watches.values()):
             self._send(NO_ID, self._context.machine.revision, b"")
 
@@ -351,7 +359,7 @@ class WatchStream:
     def _drop(self, watch: Watch) -> None:
         if watch.watcher is not None:
             self._hub.cancel(watch.watcher)
-            watch.watcher = None  # they refer to each other
+            watch.watcher = None  # breaks the reference cycle
 
     def _close(self) -> None:
         self.service.closed(self._number)
@@ -360,7 +368,7 @@ class WatchStream:
 
 
 def _fragments(parts: list[bytes], size_max: int) -> Iterator[list[bytes]]:
-    """At most size_max bytes each. Only a single larger event exceeds that."""
+    """Splits events into fragments of at most `size_max` bytes. Only a single larger event exceeds the limit."""
     start = size = 0
     for at, part in enumerate(parts):
         if size and size + len(part) > size_max:
