@@ -1,7 +1,7 @@
-"""The server: `kvstore`, with etcd's flags, readiness lines and exit statuses.
+"""The entry point of the server, `kvstore`, which has etcd's flags, readiness lines and exit statuses.
 
-0 after --help and --version; 2 for a command line that cannot be read; 1 for a start that failed and for a
-member that had to stop; ended by the signal itself after SIGTERM or SIGINT, as etcd ends.
+The exit status is 0 after --help and --version, 2 for an invalid command line, and 1 if startup failed or the member
+had to stop. After SIGTERM or SIGINT, the process terminates through that signal, as etcd does.
 """
 
 from __future__ import annotations
@@ -22,33 +22,33 @@ if TYPE_CHECKING:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     if arguments is None:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C before there is anything to stop: no traceback
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # An early Ctrl-C should not print a traceback.
         lazy_imports.defer()
-    words = list(sys.argv[1:] if arguments is None else arguments)
+    argv = list(sys.argv[1:] if arguments is None else arguments)
     # Flags may come before "start", as with etcd.
-    if words[:1] in (["gateway"], ["grpc-proxy"]) and "start" in words:
-        words.remove("start")
-        words.insert(1, "start")
-    if words[:1] == ["gateway"]:
+    if argv[:1] in (["gateway"], ["grpc-proxy"]) and "start" in argv:
+        argv.remove("start")
+        argv.insert(1, "start")
+    if argv[:1] == ["gateway"]:
         from kvstore.relay.gateway import gateway
 
-        gateway.main(words[1:], prog_name="kvstore gateway")  # ends the process
-    if words[:1] == ["grpc-proxy"]:
+        gateway.main(argv[1:], prog_name="kvstore gateway")  # exits the process
+    if argv[:1] == ["grpc-proxy"]:
         from kvstore.relay.command import grpc_proxy
 
-        grpc_proxy.main(words[1:], prog_name="kvstore grpc-proxy")  # ends the process
+        grpc_proxy.main(argv[1:], prog_name="kvstore grpc-proxy")  # exits the process
     from kvstore import log
     from kvstore.member.settings import config
     from kvstore.member.settings.values import ConfigError, FlagError
 
-    if any(word in ("-h", "-help", "--help") for word in words):
+    if any(word in ("-h", "-help", "--help") for word in argv):
         from kvstore.member.settings.help import usage
 
         return _print(usage())
-    if any(word in ("-version", "--version") for word in words):
+    if any(word in ("-version", "--version") for word in argv):
         return _print(version_lines())
     try:
-        settings = config.load(words, os.environ)
+        settings = config.load(argv, os.environ)
         log.configure(settings.log_level, settings.log_format, settings.log_outputs, settings.log_rotation)
     except FlagError as error:
         print(f"{error}\nkvstore --help lists the flags.", file=sys.stderr)
@@ -61,10 +61,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return _serve(settings)
 
 
-def _words(problem: Exception) -> str:
-    if isinstance(problem, OSError):
-        return f"cannot write the log to {problem.filename}: {problem.strerror}"
-    return str(problem)
+def _words(error: Exception) -> str:
+    if isinstance(error, OSError):
+        return f"cannot write the log to {error.filename}: {error.strerror}"
+    return str(error)
 
 
 def _print(text: str) -> int:
@@ -79,7 +79,7 @@ def _print(text: str) -> int:
 def _serve(settings: Config) -> int:
     if not settings.may_use_tls:
         lazy_imports.import_event_loop_without_tls()
-    # After the flags are known good: --help starts no machinery.
+    # Imported only after the flags have been validated, so that --help stays fast.
     from kvstore import log
     from kvstore.member.server.fatal import MemberFailed, Rehearsed, StartAnew
     from kvstore.member.server.member import run
@@ -87,7 +87,7 @@ def _serve(settings: Config) -> int:
     for notice in settings.notices:
         log.warn(notice.message, setting=notice.setting, reason=notice.reason)
     try:
-        ended_by = run(settings, _take_over_etcd)
+        stop_signal = run(settings, _take_over_etcd)
     except MemberFailed as error:
         log.fatal("failed to start", error=str(error))
         log.close()
@@ -101,9 +101,9 @@ def _serve(settings: Config) -> int:
         log.close()
         os.execv(sys.executable, sys.orig_argv)
     log.close()
-    if ended_by and os.getpid() != 1:
-        signal.signal(ended_by, signal.SIG_DFL)
-        os.kill(os.getpid(), ended_by)
+    if stop_signal and os.getpid() != 1:
+        signal.signal(stop_signal, signal.SIG_DFL)
+        os.kill(os.getpid(), stop_signal)
     return 0
 
 

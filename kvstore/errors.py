@@ -1,9 +1,10 @@
-"""The errors of requests, with what clients get for each: a gRPC status, and a text that clients of etcd match on.
-Source: etcd's api/v3rpc/rpctypes; docs/reference/compatibility.md lists the differences. Where etcd returns Unknown by
-accident (too many requests), the code it declares is used.
+"""The errors of requests. Each has the gRPC status and the error string that clients receive and etcd clients match on.
 
-If an error is `definite`, the request had no effect, and repeating it is safe. Otherwise it may have taken effect, as
-a write that timed out; no part of this project repeats such a request by itself.
+They follow etcd's api/v3rpc/rpctypes, and docs/reference/compatibility.md lists the differences. Where etcd returns
+Unknown by accident (too many requests), kvstore returns the code that etcd declares.
+
+If an error is `definite`, the request had no effect and can be retried safely. Otherwise it may have taken effect, like
+a write that timed out, and no part of this project retries it automatically.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ class StoreError(Exception):
 
 
 class InvalidRequest(StoreError, status=Status.INVALID_ARGUMENT):
-    """The request itself is wrong."""
+    """The request is invalid."""
 
 
 class MalformedRequest(StoreError, status=Status.INTERNAL):
-    """It cannot be decoded. The text is grpc-go's."""
+    """The request cannot be decoded. The error string is grpc-go's."""
 
     def __init__(self, problem: Exception) -> None:
         super().__init__(problem)
@@ -113,7 +114,7 @@ class MemberReadOnly(
     StoreError,
     text="kvstore: the member is read-only and gets no vote; remove it, and add it again without --read-only",
 ):
-    """A member that was added as read-only gets no vote."""
+    """A member that was added as read-only cannot be promoted to a voter."""
 
 
 class LearnerNotReady(
@@ -127,11 +128,11 @@ class TooManyLearners(StoreError, text="etcdserver: too many learner members in 
 class NotEnoughStarted(
     StoreError, text="etcdserver: re-configuration failed due to not enough started members"
 ):
-    """The change would leave fewer running voters than a majority of them."""
+    """After the change, too few voters would be running to form a quorum."""
 
 
 class Unhealthy(StoreError, text="etcdserver: unhealthy cluster", status=Status.UNAVAILABLE):
-    """A member is not connected, and the change could cost the majority."""
+    """A member is disconnected, and the change could cause a loss of quorum."""
 
 
 class ChangeUnderWay(
@@ -161,11 +162,11 @@ class ReadOnly(
     text="kvstore: read-only, since another cluster takes over; `kvctl alarm disarm` ends it",
     status=Status.UNAVAILABLE,
 ):
-    """The alarm READONLY is on."""
+    """The READONLY alarm is active."""
 
 
 class NoUserName(InvalidRequest, text="etcdserver: user name is empty"):
-    """Authentication is enabled, and the request names no user."""
+    """Authentication is enabled, and the request specifies no user."""
 
 
 class NoRoleName(InvalidRequest, text="etcdserver: role name is empty"): ...
@@ -191,7 +192,7 @@ class NoPermissionGiven(InvalidRequest, text="etcdserver: permission not given")
 
 
 class InvalidAuthManagement(InvalidRequest, text="etcdserver: invalid auth management"):
-    """The change would lock everybody out, such as revoking the role root from the user root."""
+    """The change would lock all users out, for example by revoking the root role from the root user."""
 
 
 class AuthStoreOld(InvalidRequest, text="etcdserver: revision of auth store is old"):
@@ -246,7 +247,7 @@ class NoDowngrade(StoreError, text="etcdserver: no inflight downgrade job"): ...
 
 
 class PrefixQuotaExceeded(StoreError, status=Status.RESOURCE_EXHAUSTED):
-    """The write would exceed a quota on a prefix. reason names the prefix, its limit and its use."""
+    """The write would exceed the quota of a prefix. `reason` gives the prefix, its limit and its usage."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -254,13 +255,14 @@ class PrefixQuotaExceeded(StoreError, status=Status.RESOURCE_EXHAUSTED):
 
 
 class DeletionTooLarge(InvalidRequest):
-    """keys: the memory is used up with this many. It has the status of RequestTooLarge, which no client repeats."""
+    """Deleting `keys` keys would exhaust the member's memory. The status is that of RequestTooLarge, which no client
+    retries."""
 
     def __init__(self, keys: int, memory_bytes: int) -> None:
         super().__init__(keys)
         self.text = (
-            f"kvstore: to delete {keys:,} or more of these keys at once takes more than the member's"
-            f" {memory_bytes >> 20} MiB of memory; delete them in parts, by longer prefixes"
+            f"kvstore: deleting {keys:,} or more of these keys in one request needs more than the member's"
+            f" {memory_bytes >> 20} MiB of memory; delete them in parts, using longer prefixes"
         )
 
 
@@ -287,7 +289,7 @@ class QuotaNotFound(StoreError, text="kvstore: no quota on this prefix", status=
 
 
 class OlderMembers(StoreError):
-    """The request needs a command that these members do not know, because they run an older version."""
+    """The request needs a command that these members do not support, because they run an older version."""
 
     def __init__(self, member_ids: Sequence[int]) -> None:
         super().__init__(member_ids)
@@ -296,7 +298,7 @@ class OlderMembers(StoreError):
 
 
 class NoLeader(StoreError, text="etcdserver: no leader", status=Status.UNAVAILABLE):
-    """There was no leader in time. The request was not proposed."""
+    """No leader was elected in time. The request was not proposed."""
 
 
 class NotLeader(StoreError, text="etcdserver: not leader"):
@@ -318,7 +320,7 @@ class NoDataYet(
 
 
 class Internal(StoreError, text="kvstore: internal error; the member's log has more", status=Status.INTERNAL):
-    """An exception that nobody expected, and that is in the member's log. The outcome may be any."""
+    """An unexpected exception occurred, and was written to the member's log. The outcome is unknown."""
 
     definite = False
 
@@ -338,13 +340,13 @@ class OutcomeUnknown(RequestTimeout):
 
 
 class ConnectionLost(RequestTimeout, text="etcdserver: request timed out, possibly due to connection lost"):
-    """etcd's "request timed out, possibly due to connection lost"."""
+    """The write timed out, possibly because the connection to the leader was lost. It may still take effect."""
 
 
 class LeaderLost(
     RequestTimeout, text="etcdserver: request timed out, possibly due to previous leader failure"
 ):
-    """etcd's "request timed out, possibly due to previous leader failure"."""
+    """The write timed out, possibly because the previous leader failed. It may still take effect."""
 
 
 def status_of(error: StoreError) -> tuple[Status, str]:

@@ -2,10 +2,10 @@
 
 A service is a table from gRPC path to method, independent of the transport: kvstore/transport/wire calls these
 methods in production, and tests mount the same tables on grpc.aio. Everything runs on one event loop, as plain
-callbacks: a task and a future would cost more than a whole put.
+callbacks, because a task and a future would cost more than an entire put.
 
     unary:   The transport calls UnaryHandler(call, request). The service calls call.reply(message) or
-             call.fail(status, text), at once or later.
+             call.fail(status, text), immediately or later.
     stream:  The transport calls StreamOpener(call), which returns a StreamHandler. Then it calls
              handler.message(data) for each message, and .half_closed() or .cancelled().
              The service calls call.send(message) and call.finish().
@@ -21,8 +21,8 @@ from typing import Final, Protocol
 from kvstore.shared.meters import Usage
 
 GATEWAY: Final = "grpcgateway-accept"
-"""Request metadata, as in etcd: somebody passes this call on for others. A certificate on the connection is that of the
-gateway or relay, and its common name is not the user."""
+"""The request metadata that marks a forwarded RPC, as in etcd. The connection's certificate then belongs to the gateway
+or gRPC proxy, so its common name does not identify the user."""
 
 
 class Status(IntEnum):
@@ -53,26 +53,26 @@ class UnaryCall(Protocol):
 
     @property
     def metadata(self) -> Mapping[str, str]:
-        """Request metadata. Names are in lower case; of several values the first counts; binary ones (-bin) are still
-        base64."""
+        """The request metadata. Names are lowercase, and only the first value of a repeated name is kept. Binary values
+        (-bin) are still in base64."""
 
     @property
     def common_name(self) -> str:
         """The common name of the client's verified certificate, or ""."""
 
     def author(self, user: str = "") -> bytes:
-        """Who makes the call, for the log of changes (shared/author.py)."""
+        """Returns the encoded identity of the caller, for the change log (kvstore/shared/author.py)."""
 
     @property
     def deadline(self) -> float | None:
-        """Event-loop time in seconds at which the transport answers DEADLINE_EXCEEDED by itself."""
+        """The event-loop time in seconds at which the transport fails the call with DEADLINE_EXCEEDED."""
 
     @property
     def cancelled(self) -> bool: ...
 
     def when_cancelled(self, tell: Callable[[], None]) -> None:
-        """Calls tell() once if the client cancels or disconnects before the call has ended. For services that hold
-        something while they wait."""
+        """Calls `tell` once if the client cancels or disconnects before the call has ended. This is for services that
+        hold resources while they wait."""
 
     @property
     def congested(self) -> bool:
@@ -80,20 +80,20 @@ class UnaryCall(Protocol):
         produces a large reply, so that memory stays bounded."""
 
     def when_room(self, go_on: Callable[[], None]) -> None:
-        """Calls go_on() when the client has read enough; never if it disconnects before."""
+        """Calls `go_on` when the client has read enough replies. It is never called if the client disconnects first."""
 
     @property
     def client(self) -> Hashable:
-        """The same for all calls of one connection."""
+        """An identifier that is the same for all calls on one connection."""
 
     usage: Usage
-    """Of this client. Replaced when its user is known."""
+    """The usage counters of this client. They are replaced once the user is known."""
 
     def reply(self, message: bytes) -> None:
         """Ends the call with OK and this encoded message."""
 
     def reply_in_parts(self, parts: Sequence[bytes]) -> None:
-        """As reply(), for a message in parts that follow one another. A large one is not copied as a whole."""
+        """Like reply(), for a message that is the concatenation of `parts`. This avoids copying a large message."""
 
     def fail(self, status: int, message: str) -> None:
         """Ends the call with a status other than OK."""
@@ -118,23 +118,23 @@ class StreamCall(Protocol):
 
     @property
     def client(self) -> Hashable:
-        """The same for all calls of one connection."""
+        """An identifier that is the same for all calls on one connection."""
 
     usage: Usage
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes passed to send() that are not on the socket yet. A handler that can produce any amount must stop at a
-        limit of its own, and continue when StreamHandler.drained() is called."""
+        """The bytes passed to send() that have not been written to the socket. A handler that can produce unlimited
+        output must pause at its own limit, and resume when StreamHandler.drained() is called."""
 
     def send(self, message: bytes) -> None:
         """Queues one encoded message. Does nothing after cancellation."""
 
     def send_in_parts(self, parts: Sequence[bytes]) -> None:
-        """As send(), for a message in parts that follow one another. A large one is not copied as a whole."""
+        """Like send(), for a message that is the concatenation of `parts`. This avoids copying a large message."""
 
     def send_all(self, messages: Sequence[bytes | bytearray]) -> None:
-        """Queues several encoded messages at once, for less than send() takes for each."""
+        """Queues several encoded messages, which is cheaper than calling send() for each."""
 
     def finish(self, status: int = 0, message: str = "") -> None:
         """Ends the stream with trailers."""
@@ -144,24 +144,24 @@ class StreamHandler(Protocol):
     """A service's callbacks for one streaming call."""
 
     def message(self, data: bytes) -> None:
-        """A complete request message has arrived."""
+        """Called when a complete request message has arrived."""
 
     def half_closed(self) -> None:
-        """The client will send no more; it may still be listening."""
+        """Called when the client has finished sending. It may still be receiving."""
 
     def cancelled(self) -> None:
-        """The call has ended early: reset, connection lost or deadline. Called at most once, and never after
-        finish()."""
+        """Called if the call ends early because of a reset, a lost connection or its deadline. It is called at most
+        once, and never after finish()."""
 
     def drained(self) -> None:
-        """buffered_bytes fell to zero after having been above it."""
+        """Called when `buffered_bytes` drops to zero."""
 
 
 class BatchHandler(StreamHandler, Protocol):
-    """A stream handler that can take many messages at once. Where the transport has only one, it calls message()."""
+    """A stream handler that accepts batches of messages. The transport still calls message() for a single message."""
 
     def messages(self, batch: list[bytes]) -> None:
-        """Complete request messages that have arrived together, in order."""
+        """Called with complete request messages that arrived together, in order."""
 
 
 UnaryHandler = Callable[[UnaryCall, bytes], None]
@@ -175,11 +175,11 @@ class UnaryMethod:
 
 @dataclass(frozen=True)
 class StreamMethod:
-    """A method with a stream in at least one direction. If only the server streams, its one request arrives by
-    message(). A BatchHandler may get its messages by messages()."""
+    """A method with a stream in at least one direction. If only the server streams, the single request arrives through
+    message(). A BatchHandler may receive messages through messages()."""
 
     opener: StreamOpener
 
 
 Methods = Mapping[str, UnaryMethod | StreamMethod]
-"""Path, such as "/etcdserverpb.KV/Put", to method."""
+"""Maps a gRPC path, such as "/etcdserverpb.KV/Put", to its method."""

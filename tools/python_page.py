@@ -1,7 +1,7 @@
-"""Writes docs/generated/python-reference.md out of the docstrings: python -m tools.python_page
+"""Generates docs/generated/python-reference.md from the docstrings: python -m tools.python_page
 
-Every public method of the client belongs to one section below and has a docstring; without either, this fails. The
-synchronous client is shown, since its examples are shorter.
+The script fails unless every public method of the client has a docstring and is listed in exactly one section below.
+The page shows the synchronous client, because its examples are shorter.
 """
 
 from __future__ import annotations
@@ -20,27 +20,28 @@ from kvstore import discovery, testing
 from kvstore.client import errors, recipes, sync
 
 WIDTH = 100
-HEAD = """# Python reference
+HEAD = """# Python API reference
 
-Every name that a program needs, by job; [python.md](../tutorials/python.md) is the introduction. This page is made from the
-docstrings by `make docs`.
+This page lists the public classes and functions by task. For an introduction, see
+[Python client](../tutorials/python.md). `make docs` generates the page from the docstrings.
 
-The methods are shown as those of `kvstore.client.sync.Client`. `kvstore.client.Client` has the same ones for asyncio:
-put `await`, `async with` and `async for` in front. `Key` is `str | bytes`. What a call may raise is under
-[Errors](#errors).
+The methods shown are those of the synchronous client, `kvstore.client.sync.Client`. The asyncio client,
+`kvstore.client.Client`, has the same methods: use `await` for methods that send a request, `async with` for context
+managers and `async for` for iterators. `Key` stands for `str | bytes`, and names that end in `_s` are in seconds.
+[Errors](#errors) lists the exceptions that a request can raise.
 
     from kvstore.client import Compare, Op
     from kvstore.client.sync import Client
 
     client = Client("127.0.0.1:2379")
 """
-ERRORS = """All are in `kvstore.client`, and are a `ClientError`. Where a request certainly had no effect,
-`error.definite` is true, and it may be sent again."""
+ERRORS = """All of these exceptions are defined in `kvstore.client` and derive from `ClientError`. If `error.definite` is
+true, the request certainly had no effect and can be retried safely. Each dot marks one level of subclassing."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Section:
-    """methods: names of Client's. others: classes and functions that belong to the same job."""
+    """A section of the page. `methods` are names of Client methods, and `others` are related classes and functions."""
 
     title: str
     text: str
@@ -57,28 +58,29 @@ SECTIONS = [
     ),
     Section(
         "Values",
-        "Keys in results are `str`, values are `bytes`.",
+        "In the results of these methods, keys are `str` and values are `bytes`.",
         [
             *("value", "values", "scan", "pages", "get_json", "put_json"),
             *("swap", "pop", "create", "compare_and_swap", "update"),
         ],
     ),
     Section(
-        "etcd's operations",
-        "With revisions, versions and leases. `Op.get`, `Op.put` and `Op.delete` take the same arguments.",
+        "Key-value operations",
+        "These are etcd's operations, which expose revisions, versions and leases. `Op.get`, `Op.put` and `Op.delete` "
+        "take the same arguments as the methods.",
         ["get", "put", "delete", "txn", "compact"],
         [public.Compare, public.Op],
     ),
-    Section("Following changes", "", ["view", "watch"], [sync.View, sync.Watch]),
+    Section("Watches and views", "", ["view", "watch"], [sync.View, sync.Watch]),
     Section(
         "Locks and elections",
-        "ttl_s is how long a process that cannot reach the store keeps what it holds; then others take over. "
-        "timeout_s is how long to wait for others, None for ever.",
+        "If a holder cannot reach the store for `ttl_s` seconds, other clients can take over. "
+        "`timeout_s` is how long to wait for other holders; None waits indefinitely.",
         [*("lock", "read_lock", "write_lock", "semaphore"), *("leadership", "leader", "observe_leader")],
         [sync.Leased, sync.Leadership, recipes.Leader],
     ),
     Section(
-        "Working together",
+        "Queues, counters, groups and barriers",
         "",
         ["queue", "priority_queue", "counter", "group", "barrier", "double_barrier"],
         [
@@ -93,14 +95,19 @@ SECTIONS = [
         [sync.LeaseSession],
     ),
     Section(
-        "Announcing and finding services",
-        "From `kvstore.discovery`. Both work with `with` and with `async with`.",
+        "Service discovery",
+        "Import these classes from `kvstore.discovery`. Both work with `with` and with `async with`.",
         [],
         [discovery.announce, discovery.Instances],
     ),
-    Section("Tests", "From `kvstore.testing`.", [], [testing.running_member, testing.RunningMember]),
     Section(
-        "The cluster",
+        "Testing",
+        "Import these names from `kvstore.testing`.",
+        [],
+        [testing.running_member, testing.RunningMember],
+    ),
+    Section(
+        "Cluster membership",
         "",
         [
             *("members", "status", "prefer_leader"),
@@ -118,13 +125,17 @@ SECTIONS = [
             *("role_grant_permission", "role_revoke_permission"),
         ],
     ),
-    Section("Quotas", "Only with kvstore as the server.", ["quota_set", "quota", "quotas", "quota_remove"]),
+    Section(
+        "Quotas",
+        "These methods require kvstore as the server; etcd does not support them.",
+        ["quota_set", "quota", "quotas", "quota_remove"],
+    ),
 ]
 MADE = {sync.Client, discovery.announce, discovery.Instances}
-"""Classes that programs call; the client's methods make the others."""
+"""The classes that applications instantiate directly. The client's methods create all others."""
 _LINKS = {"Leased": "#leased-objects", "OutgoingCall": "#outgoingcall", "srv_endpoints()": "#srv_endpoints"}
 _LINKED = re.compile("|".join(map(re.escape, _LINKS)))
-NOT_FOR_PROGRAMS = {"caller", "reconcile"}  # public for other parts of kvstore
+NOT_FOR_PROGRAMS = {"caller", "reconcile"}  # public only for other parts of kvstore
 RESULTS = [
     getattr(public, name)
     for name in (
@@ -135,10 +146,14 @@ RESULTS = [
 
 
 def page() -> str:
-    told = [name for section in SECTIONS for name in section.methods]
-    has = [name for name in dir(sync.Client) if not name.startswith("_") and name not in NOT_FOR_PROGRAMS]
-    if sorted(told) != sorted(has):
-        raise SystemExit(f"in no section, or in several: {sorted(set(has) ^ set(told)) or told}")
+    listed = [name for section in SECTIONS for name in section.methods]
+    existing = [
+        name for name in dir(sync.Client) if not name.startswith("_") and name not in NOT_FOR_PROGRAMS
+    ]
+    if sorted(listed) != sorted(existing):
+        raise SystemExit(
+            f"each method must be in exactly one section: {sorted(set(existing) ^ set(listed)) or listed}"
+        )
     return "\n".join(
         [markdown(HEAD) + "\n", *(line for section in SECTIONS for line in of_section(section)), *ends()]
     )
@@ -161,7 +176,7 @@ def of_section(section: Section) -> Iterator[str]:
 
 
 def of_object(each: Any) -> Iterator[str]:
-    """A class with what it has, or a function."""
+    """Yields the documentation of a function, or of a class and its public members."""
     is_called = each in MADE or not inspect.isclass(each)
     if is_called or (dataclasses.is_dataclass(each) and each not in (public.Compare, public.Op)):
         yield f"### {each.__name__}\n"
@@ -191,19 +206,19 @@ def of_object(each: Any) -> Iterator[str]:
 
 def ends() -> Iterator[str]:
     yield "## Results\n"
-    yield "| class | fields | |\n|---|---|---|"
+    yield "| Class | Fields | Description |\n|---|---|---|"
     for kind in RESULTS:
         fields = ", ".join(f"`{each.name}`" for each in dataclasses.fields(kind))
         text = " ".join((kind.__doc__ or "").split())
         yield f"| `{kind.__name__}` | {fields} | {'' if text.startswith(kind.__name__) else cell(text)} |"
     yield "\n## Errors\n"
     yield markdown(ERRORS) + "\n"
-    yield "| error | | had no effect |\n|---|---|---|"
+    yield "| Exception | Meaning | Had no effect |\n|---|---|---|"
     yield from of_errors(errors.ClientError, 0)
 
 
 def of_errors(kind: type[errors.ClientError], depth: int) -> Iterator[str]:
-    """The tree below it, in the order of their definition."""
+    """Yields a table row for the class and for each of its subclasses, in the order of their definition."""
     text = " ".join((inspect.cleandoc(vars(kind)["__doc__"] or "")).split())
     if not text:
         raise SystemExit(f"{kind.__name__} has no docstring")
@@ -222,33 +237,35 @@ def code(signature: str) -> str:
 
 
 def types(member: Any) -> str:
-    """Of a property, or of a method's arguments and result."""
+    """Returns the type of a property, or the signature of a method."""
     return f": {returned(member.fget)}" if isinstance(member, property) else arguments(member)
 
 
 def arguments(function: Any) -> str:
-    """With types and defaults, in lines where it is long."""
+    """Returns the signature with types and defaults, split into several lines if it is long."""
     signature = inspect.signature(function)
-    given, seen_star = [], False
-    for each in signature.parameters.values():
-        if each.name == "self":
+    parts, seen_star = [], False
+    for parameter in signature.parameters.values():
+        if parameter.name == "self":
             continue
-        seen_star = seen_star or each.kind is each.VAR_POSITIONAL
-        if each.kind is each.KEYWORD_ONLY and not seen_star:
-            given.append("*")
+        seen_star = seen_star or parameter.kind is parameter.VAR_POSITIONAL
+        if parameter.kind is parameter.KEYWORD_ONLY and not seen_star:
+            parts.append("*")
             seen_star = True
-        given.append(str(each).replace("'", "", 2) if isinstance(each.annotation, str) else str(each))
+        parts.append(
+            str(parameter).replace("'", "", 2) if isinstance(parameter.annotation, str) else str(parameter)
+        )
     returns = returned(function)
     end = f") -> {returns}" if returns and not inspect.isclass(function) else ")"
-    line = f"({', '.join(given)}{end}"
+    line = f"({', '.join(parts)}{end}"
     if len(line) <= WIDTH:
         return line
-    return "(\n" + textwrap.indent(",\n".join(given), "    ") + f",\n{end}"
+    return "(\n" + textwrap.indent(",\n".join(parts), "    ") + f",\n{end}"
 
 
 def returned(function: Any) -> str:
-    found = inspect.signature(function).return_annotation
-    return "" if found is inspect.Signature.empty else str(found)
+    annotation = inspect.signature(function).return_annotation
+    return "" if annotation is inspect.Signature.empty else str(annotation)
 
 
 def documentation(each: Any) -> str:
@@ -263,7 +280,7 @@ def _linked(text: str) -> str:
 
 
 def markdown(text: str) -> str:
-    """Indented lines are examples, lines with a dash are lists, all others are paragraphs."""
+    """Converts a docstring to Markdown. Indented blocks are examples, and blocks that begin with a dash are lists."""
     blocks: list[str] = []
     for part in textwrap.dedent(text).strip().split("\n\n"):
         if part.startswith("    "):
@@ -281,7 +298,7 @@ def markdown(text: str) -> str:
 
 
 def formatted(text: str) -> str:
-    """Its examples as ruff leaves them."""
+    """Returns the page with its examples formatted by ruff."""
     command = [
         sys.executable,
         "-m",

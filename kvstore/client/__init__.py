@@ -1,4 +1,4 @@
-"""The client library: asyncio, over gRPC of its own.
+"""The asyncio client library, which has its own gRPC implementation.
 
 async with Client("10.0.0.1:2379,10.0.0.2:2379") as client:
     await client.put("greeting", "hello")
@@ -125,7 +125,7 @@ _PLACES = {
     "tls": "Tls",
     "watch": "Watch",
 }
-"""module -> its names here. They are loaded when they are used: a short command needs few of them."""
+"""The names that each module exports. They are imported on first use, because a short command needs few of them."""
 _MODULES = {name: module for module, names in _PLACES.items() for name in names.split()}
 __all__ = sorted(_MODULES)
 
@@ -133,8 +133,8 @@ __all__ = sorted(_MODULES)
 def __getattr__(name: str) -> Any:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    found = globals()[name] = getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
-    return found
+    value = globals()[name] = getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    return value
 
 
 def __dir__() -> list[str]:

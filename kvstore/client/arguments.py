@@ -1,4 +1,4 @@
-"""Arguments into messages. An argument of the wrong type raises TypeError; None is no value to leave out. Pure."""
+"""Converts arguments to protobuf messages. An argument of the wrong type, including None, raises TypeError. Pure."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Result = TypeVar("Result")
 
 
 def to_bytes(text: str | bytes) -> bytes:
-    """Raises TypeError for anything else, None included."""
+    """Encodes a str and returns bytes unchanged. Raises TypeError for any other type, including None."""
     if isinstance(text, bytes):
         return text
     if isinstance(text, str):
@@ -26,20 +26,19 @@ def to_bytes(text: str | bytes) -> bytes:
 
 
 def to_text(key: bytes) -> str:
-    """A key as str. Bytes that are not UTF-8 become surrogates, which to_bytes() turns back into the same bytes."""
+    """Decodes a key. Bytes that are not UTF-8 become surrogates, which to_bytes() converts back to the same bytes."""
     return key.decode(errors="surrogateescape")
 
 
 def urls(given: Sequence[str]) -> Sequence[str]:
-    """Raises TypeError for a single str, which is a sequence of characters."""
+    """Returns the URLs unchanged. Raises TypeError for a single str, which would be read as a list of characters."""
     if isinstance(given, str):
         raise TypeError(f"a list of URLs is needed: [{given!r}]")
     return given
 
 
 def message(kind: type[Made], /, **fields: Any) -> Made:
-    """The message with these fields, none of which may be missing. protobuf checks the type of every field but leaves
-    out one that is None; here that is a TypeError."""
+    """Creates a message with these fields. Raises TypeError if a field is None, which protobuf would silently omit."""
     for name, value in fields.items():
         if value is None:
             raise TypeError(f"{name} is None")
@@ -86,7 +85,7 @@ def constructed_from(
     build: Callable[Given, Part],
     call: Callable[..., Part] = lambda build, *given, **named: build(*given, **named),
 ) -> Callable[[Callable[[Owner, Part], None]], Callable[Concatenate[Owner, Given], None]]:
-    """A decorator like made_from(), for constructors. call: calls `build`."""
+    """A decorator like made_from(), for constructors. `call` is the function that invokes `build`."""
 
     def decorate(init: Callable[[Owner, Part], None]) -> Callable[Concatenate[Owner, Given], None]:
         @functools.wraps(init)
@@ -102,8 +101,8 @@ def constructed_from(
 def _show_arguments(
     called: Callable[..., object], build: Callable[..., object], own: Callable[..., object]
 ) -> None:
-    """Has help() and notebooks show what it is called with."""
+    """Sets the signature of the wrapper `called`, so that help() and notebooks show the parameters of `build`."""
     signature = inspect.signature(own)
     owner = [each for each in signature.parameters.values() if each.name == "self"]
-    given = inspect.signature(build).parameters.values()
-    called.__signature__ = signature.replace(parameters=[*owner, *given])  # type: ignore[attr-defined]
+    parameters = inspect.signature(build).parameters.values()
+    called.__signature__ = signature.replace(parameters=[*owner, *parameters])  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""The client's methods for users, roles and what they may do."""
+"""The client's methods for users, roles and permissions."""
 
 from __future__ import annotations
 
@@ -14,16 +14,17 @@ from kvstore.pb import authpb_pb2 as authpb
 
 @dataclass(frozen=True)
 class AuthState:
-    """enabled: clients must log in."""
+    """The state of authentication. If `enabled` is true, clients must log in."""
 
     enabled: bool
     revision: int
-    """Grows with every change of a user or a role."""
+    """The revision of the auth store, which increases with every change of a user or role."""
 
 
 @dataclass(frozen=True)
 class Permission:
-    """kind: "READ", "WRITE" or "READWRITE". range_end b"": only `key`; b"\\0": all keys from `key` on."""
+    """A role's access to a range of keys. `kind` is "READ", "WRITE" or "READWRITE". A `range_end` of `b""` selects only
+    `key`, and `b"\\0"` selects all keys from `key` on."""
 
     kind: str
     key: bytes
@@ -31,15 +32,16 @@ class Permission:
 
 
 class AuthMethods(CallerMethods):
-    """Mixed into Client. With authentication on all of it is for the user root's kind: users with the role
-    root; a user may also ask for itself and for the roles it has."""
+    """The user and role methods of Client. If authentication is enabled, they require the root role, except that a user
+    may look up its own account and roles."""
 
     async def auth_enable(self) -> None:
-        """Enables authentication: clients must then log in. The user root with the role root must exist."""
+        """Enables authentication, after which clients must log in. The user `root` must exist and have the role
+        `root`."""
         await self._write(methods.AUTH_ENABLE)
 
     async def auth_disable(self) -> None:
-        """Disables authentication: then every client may do everything."""
+        """Disables authentication, after which every client has full access."""
         await self._write(methods.AUTH_DISABLE)
 
     async def auth_status(self) -> AuthState:
@@ -48,22 +50,22 @@ class AuthMethods(CallerMethods):
         return AuthState(response.enabled, response.authRevision)
 
     async def authenticate(self, name: str, password: str) -> str:
-        """Returns a token for this user, which other programs can send as the metadata `token`. The client itself gets
-        its tokens automatically."""
+        """Returns a token for this user, which other applications can send in the metadata field `token`. This client
+        does not need the method, because it obtains its own tokens automatically."""
         return (await self._read(methods.AUTHENTICATE, name=name, password=password)).token
 
     async def user_add(self, name: str, password: str = "", *, no_password: bool = False) -> None:
-        """Adds a user without roles. no_password=True: the user can log in only with a client certificate that has this
-        common name."""
+        """Adds a user without roles. With `no_password=True`, the user can log in only with a client certificate whose
+        common name is the user name."""
         options = message(authpb.UserAddOptions, no_password=no_password)
         await self._write(methods.USER_ADD, name=name, password=password, options=options)
 
     async def user_get(self, name: str) -> list[str]:
-        """The user's roles."""
+        """Returns the roles of a user."""
         return list((await self._read(methods.USER_GET, name=name)).roles)
 
     async def users(self) -> list[str]:
-        """The names of all users."""
+        """Returns the names of all users."""
         return list((await self._read(methods.USER_LIST)).users)
 
     async def user_delete(self, name: str) -> None:
@@ -95,7 +97,7 @@ class AuthMethods(CallerMethods):
         ]
 
     async def roles(self) -> list[str]:
-        """The names of all roles."""
+        """Returns the names of all roles."""
         return list((await self._read(methods.ROLE_LIST)).roles)
 
     async def role_delete(self, role: str) -> None:
@@ -112,8 +114,8 @@ class AuthMethods(CallerMethods):
         prefix: bool = False,
         from_key: bool = False,
     ) -> None:
-        """Grants a role access to one key or several, which are selected as in get(). kind: "READ", "WRITE" or
-        "READWRITE". It replaces an earlier permission for exactly the same keys."""
+        """Grants a role access to a key or a range of keys, selected as in `get()`. `kind` is "READ", "WRITE" or
+        "READWRITE". The permission replaces an existing one for exactly the same range."""
         start, end = key_range(key, range_end=range_end, prefix=prefix, from_key=from_key)
         permission = message(authpb.Permission, permType=kind.upper(), key=start, range_end=end)
         await self._write(methods.ROLE_GRANT_PERMISSION, name=role, perm=permission)

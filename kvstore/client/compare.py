@@ -1,4 +1,4 @@
-"""Transactions from arguments: comparisons and operations. Pure."""
+"""The comparisons and operations that make up a transaction. Pure."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Part = TypeVar("Part", "Compare", "Op")
 
 
 class Scope(TypedDict, total=False):
-    """Which keys a comparison must hold for, besides the one that is named."""
+    """The keyword arguments that extend a comparison from one key to a range."""
 
     prefix: bool
     range_end: Key | None
@@ -24,39 +24,39 @@ class Scope(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """A condition of a transaction, created with ==, !=, < or >: `Compare.version("key") == 0`. With prefix=True or
-    range_end it must hold for every key of the range."""
+    """A condition of a transaction, created with `==`, `!=`, `<` or `>`, as in `Compare.version("key") == 0`. With
+    `prefix=True` or `range_end`, the condition must hold for every key in the range."""
 
     message: pb.Compare
 
     @staticmethod
     def version(key: Key, **scope: Unpack[Scope]) -> Comparable:
-        """How often the key was written since it was created; 0: it does not exist."""
+        """Compares the number of writes to the key since it was created, which is 0 if the key does not exist."""
         return Comparable("version", pb.Compare.VERSION, key, **scope)
 
     @staticmethod
     def create_revision(key: Key, **scope: Unpack[Scope]) -> Comparable:
-        """The revision in which the key was created; 0 if it does not exist."""
+        """Compares the revision at which the key was created, which is 0 if the key does not exist."""
         return Comparable("create_revision", pb.Compare.CREATE, key, **scope)
 
     @staticmethod
     def mod_revision(key: Key, **scope: Unpack[Scope]) -> Comparable:
-        """The revision in which the key was last written; 0 if it does not exist."""
+        """Compares the revision at which the key was last written, which is 0 if the key does not exist."""
         return Comparable("mod_revision", pb.Compare.MOD, key, **scope)
 
     @staticmethod
     def value(key: Key, **scope: Unpack[Scope]) -> Comparable:
-        """The key's value. If the key does not exist, every comparison is false, even !=."""
+        """Compares the key's value. If the key does not exist, every comparison is false, even `!=`."""
         return Comparable("value", pb.Compare.VALUE, key, **scope)
 
     @staticmethod
     def lease(key: Key, **scope: Unpack[Scope]) -> Comparable:
-        """The ID of the key's lease; 0 if it has none."""
+        """Compares the ID of the key's lease, which is 0 if the key has no lease."""
         return Comparable("lease", pb.Compare.LEASE, key, **scope)
 
 
 class Comparable:
-    """The left side of a comparison. With prefix=True or range_end it must hold for every key of the range."""
+    """The left-hand side of a comparison. Applying ==, !=, < or > to it returns a Compare."""
 
     def __init__(
         self, field: str, target: pb.Compare.CompareTarget, key: Key, **scope: Unpack[Scope]
@@ -132,13 +132,13 @@ def txn_request(
     )
 
 
-def _checked(given: Part) -> Part:
-    """Raises TypeError for anything else, such as client.put() in place of Op.put()."""
-    if not isinstance(given, Compare | Op):
-        raise TypeError(f"a transaction consists of Compare and Op, not of {type(given).__name__}")
-    return given
+def _checked(part: Part) -> Part:
+    """Returns its argument. Raises TypeError if it is not a Compare or Op, as with client.put() instead of Op.put()."""
+    if not isinstance(part, Compare | Op):
+        raise TypeError(f"a transaction consists of Compare and Op, not of {type(part).__name__}")
+    return part
 
 
 def is_read_only(request: pb.TxnRequest) -> bool:
-    """True when no branch can write. A nested transaction counts as a write, as it does for the server."""
+    """Returns True if neither branch can write. A nested transaction counts as a write, as it does on the server."""
     return all(op.HasField("request_range") for branch in (request.success, request.failure) for op in branch)

@@ -1,6 +1,6 @@
-"""Locks and elections on a lease that the caller provides. New programs should use Client.lock() and leadership().
+"""Locks and elections on a lease that the caller provides. New code should use Client.lock() and leadership().
 
-Each client writes the key name/LEASE, as etcd's clients do, and the oldest key below name/ holds the lock. A holder
+Each client writes the key name/LEASE, as etcd's clients do, and the oldest key under name/ holds the lock. A holder
 that cannot reach the store for longer than its lease loses the lock, perhaps without noticing. For strict mutual
 exclusion, compare the key's create revision in the transactions that the lock protects.
 """
@@ -42,13 +42,15 @@ class Turn:
         self._lease_id = lease_id
 
     async def acquire(self, value: str | bytes = b"") -> None:
-        """Waits until this client holds the lock, and withdraws the request if it is cancelled. A lease that has asked
-        before keeps its position, and its key gets the new value. Raises SessionExpired."""
-        client, wanted = self._client, to_bytes(value)
+        """Waits until this client holds the lock, and withdraws the request if the wait is canceled. A lease that is
+        already queued keeps its position, and its key gets the new value. Raises SessionExpired."""
+        client, encoded_value = self._client, to_bytes(value)
         try:
-            self.revision, own = await write_own(client, self.key, wanted, self._lease_id, Op.get(self.key))
-            if own.kvs[0].value != wanted:
-                await client.put(self.key, wanted, ignore_lease=True)
+            self.revision, own = await write_own(
+                client, self.key, encoded_value, self._lease_id, Op.get(self.key)
+            )
+            if own.kvs[0].value != encoded_value:
+                await client.put(self.key, encoded_value, ignore_lease=True)
             await self._wait_for_older()
             own = await client.get(self.key)
             if not own.kvs or own.kvs[0].create_revision != self.revision:

@@ -1,8 +1,8 @@
-"""Which endpoint to ask next. Pure: it is told what happened and when, and does no I/O.
+"""Parses endpoints and chooses the next one to try. Pure: the caller reports outcomes and the time, and does the I/O.
 
-The policy: stay with the endpoint that answered last, then try the others in their order. An endpoint that failed is
-tried last until its backoff is over, which doubles with each failure. None is ever left out: where all have failed, the
-one whose backoff ends first is tried first.
+The client stays with the endpoint that responded last, and then tries the others in order. An endpoint that failed is
+tried last until its backoff has expired; the backoff doubles with each failure. No endpoint is ever skipped: if all
+have failed, the one whose backoff expires first is tried first.
 """
 
 from __future__ import annotations
@@ -20,9 +20,11 @@ BACKOFF_LONGEST_S = 30.0
 
 @dataclass(frozen=True)
 class Endpoint:
-    """name: as it was given, for messages and lookups. target: host:port. secure: whether its scheme asks for
-    TLS; None without a scheme, which leaves it to the client's settings, as in etcdctl. domain: what the server's
-    certificate has to be for, "" for the host."""
+    """A parsed endpoint.
+
+    `name` is the text that the user gave, for messages and lookups, and `target` is host:port. `secure` says whether
+    the scheme requires TLS. It is None without a scheme, in which case the client's settings decide, as in etcdctl.
+    `domain` is the name for which the server's certificate must be valid; "" means the host."""
 
     name: str
     target: str
@@ -37,6 +39,8 @@ class _Record:
 
 
 class EndpointChoice:
+    """Tracks which endpoints have failed, and orders the endpoints for the next request."""
+
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         if not endpoints:
             raise ValueError("at least one endpoint is needed")
@@ -53,20 +57,20 @@ class EndpointChoice:
         return self._pinned
 
     def order(self, now: float) -> list[Endpoint]:
-        """Every endpoint once, the one to ask first at the head. now: monotonic seconds."""
+        """Returns all endpoints in the order in which to try them. `now` is the monotonic time in seconds."""
         start = self._endpoints.index(self._pinned)
-        turned = self._endpoints[start:] + self._endpoints[:start]
-        # Stable: turned breaks ties.
-        return sorted(turned, key=lambda endpoint: self._backoff_end(endpoint, now))
+        rotated = self._endpoints[start:] + self._endpoints[:start]
+        # The sort is stable, so the rotated order breaks ties.
+        return sorted(rotated, key=lambda endpoint: self._backoff_end(endpoint, now))
 
     def answered(self, endpoint: Endpoint) -> None:
-        """It served a request (an error of the request's own counts as service)."""
+        """Records that the endpoint served a request, even if it rejected the request as invalid."""
         self._pinned = endpoint
         record = self._records[endpoint]
         record.failure_count, record.backoff_until = 0, 0.0
 
     def failed(self, endpoint: Endpoint, now: float) -> None:
-        """It could not be reached, or could not serve."""
+        """Records that the endpoint was unreachable or could not serve a request."""
         record = self._records[endpoint]
         record.backoff_until = now + delay_s(BACKOFF_FIRST_S, BACKOFF_LONGEST_S, record.failure_count)
         record.failure_count += 1
@@ -77,15 +81,15 @@ class EndpointChoice:
 
 
 def parse_endpoints(text: str | Sequence[str]) -> list[Endpoint]:
-    """Accepts "host:port", "http://host:port", "https://host:port", one, several, or several in one string
-    with commas between. A missing port is 2379. Repeated endpoints count once."""
+    """Parses one or more endpoints, given as a list or separated by commas, and removes duplicates. Each has the form
+    host:port, http://host:port or https://host:port. The default port is 2379. Raises ValueError."""
     words: list[str] = []
     for item in (text,) if isinstance(text, str) else text:
         words += (item,) if isinstance(item, DomainEndpoint) else item.split(",")
-    found = [_parse(word) for word in words if word.strip()]
-    if not found:
+    endpoints = [_parse(word) for word in words if word.strip()]
+    if not endpoints:
         raise ValueError(f"no endpoint in {text!r}")
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(endpoints))
 
 
 def _parse(word: str) -> Endpoint:
@@ -109,7 +113,7 @@ def _parse(word: str) -> Endpoint:
 
 
 def _split_port(address: str) -> tuple[str, str]:
-    """A bare IPv6 address is taken for a host without a port, as brackets are what a port after one needs."""
+    """Returns (host, port). An IPv6 address without brackets is treated as a host without a port."""
     if address.startswith("["):
         host, bracket, rest = address.partition("]")
         return host + bracket, rest.removeprefix(":") or str(DEFAULT_PORT)

@@ -1,11 +1,12 @@
-"""One tree of client errors. Each says whether its outcome is definite, and whether another member may do better.
+"""The client's exception hierarchy. Two attributes of each error determine whether a request can be retried.
 
-definite:   the request certainly had no effect (or was a read), so repeating it is safe.
-elsewhere:  the fault is this member's or this connection's, so another endpoint is worth a try.
+definite:   the request certainly had no effect (or was a read), so retrying it is safe.
+elsewhere:  the failure is specific to this member or connection, so another endpoint may succeed.
 
-A write goes to another endpoint only when its failure is both; a read has no effect, so elsewhere is enough.
-from_ending() is the one place that decides, from how far the call came, its gRPC status and etcd's own string. What
-it does not know it takes for unknown: a wrong guess there costs an error, the other way a write done twice.
+A write is retried on another endpoint only if both are true. A read has no effect, so `elsewhere` is enough.
+from_ending() classifies a failed RPC by how far it got, its gRPC status and etcd's error string. It treats the outcome
+of an unrecognized failure as unknown: a wrong guess then costs an error, whereas the opposite guess could apply a write
+twice.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ PREFIX = "etcdserver: "
 
 
 def _no_header() -> Header:
-    from kvstore.client.results import Header  # takes longer to load than all of this
+    from kvstore.client.results import Header  # slower to import than this entire module
 
     return Header()
 
@@ -32,7 +33,7 @@ _TEXTS: dict[str, type[ClientError]] = {}
 
 
 class Declared(TypedDict, total=False):
-    """What a class of errors has in common."""
+    """The attributes that an error class sets through keywords in its class definition."""
 
     code: Status
     definite: bool
@@ -40,15 +41,18 @@ class Declared(TypedDict, total=False):
 
 
 class ClientError(Exception):
-    """Base of all errors of the client. message: the server's text, if it sent one."""
+    """The base class of all client errors. `message` is the server's error text, if it sent one."""
 
     code: Status = Status.UNKNOWN
     definite: bool = True
     elsewhere: bool = False
 
     def __init_subclass__(cls, *, text: str = "", **declared: Unpack[Declared]) -> None:
-        """text: etcd's string without its prefix, or ours with it. Clients match on the string, not the code: several
-        strings reach the wire under a code other than the one they are declared with."""
+        """Registers the class for `text`, which is etcd's error string without its prefix, or kvstore's with its
+        prefix.
+
+        Clients match on the string and not on the code, because several strings are sent with a different code than the
+        one they are declared with."""
         super().__init_subclass__()
         for name, value in declared.items():
             setattr(cls, name, value)
@@ -67,8 +71,8 @@ class OutcomeUnknown(ClientError, code=Status.UNAVAILABLE, definite=False):
 
 
 class Unreachable(ClientError, code=Status.UNAVAILABLE, elsewhere=True):
-    """No endpoint could be reached, so nothing was sent. reasons: the error of each endpoint. by_tls: a server
-    answered, but the TLS settings of client and server do not match."""
+    """No endpoint could be reached, so nothing was sent. `reasons` maps each endpoint to its error. `by_tls` is true if
+    a server responded, but the TLS settings of client and server do not match."""
 
     def __init__(
         self, message: str = "", *, reasons: Mapping[str, str] | None = None, by_tls: bool = False
@@ -79,11 +83,11 @@ class Unreachable(ClientError, code=Status.UNAVAILABLE, elsewhere=True):
 
 
 class ConnectionLost(ClientError, code=Status.UNAVAILABLE, elsewhere=True):
-    """The connection broke during a read. Reads can be repeated safely."""
+    """The connection was lost during a read. Reads can be retried safely."""
 
 
 class RequestTimeout(ClientError, code=Status.DEADLINE_EXCEEDED, elsewhere=True):
-    """A read timed out. For writes, see OutcomeUnknown."""
+    """A read timed out. A write that times out raises `OutcomeUnknown` instead."""
 
 
 class ClientClosed(ClientError, code=Status.CANCELLED):
@@ -91,7 +95,7 @@ class ClientClosed(ClientError, code=Status.CANCELLED):
 
 
 class NoLeader(ClientError, code=Status.UNAVAILABLE, elsewhere=True, text="no leader"):
-    """The member knows no leader, and refused the request before it proposed it."""
+    """The member has no leader, and rejected the request without proposing it."""
 
 
 class LeaderChanged(ClientError, code=Status.UNAVAILABLE, elsewhere=True, text="leader changed"):
@@ -103,7 +107,7 @@ class TooManyRequests(ClientError, code=Status.RESOURCE_EXHAUSTED, elsewhere=Tru
 
 
 class NotProposed(ClientError, code=Status.UNAVAILABLE, elsewhere=True):
-    """The member refused the request before it proposed it, for example because it is a learner or has an old
+    """The member rejected the request without proposing it, for example because it is a learner or runs an old
     version."""
 
 
@@ -122,7 +126,7 @@ class NotLeader(ClientError, code=Status.FAILED_PRECONDITION, text="not leader")
 
 
 class InvalidRequest(ClientError, code=Status.INVALID_ARGUMENT):
-    """The request is invalid, so repeating it does not help."""
+    """The request is invalid, so retrying does not help."""
 
 
 class EmptyKey(InvalidRequest, text="key is not provided"):
@@ -130,7 +134,7 @@ class EmptyKey(InvalidRequest, text="key is not provided"):
 
 
 class KeyNotFound(InvalidRequest, text="key not found"):
-    """ignore_value or ignore_lease was used with a key that does not exist."""
+    """`ignore_value` or `ignore_lease` was used with a key that does not exist."""
 
 
 class DuplicateKey(InvalidRequest, text="duplicate key given in txn request"):
@@ -142,11 +146,11 @@ class TooManyOperations(InvalidRequest, text="too many operations in txn request
 
 
 class RequestTooLarge(InvalidRequest, text="request is too large"):
-    """The request has more bytes than the server or this client allows."""
+    """The request exceeds the size limit of the server or of this client."""
 
 
 class Compacted(ClientError, code=Status.OUT_OF_RANGE, text="mvcc: required revision has been compacted"):
-    """The requested revision was compacted. compact_revision: the oldest readable revision; 0 if unknown."""
+    """The requested revision was compacted. `compact_revision` is the oldest readable revision, or 0 if unknown."""
 
     def __init__(self, message: str = "", *, compact_revision: int = 0, header: Header | None = None) -> None:
         super().__init__(message or PREFIX + "mvcc: required revision has been compacted")
@@ -165,16 +169,15 @@ class LeaseTtlTooLarge(ClientError, code=Status.OUT_OF_RANGE, text="too large le
 
 
 class LeaseNotFound(ClientError, code=Status.NOT_FOUND, text="requested lease not found"):
-    """The lease does not exist, or has ended."""
+    """The lease does not exist. It may have expired or been revoked."""
 
 
 class LeaseLost(ClientError, code=Status.FAILED_PRECONDITION):
-    """The lease of a lock, a leadership or a similar object ended early, because the store could not be reached for too
-    long."""
+    """The lease of a lock, a leadership or a similar object expired, because the store was unreachable for too long."""
 
 
 class LeaseExists(ClientError, code=Status.FAILED_PRECONDITION, text="lease already exists"):
-    """A lease with this ID exists already."""
+    """A lease with this ID already exists."""
 
 
 class InstanceTaken(
@@ -190,13 +193,13 @@ class MemberNotFound(ClientError, code=Status.NOT_FOUND, text="member not found"
 class NoSpace(
     ClientError, code=Status.RESOURCE_EXHAUSTED, definite=False, text="mvcc: database space exceeded"
 ):
-    """The database is over its quota. Not definite: etcd may apply the write that crosses the quota and
-    still answer this (its apply-time check), and the answer is the same as that of a refusal."""
+    """The database exceeds its quota. The outcome is unknown, because etcd may apply the write that crosses the quota
+    and still return this error, exactly as if it had rejected the write."""
 
 
 class QuotaExceeded(ClientError, code=Status.RESOURCE_EXHAUSTED):
-    """The quota of a prefix is exceeded. message: the limit (bytes, keys or requests per second) and its current
-    use."""
+    """The quota of a prefix is exceeded. `message` gives the limit (bytes, keys or requests per second) and the current
+    usage."""
 
 
 class QuotaNotFound(ClientError, code=Status.NOT_FOUND, text="kvstore: no quota on this prefix"):
@@ -204,7 +207,7 @@ class QuotaNotFound(ClientError, code=Status.NOT_FOUND, text="kvstore: no quota 
 
 
 class Corrupt(ClientError, code=Status.DATA_LOSS, text="corrupt cluster"):
-    """The data of the members differ, so they refuse requests."""
+    """The members' data is inconsistent, so they reject requests."""
 
 
 class PermissionDenied(ClientError, code=Status.PERMISSION_DENIED):
@@ -216,7 +219,7 @@ class Unauthenticated(ClientError, code=Status.UNAUTHENTICATED):
 
 
 class InvalidAuthToken(Unauthenticated, text="invalid auth token"):
-    """The member does not know the token, or the token has expired."""
+    """The member does not recognize the token, or the token has expired."""
 
 
 class NoUserName(InvalidRequest, text="user name is empty"):
@@ -228,19 +231,19 @@ class AuthenticationFailed(InvalidRequest, text="authentication failed, invalid 
 
 
 class AuthStoreOld(InvalidRequest, text="revision of auth store is old"):
-    """The token was made before its user changed; with etcd, before any user or role did."""
+    """The token was issued before its user was changed. etcd invalidates tokens when any user or role changes."""
 
 
 class AuthNotEnabled(ClientError, code=Status.FAILED_PRECONDITION, text="authentication is not enabled"):
-    """The cluster has no authentication to log in to."""
+    """The client tried to log in, but authentication is not enabled."""
 
 
 class Unimplemented(ClientError, code=Status.UNIMPLEMENTED):
-    """The server does not have this method. It may be an older etcd, or the method exists only in kvstore."""
+    """The server does not implement this method. It may be an older etcd, or the method may exist only in kvstore."""
 
 
 class WatchCanceled(ClientError, code=Status.CANCELLED):
-    """The server ended the watch. refused: it did not start the watch at all."""
+    """The server canceled the watch. `refused` is true if the server rejected the watch instead of starting it."""
 
     def __init__(self, reason: str = "", *, refused: bool = False, header: Header | None = None) -> None:
         super().__init__(reason or "watch canceled by the server")
@@ -256,8 +259,8 @@ _CODES: dict[Status, type[ClientError]] = {
     Status.UNIMPLEMENTED: Unimplemented,
 }
 
-# The codes under which a request may have been carried out: the transport's own, and the server's for
-# "request timed out" and "server stopped", which etcd sends after the proposal as well as before it.
+# With these codes, a request may have been executed. They are the transport's codes, and the server's codes for
+# "request timed out" and "server stopped", which etcd sends both before and after it has proposed a request.
 _UNSETTLED = frozenset(
     (
         Status.CANCELLED,
@@ -271,14 +274,14 @@ _UNSETTLED = frozenset(
     )
 )
 
-# The message size limit, as a server on grpc-go (or ours) and one on grpcio words it.
+# How grpc-go (and kvstore) and grpcio report a message that exceeds the size limit.
 _NEVER_TAKEN = ("grpc: received message larger", "SERVER: Received message larger")
 
-_OVER_QUOTA = "kvstore: quota on "  # ours
+_OVER_QUOTA = "kvstore: quota on "  # sent only by kvstore
 
 
 def from_reason(reason: str) -> ClientError | None:
-    """The error that a watch was cancelled for, as far as a new token could help against it."""
+    """Returns the error for a watch's cancel reason if a new token could resolve it, and otherwise None."""
     for text in ("invalid auth token", "user name is empty", "revision of auth store is old"):
         if reason.endswith(PREFIX + text):
             return _TEXTS[text](PREFIX + text)
@@ -286,12 +289,13 @@ def from_reason(reason: str) -> ClientError | None:
 
 
 def may_pass(error: ClientError) -> bool:
-    """Whether to go on after an error of a store that has worked: its password may be changed, and changed back."""
+    """Returns whether an error from a store that has worked before may be temporary. That includes authentication
+    errors, because a password may be changed and then changed back."""
     return error.elsewhere or isinstance(error, (AuthenticationFailed, Unauthenticated))
 
 
 def from_ending(ending: Ending, *, write: bool) -> ClientError:
-    """The error for one call that ended with another status than OK."""
+    """Returns the error for an RPC that ended with a status other than OK."""
     if ending.delivery is Delivery.UNSENT:
         return Unreachable(ending.text)
     if ending.delivery is Delivery.REFUSED:
@@ -300,13 +304,13 @@ def from_ending(ending: Ending, *, write: bool) -> ClientError:
 
 
 def from_status(code: Status, details: str | None, *, write: bool) -> ClientError:
-    """The error for one call that ended with this status. write: the request may have an effect, so what is unclear
-    is unknown."""
+    """Returns the error for an RPC that ended with this status. If `write` is true, the request may have had an effect,
+    so an ambiguous status becomes OutcomeUnknown."""
     text = details or ""
-    known = _TEXTS.get(text.removeprefix(PREFIX))
-    if known is not None:
-        error = known(text)
-        if known is not Compacted:
+    error_class = _TEXTS.get(text.removeprefix(PREFIX))
+    if error_class is not None:
+        error = error_class(text)
+        if error_class is not Compacted:
             error.code = code
         return error
     if code is Status.RESOURCE_EXHAUSTED and text.startswith(_NEVER_TAKEN):
@@ -324,5 +328,5 @@ def from_status(code: Status, details: str | None, *, write: bool) -> ClientErro
 
 
 def repeatable(error: ClientError, *, write: bool) -> bool:
-    """May the request be sent again, to another endpoint?"""
+    """Returns whether the request may be retried on another endpoint."""
     return error.elsewhere and (error.definite or not write)

@@ -1,4 +1,4 @@
-"""etcd's operations, one method each. What a call may raise is in errors.py."""
+"""etcd's operations, with one method for each. errors.py defines the exceptions that they raise."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 
 
 class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
-    """Keys, transactions, watches, leases, members, users and quotas. Client says what the arguments mean."""
+    """Methods for keys, transactions, watches, leases, members, users and quotas. Client documents the settings."""
 
     @constructed_from(Settings)
     def __init__(self, settings: Settings) -> None:
-        found = parse_endpoints(settings.endpoints)
+        endpoints = parse_endpoints(settings.endpoints)
         if settings.shuffle:
-            (settings.entropy or random.Random()).shuffle(found)
-        self._callers = Callers(found, settings)
+            (settings.entropy or random.Random()).shuffle(endpoints)
+        self._callers = Callers(endpoints, settings)
 
     async def __aenter__(self) -> Self:
         return self
@@ -53,12 +53,12 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         await self.close()
 
     async def close(self) -> None:
-        """Ends all watches and calls, and closes the connections. Calls made after it raise ClientClosed."""
+        """Cancels all watches and requests, and closes the connections. Later calls raise `ClientClosed`."""
         await self._callers.close()
 
     @property
     def caller(self) -> Caller:
-        """The connections of the running event loop."""
+        """The Caller that holds the connections of the running event loop."""
         return self._callers.current()
 
     @property
@@ -68,44 +68,47 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
 
     @method_made_from(range_request)
     async def get(self, request: pb.RangeRequest) -> RangeResult:
-        """Reads one key or several: with prefix=True all keys that begin with `key`, with from_key=True all keys from
-        `key` on, and with range_end all keys from `key` up to range_end, without range_end itself.
+        """Reads a key or a range of keys. `prefix=True` selects all keys that begin with `key`, `from_key=True` selects
+        all keys from `key` on, and `range_end` selects the keys from `key` up to but not including `range_end`.
 
-            found = await client.get("users/", prefix=True, limit=10)
-            for kv in found.kvs:
+            result = await client.get("users/", prefix=True, limit=10)
+            for kv in result.kvs:
                 print(kv.key, kv.value, kv.mod_revision)
 
-        revision: read an older state. serializable=True: read from the member's own state without asking the leader,
-        which is faster but may be outdated. keys_only: no values. count_only: only the number of keys. sort_target is
-        "key", "version", "create", "mod" or "value", and sort_order "ascend" or "descend"."""
-        found = await self.caller.read(methods.RANGE, request, leader=not request.serializable)
-        return results.range_result(found)
+        `revision` reads the keys as they were at an earlier revision. `serializable=True` reads the member's local
+        state without contacting the leader, which is faster but may return stale data. `keys_only` omits the values,
+        and `count_only` returns only the number of keys. `sort_target` is "key", "version", "create", "mod" or "value",
+        and `sort_order` is "ascend" or "descend"."""
+        response = await self.caller.read(methods.RANGE, request, leader=not request.serializable)
+        return results.range_result(response)
 
     @method_made_from(put_request)
     async def put(self, request: pb.PutRequest) -> PutResult:
-        """Writes one key. lease: the ID of a lease; the key is deleted when the lease ends. 0 detaches the key from its
-        current lease. prev_kv=True also returns the previous value. ignore_value and ignore_lease keep the current
-        value or lease, and raise KeyNotFound if the key does not exist."""
+        """Writes one key. `lease` is the ID of a lease: the key is deleted when that lease expires or is revoked. The
+        default, 0, detaches the key from its current lease. `prev_kv=True` also returns the previous value.
+        `ignore_value` and `ignore_lease` keep the current value or lease, and raise `KeyNotFound` if the key does not
+        exist."""
         return results.put_result(await self.caller.write(methods.PUT, request))
 
     @method_made_from(delete_request)
     async def delete(self, request: pb.DeleteRangeRequest) -> DeleteResult:
-        """Deletes one key or several, which are selected as in get(). prev_kv=True also returns the deleted values."""
+        """Deletes a key or a range of keys, selected as in `get()`. `prev_kv=True` also returns the deleted values."""
         return results.delete_result(await self.caller.write(methods.DELETE_RANGE, request))
 
     async def txn(
         self, compare: Sequence[Compare] = (), success: Sequence[Op] = (), failure: Sequence[Op] = ()
     ) -> TxnResult:
-        """Runs the operations in success if all comparisons are true, otherwise those in failure. This is atomic.
+        """Runs an atomic transaction: the `success` operations if all comparisons are true, otherwise those in
+        `failure`.
 
             from kvstore.client import Compare, Op
 
-            done = await client.txn(
+            result = await client.txn(
                 [Compare.value("state") == "idle"],
                 success=[Op.put("state", "busy"), Op.get("job")],
                 failure=[Op.get("state")],
             )
-            print(done.succeeded, done.responses)
+            print(result.succeeded, result.responses)
 
         A transaction that only reads is retried like a read."""
         request = txn_request(compare, success, failure)
@@ -113,8 +116,8 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         return results.txn_result(await call(methods.TXN, request))
 
     async def compact(self, revision: int, physical: bool = False) -> int:
-        """Deletes the history before revision. physical=True waits until that is finished. Returns the store's
-        revision."""
+        """Discards the history before `revision`, and returns the store's current revision. `physical=True` waits until
+        the compaction has finished."""
         return (await self._write(methods.COMPACT, revision=revision, physical=physical)).header.revision
 
     def watch(
@@ -135,12 +138,12 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
             async for batch in client.watch("config/", prefix=True, start_revision=1):
                 for event in batch.events:
                     print(event.type, event.kv.key, event.kv.value)
-                break  # else it goes on with every later change
+                break  # without this, the loop waits for further changes
 
-        The keys are selected as in get(). start_revision: the first revision to deliver; 0 starts when the server
-        confirms the watch (Watch.created()). prev_kv=True adds the previous values. no_put and no_delete omit such
-        events. progress_notify=True: about every ten minutes, the server reports the revision of a watch without
-        events. The watch starts when it is first read."""
+        The keys are selected as in `get()`. `start_revision` is the first revision to deliver. With 0, delivery starts
+        when the server confirms the watch (see `Watch.created()`). `prev_kv=True` adds the previous values. `no_put`
+        and `no_delete` omit events of that type. With `progress_notify=True`, the server reports the current revision
+        to an idle watch about every ten minutes. The watch starts when it is first read."""
         first, end = key_range(key, range_end=range_end, prefix=prefix, from_key=from_key)
         filters = [pb.WatchCreateRequest.NOPUT] * no_put + [pb.WatchCreateRequest.NODELETE] * no_delete
         request = pb.WatchCreateRequest(
@@ -154,46 +157,46 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         return Watch(self.caller, WatchState(request))
 
     async def lease_grant(self, ttl_s: int, lease_id: int = 0) -> Lease:
-        """Creates a lease that is not renewed automatically; lease() creates one that is. lease_id 0: the server
-        chooses the ID."""
+        """Creates a lease that is not renewed automatically. For automatic renewal, use `lease()`. If `lease_id` is 0,
+        the server chooses the ID."""
         return await leases.grant(self.caller, ttl_s, lease_id)
 
     async def lease_revoke(self, lease_id: int) -> int:
-        """Ends the lease and deletes its keys. Returns the store's revision."""
+        """Revokes the lease and deletes its keys. Returns the store's revision."""
         return (await self._write(methods.LEASE_REVOKE, ID=lease_id)).header.revision
 
     async def lease_time_to_live(self, lease_id: int, keys: bool = False) -> LeaseStatus:
-        """Returns the remaining time of the lease, and with keys=True also its keys."""
+        """Returns the remaining TTL of the lease and, with `keys=True`, its keys."""
         return results.lease_status(await self._read(methods.LEASE_TIME_TO_LIVE, ID=lease_id, keys=keys))
 
     async def leases(self) -> list[int]:
-        """The IDs of all leases."""
+        """Returns the IDs of all leases."""
         response = await self._read(methods.LEASE_LEASES)
         return [status.ID for status in response.leases]
 
     async def lease_keep_alive_once(self, lease_id: int) -> Lease:
-        """Renews the lease for its full TTL. Raises LeaseNotFound if it has ended."""
+        """Renews the lease for its full TTL. Raises `LeaseNotFound` if it has expired or been revoked."""
         response = await leases.keep_alive_once(self.caller, lease_id)
         return Lease(response.ID, response.TTL)
 
     def lease(self, ttl_s: int, lease_id: int = 0) -> LeaseSession:
-        """A lease for the duration of a block. It is renewed every third of ttl_s. At the end it is revoked, which
-        deletes its keys.
+        """Returns a lease that lasts for the duration of a block. The lease is renewed three times per `ttl_s`. When
+        the block exits, the lease is revoked, which deletes its keys.
 
             async with client.lease(10) as lease:
                 await client.put("workers/1", "ready", lease=lease.id)
 
-        lease_id 0: the server chooses one."""
+        If `lease_id` is 0, the server chooses the ID."""
         return LeaseSession(self.caller, ttl_s, lease_id)
 
     async def members(self) -> list[Member]:
-        """The members of the cluster."""
+        """Returns the members of the cluster."""
         response = await self._read(methods.MEMBER_LIST, linearizable=True)
         return [results.member(member) for member in response.members]
 
     async def member_add(self, peer_urls: Sequence[str], *, learner: bool = False) -> int:
-        """Adds a voter or a learner with these peer URLs, and returns its ID. Then start the new member with
-        --initial-cluster-state=existing."""
+        """Adds a voting member or a learner with these peer URLs, and returns its ID. Afterward, start the new member
+        with `--initial-cluster-state=existing`."""
         return (await self._write(methods.MEMBER_ADD, peerURLs=urls(peer_urls), isLearner=learner)).member.ID
 
     async def member_remove(self, member_id: int) -> None:
@@ -205,13 +208,12 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         await self._write(methods.MEMBER_UPDATE, ID=member_id, peerURLs=urls(peer_urls))
 
     async def member_promote(self, member_id: int) -> None:
-        """Makes a learner a voter. The learner must have caught up."""
+        """Promotes a learner to a voting member. The learner must have caught up with the leader."""
         await self._write(methods.MEMBER_PROMOTE, ID=member_id)
 
     async def prefer_leader(self, timeout_s: float = 0.25) -> None:
-        """Switches to the endpoint of the leader, if one of the client's endpoints is the leader and answers in time.
-        Writes there are faster, because no member has to forward them. The client does not follow later leader
-        changes."""
+        """Switches to the leader, if it is one of the client's endpoints and responds within `timeout_s`. Writes to the
+        leader are faster because they need not be forwarded. The client does not follow later leader changes."""
         choice = self.caller.choice
         if len(choice.endpoints) == 1:
             return
@@ -225,19 +227,20 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
                 return None
             return endpoint if status.leader == status.header.member_id else None
 
-        asked = [asyncio.create_task(leading(endpoint)) for endpoint in choice.endpoints]
+        probes = [asyncio.create_task(leading(endpoint)) for endpoint in choice.endpoints]
         try:
-            for answer in asyncio.as_completed(asked):
-                found = await answer
-                if found is not None:
-                    choice.answered(found)
+            for probe in asyncio.as_completed(probes):
+                leader_endpoint = await probe
+                if leader_endpoint is not None:
+                    choice.answered(leader_endpoint)
                     return
         finally:
-            for task in asked:
+            for task in probes:
                 task.cancel()
 
     async def status(self, endpoint: str | None = None) -> MemberStatus:
-        """The state of the member at endpoint, which need not be one of the client's; default: the current."""
+        """Returns the status of the member at `endpoint`, which need not be one of the client's endpoints. The default
+        is the endpoint in use."""
         target = parse_endpoints(endpoint)[0] if endpoint else self.caller.choice.pinned
         return results.member_status(
             target.name, await self.caller.at(target, methods.STATUS, pb.StatusRequest())

@@ -1,4 +1,4 @@
-"""Interceptors: functions that a program can run around each call, for example for metrics and tracing."""
+"""Interceptors: functions that an application runs around each RPC, for example for metrics and tracing."""
 
 from __future__ import annotations
 
@@ -9,24 +9,25 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class OutgoingCall:
-    """One call to one member, as an interceptor sees it. An interceptor is called when a call begins and returns a
-    context manager, which is left when the call ends; an error of the call is raised through it.
+    """One RPC to one member, as passed to an interceptor. The interceptor is called when the RPC begins, and returns a
+    context manager that is exited when the RPC completes. If the RPC fails, its error is raised through the context
+    manager.
 
         from contextlib import contextmanager
 
         @contextmanager
-        def printed(call):
+        def log_call(call):
             print(call.method, call.endpoint)
             yield
 
-        client = Client("127.0.0.1:2379", interceptors=[printed])
+        client = Client("127.0.0.1:2379", interceptors=[log_call])
 
-    A retry at another endpoint is a call of its own. Streams are not passed to interceptors: watches and lease
-    renewals.
+    A retry on another endpoint counts as a separate RPC. Streams, such as watches and lease renewals, are not passed to
+    interceptors.
 
-    - method: the gRPC method, as "/etcdserverpb.KV/Range".
-    - endpoint: as it was given to the client.
-    - metadata: interceptors can add request metadata here, such as the headers of a tracer."""
+    - `method` is the gRPC method, such as "/etcdserverpb.KV/Range".
+    - `endpoint` is the endpoint as it was given to the client.
+    - `metadata` is a dict to which interceptors can add request metadata, such as tracing headers."""
 
     method: str
     endpoint: str

@@ -1,9 +1,9 @@
-"""Leases: one call each, and a session that keeps one alive.
+"""Lease RPCs, and a session that keeps a lease alive.
 
-A session counts a lease as lost from the time the server told it so, or when a whole TTL has passed since the
-last renewal that was answered was sent. The server's clock started later than that, so is_lost is never late, even if
-the event loop was blocked or the machine slept. The event `lost` is set when the loop runs again, after a sleep up to a
-third of the TTL later.
+A session considers its lease lost when the server says so, or when a full TTL has passed since the last acknowledged
+renewal was sent. The server starts its timer later than that, so is_lost is never late, even if the event loop was
+blocked or the host was suspended. The event `lost` is set when the loop runs again, which after a suspend can be up to
+a third of the TTL later.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
 
 def _now() -> float:
-    """Seconds that go on while the machine sleeps, as those of an event loop do not on Linux."""
+    """Returns seconds on a clock that keeps running while the host is suspended, unlike the event loop's on Linux."""
     return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 
@@ -44,13 +44,14 @@ async def grant(caller: Caller, ttl_s: int, lease_id: int = 0) -> results.Lease:
 async def keep_alive_once(
     caller: Caller, lease_id: int, *, timeout_s: float | None = None
 ) -> pb.LeaseKeepAliveResponse:
-    """Renews the lease; a renewal may be repeated, so it goes on to other endpoints. Raises LeaseNotFound."""
+    """Renews the lease, retrying on other endpoints because a renewal is idempotent. Raises LeaseNotFound."""
     with contextlib.closing(Renewals(caller, lease_id)) as renewals:
         return await renewals.renew(caller.settings.timeout_s if timeout_s is None else timeout_s)
 
 
 class Renewals:
-    """Of one lease, on one stream for as long as it lasts. Members let its user go on when the password changes."""
+    """Sends the renewals of one lease over one stream, for as long as the stream lasts. Members keep accepting renewals
+    on an open stream after the user's password changes."""
 
     def __init__(self, caller: Caller, lease_id: int) -> None:
         self._caller = caller
@@ -110,14 +111,15 @@ class Renewals:
         try:
             await self._stream.write(self._request)
             return await self._stream.read(timeout_s)
-        except BaseException:  # an answer that comes later is to no other request
+        except BaseException:  # A late response must not be matched to the next request.
             self.close()
             raise
 
 
 class LeaseSession:
-    """`async with client.lease(10) as lease`: granted, renewed every third of its TTL, revoked at the end. If the lease
-    ends earlier, is_lost becomes true; no exception is raised in the block."""
+    """A lease for use in `async with client.lease(10) as lease`. It is granted on entry, renewed three times per TTL,
+    and revoked on exit. If the lease is lost before then, `is_lost` becomes true, but no exception is raised in the
+    block."""
 
     def __init__(self, caller: Caller, ttl_s: int, lease_id: int = 0) -> None:
         self._caller = caller
@@ -126,19 +128,19 @@ class LeaseSession:
         self.id = lease_id
         self.ttl_s = ttl_s
         self.lost = asyncio.Event()
-        """Set when the lease has ended early."""
+        """An event that is set when the lease is lost."""
         self._ends_at = math.inf
 
     @property
     def is_lost(self) -> bool:
-        """Whether the lease ended early."""
+        """Whether the lease expired or was revoked before the block exited."""
         return self.lost.is_set() or _now() >= self._ends_at
 
     async def __aenter__(self) -> Self:
         sent_at = _now()
         if self._asked[1]:
             granted = await grant(self._caller, *self._asked)
-        else:  # one that was granted twice holds nothing, and expires
+        else:  # Retrying is safe: a duplicate lease has no keys and expires.
             granted = await until_known(lambda: grant(self._caller, *self._asked))
         self.id, self.ttl_s = granted.id, granted.ttl_s
         self._ends_at = sent_at + self.ttl_s
@@ -152,11 +154,11 @@ class LeaseSession:
         if self.is_lost:
             self.lost.set()
             return
-        self._ends_at = math.inf  # it ends on purpose
+        self._ends_at = math.inf  # A deliberate revocation is not a loss.
         if self._caller.closed:
             return
-        # Revoking twice does no harm, so it is sent as a read: again elsewhere when in doubt. An error means
-        # that it is gone already, or that nobody is there to tell: then it expires by itself.
+        # Revoking is idempotent, so it is sent like a read, which is retried on other endpoints. An error means that
+        # the lease is already gone, or that no member is reachable, in which case the lease expires.
         with contextlib.suppress(ClientError):
             await self._caller.read(
                 LEASE_REVOKE,
@@ -178,7 +180,7 @@ class LeaseSession:
                 except Exception as error:
                     if not isinstance(error, ClientError):
                         log.exception("renewing the lease %x failed; trying again", self.id)
-                    # Refused or unreachable: soon again, while it lives.
+                    # The renewal was rejected or no member was reachable. Retry soon, before the lease expires.
                     next_at = _now() + min(interval_s, 0.2)
                 else:
                     if not self.is_lost:  # once lost, always lost

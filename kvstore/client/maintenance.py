@@ -14,14 +14,15 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 
 @dataclass(frozen=True)
 class Alarm:
-    """kind: "NOSPACE" (the member's data is over its quota, so writes are refused) or "CORRUPT"."""
+    """An active alarm. `kind` is "NOSPACE" (the member's data exceeds its quota, so writes are rejected) or
+    "CORRUPT"."""
 
     member_id: int
     kind: str
 
 
 class MaintenanceMethods(CallerMethods):
-    """Mixed into Client."""
+    """The maintenance methods of Client."""
 
     async def alarms(self) -> list[Alarm]:
         """Returns the active alarms of all members."""
@@ -36,15 +37,17 @@ class MaintenanceMethods(CallerMethods):
         await self.caller.write(ALARM, request)
 
     async def defragment(self, endpoint: str | None = None, *, timeout_s: float = 60.0) -> None:
-        """Returns the free space in one member's database to the file system. An etcd member does not respond
-        meanwhile. endpoint: the member's; default: the current one."""
+        """Returns the free space in one member's database to the file system. `endpoint` selects the member, and
+        defaults to the endpoint in use. An etcd member does not respond to requests while it is being defragmented."""
         await self.caller.at(self._one(endpoint), DEFRAGMENT, pb.DefragmentRequest(), timeout_s=timeout_s)
 
     async def save_snapshot(self, path: str | os.PathLike[str], endpoint: str | None = None) -> int:
-        """Saves a snapshot of one member's data, which `kvctl snapshot restore` and etcd's tools can restore. The file
-        appears only when it is complete. endpoint: the member's; default: the first that has every write acknowledged
-        until now, or without a majority the first that answers, and the next one if its connection breaks. Returns the
-        size in bytes."""
+        """Saves a snapshot of one member's data to `path`, and returns its size in bytes. The file appears only when it
+        is complete. Both `kvctl snapshot restore` and etcd's tools can restore it.
+
+        `endpoint` selects the member. By default, the client uses the first member that has every write acknowledged so
+        far or, if the cluster has no quorum, the first member that responds. It then tries the next member if the
+        connection is lost."""
         if endpoint:
             return await snapshot.save(self.caller, self._one(endpoint), os.fspath(path))
         return await snapshot.save_latest(self.caller, os.fspath(path))

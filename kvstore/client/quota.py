@@ -13,8 +13,8 @@ from kvstore.pb import quota_pb2 as pb
 
 @dataclass(frozen=True)
 class Quota:
-    """A limit of 0 means no limit. used_keys and used_bytes: the existing keys, and the bytes of their names and
-    values."""
+    """The limits and usage of a prefix. A limit of 0 means unlimited. `used_keys` is the number of existing keys, and
+    `used_bytes` is the total size of their names and values."""
 
     prefix: bytes
     bytes_max: int
@@ -25,7 +25,7 @@ class Quota:
 
 
 class QuotaMethods(CallerMethods):
-    """Mixed into Client. A write that a quota refuses raises QuotaExceeded, and certainly had no effect."""
+    """The quota methods of Client. A write that exceeds a quota raises QuotaExceeded and has no effect."""
 
     async def quota_set(
         self,
@@ -35,27 +35,27 @@ class QuotaMethods(CallerMethods):
         keys_max: int | None = None,
         qps_max: int | None = None,
     ) -> Quota:
-        """Limits the keys that begin with prefix: bytes_max for the bytes of all keys and values, keys_max for the
-        number of keys, and qps_max for requests per second. None keeps the current limit, and 0 removes it. Raises
-        InvalidRequest if no limit would be left."""
+        """Sets limits on the keys that begin with `prefix`. `bytes_max` limits the total size of keys and values,
+        `keys_max` the number of keys, and `qps_max` the requests per second. None keeps the current limit, and 0
+        removes it. Raises `InvalidRequest` if no limit would remain."""
         request = pb.QuotaSetRequest(
             prefix=to_bytes(prefix), bytes_max=bytes_max, keys_max=keys_max, qps_max=qps_max
         )
         return _quota((await self.caller.write(methods.QUOTA_SET, request)).quota)
 
     async def quota(self, prefix: Key) -> Quota:
-        """Returns the quota of a prefix, with its current use. Raises QuotaNotFound."""
+        """Returns the quota of a prefix with its current usage. Raises `QuotaNotFound` if the prefix has none."""
         response = await self._read(methods.QUOTA_GET, prefix=to_bytes(prefix))
         return _quota(response.quota)
 
     async def quotas(self) -> list[Quota]:
-        """Returns all quotas, ordered by prefix. If authentication is enabled, only those whose prefix the user may
-        read."""
+        """Returns all quotas, ordered by prefix. If authentication is enabled, the list includes only prefixes that the
+        user may read."""
         response = await self._read(methods.QUOTA_LIST)
         return [_quota(each) for each in response.quotas]
 
     async def quota_remove(self, prefix: Key) -> Quota:
-        """Removes the quota of a prefix, and returns it. Raises QuotaNotFound."""
+        """Removes the quota of a prefix, and returns it. Raises `QuotaNotFound` if the prefix has none."""
         request = pb.QuotaRemoveRequest(prefix=to_bytes(prefix))
         return _quota((await self.caller.write(methods.QUOTA_REMOVE, request)).quota)
 

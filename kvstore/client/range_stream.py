@@ -1,4 +1,4 @@
-"""A range of any size, which its server sends in pieces (etcd 3.7's RangeStream)."""
+"""Reads a range of any size, which the server streams in chunks (RangeStream, added in etcd 3.7)."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 
 
 async def stream_range(caller: Caller, request: pb.RangeRequest) -> pb.RangeResponse:
-    """The whole answer, as Range would give it. Begins anew at the next endpoint where one breaks off. timeout_s of
-    the client's settings is for each piece. Raises Unimplemented with a server that is older."""
+    """Returns the complete response, as Range would. If the stream breaks, the read restarts on the next endpoint. The
+    client's `timeout_s` applies to each chunk. Raises Unimplemented if the server is too old."""
     failures: dict[Endpoint, ClientError] = {}
     waiting = caller.order()
     while waiting:
@@ -29,10 +29,10 @@ async def stream_range(caller: Caller, request: pb.RangeRequest) -> pb.RangeResp
 async def _stream_from(caller: Caller, endpoint: Endpoint, request: pb.RangeRequest) -> pb.RangeResponse:
     await caller.connect(endpoint, caller.settings.dial_timeout_s)
     stream = caller.open_server_stream(endpoint, RANGE_STREAM, request)
-    whole = pb.RangeResponse()
+    response = pb.RangeResponse()
     try:
-        while (piece := await stream.next(caller.settings.timeout_s)) is not None:
-            whole.MergeFrom(piece.range_response)
+        while (chunk := await stream.next(caller.settings.timeout_s)) is not None:
+            response.MergeFrom(chunk.range_response)
     finally:
         stream.cancel()
-    return whole
+    return response

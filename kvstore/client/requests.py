@@ -1,4 +1,4 @@
-"""One operation's request from its arguments: keys and ranges. None for an option is its default. Pure."""
+"""Builds range, put and delete requests from arguments. An option that is None takes its default. Pure."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SORT_TARGETS = {
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The end of the range of all keys with this prefix; one zero byte, "to the end", where there is none."""
+    """Returns the range end for this prefix, or a zero byte ("to the last key") if the prefix has no successor."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else EVERYTHING
 
@@ -31,9 +31,9 @@ def prefix_end(prefix: bytes) -> bytes:
 def key_range(
     key: Key, *, range_end: Key | None = None, prefix: bool = False, from_key: bool = False
 ) -> tuple[bytes, bytes]:
-    """(key, range_end) as the protocol has them: one key, [key, range_end), a prefix, or all from key on."""
+    """Returns the protocol's (key, range_end) for one key, [key, range_end), a prefix, or all keys from `key` on."""
     if (range_end is not None) + prefix + from_key > 1:
-        raise ValueError("of range_end, prefix and from_key only one can be given")
+        raise ValueError("only one of range_end, prefix and from_key can be given")
     first = to_bytes(key)
     if prefix:
         return (first, prefix_end(first)) if first else (EVERYTHING, EVERYTHING)

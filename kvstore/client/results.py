@@ -1,4 +1,4 @@
-"""The results of calls, and their creation from protobuf messages."""
+"""The result classes of the client, and their conversion from protobuf messages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvstore.pb import mvccpb_pb2 as mvccpb
 
 @dataclass(slots=True)
 class Header:
-    """The cluster and member that answered, with their revision and term."""
+    """The IDs of the cluster and member that responded, with the revision and Raft term."""
 
     cluster_id: int = 0
     member_id: int = 0
@@ -23,7 +23,7 @@ class Header:
 
 @dataclass(slots=True)
 class KeyValue:
-    """version: the number of writes since the key was created. lease: the ID of its lease, or 0."""
+    """A stored key. `version` is the number of writes since the key was created. `lease` is its lease ID, or 0."""
 
     key: bytes
     value: bytes
@@ -35,15 +35,15 @@ class KeyValue:
 
 @dataclass(slots=True)
 class Entry(KeyValue):
-    """A KeyValue with its key as str."""
+    """A `KeyValue` whose key is a `str`."""
 
     key: str  # type: ignore[assignment]
 
 
 @dataclass(slots=True)
 class RangeResult:
-    """revision: the store's current revision, even if an older one was read. count: the number of keys in the range,
-    without regard to limit and filters."""
+    """The result of `get()`. `revision` is the store's current revision, even if an older one was read. `count` is the
+    number of keys in the range, regardless of the limit and filters."""
 
     revision: int
     kvs: list[KeyValue]
@@ -54,7 +54,7 @@ class RangeResult:
 
 @dataclass(slots=True)
 class PutResult:
-    """prev_kv: the previous key and value, if requested."""
+    """The result of `put()`. `prev_kv` is the previous key and value, if requested."""
 
     revision: int
     prev_kv: KeyValue | None
@@ -63,7 +63,8 @@ class PutResult:
 
 @dataclass(slots=True)
 class DeleteResult:
-    """deleted: the number of deleted keys. prev_kvs: the deleted keys and values, if requested."""
+    """The result of `delete()`. `deleted` is the number of deleted keys, and `prev_kvs` lists them with their values,
+    if requested."""
 
     revision: int
     deleted: int
@@ -73,7 +74,7 @@ class DeleteResult:
 
 @dataclass(slots=True)
 class TxnResult:
-    """responses: the results of the operations that were run, in order."""
+    """The result of `txn()`. `responses` contains the results of the operations that ran, in order."""
 
     revision: int
     succeeded: bool
@@ -86,7 +87,7 @@ OpResult = RangeResult | PutResult | DeleteResult | TxnResult
 
 @dataclass(slots=True)
 class Event:
-    """One change. kv: the key after the change. For a deleted key, only key and mod_revision are set."""
+    """One change. `kv` is the key after the change. For a deleted key, only `key` and `mod_revision` are set."""
 
     type: Literal["PUT", "DELETE"]
     kv: KeyValue
@@ -95,8 +96,8 @@ class Event:
 
 @dataclass(slots=True)
 class WatchBatch:
-    """revision: with this batch, all events up to this revision have been delivered. is_progress: the batch has no
-    events, only the revision. The events of one revision are always in one batch."""
+    """Events from a watch. With this batch, all events up to `revision` have been delivered. If `is_progress` is true,
+    the batch has no events and only reports the revision. The events of one revision are never split across batches."""
 
     revision: int
     events: list[Event]
@@ -106,7 +107,7 @@ class WatchBatch:
 
 @dataclass(slots=True)
 class Lease:
-    """ttl_s: the TTL that the server granted, which may be longer than the requested one."""
+    """A granted lease. `ttl_s` is the TTL that the server granted, which may be longer than requested."""
 
     id: int
     ttl_s: int
@@ -114,7 +115,7 @@ class Lease:
 
 @dataclass(slots=True)
 class LeaseStatus:
-    """ttl_s: the remaining time; -1 if the lease does not exist."""
+    """The state of a lease. `ttl_s` is the remaining time, or -1 if the lease does not exist."""
 
     id: int
     ttl_s: int
@@ -124,7 +125,7 @@ class LeaseStatus:
 
 @dataclass(slots=True)
 class Member:
-    """is_learner: the member receives all data, but does not vote."""
+    """A member of the cluster. If `is_learner` is true, the member receives all data but does not vote."""
 
     id: int
     name: str
@@ -135,7 +136,8 @@ class Member:
 
 @dataclass(slots=True)
 class MemberStatus:
-    """leader: the ID of the leader that this member knows, or 0. errors: the problems that it reports."""
+    """The status of one member. `leader` is the ID of the leader according to this member, or 0 if it has none.
+    `errors` lists the problems that the member reports."""
 
     endpoint: str
     member_id: int

@@ -1,4 +1,4 @@
-"""A snapshot of one member's database, as its server streams it: etcd's file, and its SHA-256 behind it."""
+"""Downloads a snapshot of one member's database. The server streams etcd's file format, followed by its SHA-256."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ log = logging.getLogger(__name__)
 
 
 class BadDigest(ClientError):
-    """The snapshot is damaged or incomplete."""
+    """The snapshot is corrupt or incomplete."""
 
 
 async def snapshot(caller: Caller, endpoint: Endpoint) -> AsyncIterator[tuple[bytes, int]]:
-    """Yields (piece, remaining bytes) of the file and the checksum after it. Raises BadDigest at the end if the
+    """Yields (chunk, remaining bytes) for the file and its trailing checksum. Raises BadDigest at the end if the
     checksum is wrong, and ClientError if the stream breaks."""
     await caller.connect(endpoint, caller.settings.dial_timeout_s)
     stream = caller.open_server_stream(endpoint, SNAPSHOT, pb.SnapshotRequest())
@@ -50,8 +50,8 @@ async def snapshot(caller: Caller, endpoint: Endpoint) -> AsyncIterator[tuple[by
 
 
 async def latest(caller: Caller) -> tuple[Endpoint, bool]:
-    """Returns the first endpoint that has every write acknowledged until now, and True. Without a majority no member
-    can tell, so then it is the first that answers, and False. Raises ClientError if none answers."""
+    """Returns the first endpoint that has every write acknowledged so far, and True. Without a quorum no member can
+    confirm that, so this returns the first endpoint that responds, and False. Raises ClientError if none responds."""
     try:
         await caller.read(RANGE, pb.RangeRequest(key=b"\0", count_only=True))
     except (NoLeader, RequestTimeout):
@@ -66,8 +66,8 @@ async def save_latest(
     advance: Advance = lambda done, whole: None,
     chosen: Callable[[Endpoint, bool], None] = lambda endpoint, is_current: None,
 ) -> int:
-    """save() from the member that latest() returns, which is also passed to chosen(). If the connection breaks, begins
-    again, with another member if it has to."""
+    """Saves a snapshot from the member that latest() returns, and reports that member to `chosen`. If the connection is
+    lost, the download restarts, from another member if necessary."""
     for attempt in range(1, ATTEMPTS + 1):
         endpoint, is_current = await latest(caller)
         chosen(endpoint, is_current)
@@ -77,7 +77,7 @@ async def save_latest(
             caller.note(endpoint, error)
             if not error.elsewhere or attempt == ATTEMPTS:
                 raise
-            log.warning("the snapshot from %s broke off, and begins again: %s", endpoint.name, error)
+            log.warning("the snapshot from %s was interrupted; restarting: %s", endpoint.name, error)
     raise AssertionError("the last attempt returns or raises")
 
 
@@ -86,14 +86,14 @@ async def save(
 ) -> int:
     """Saves a snapshot to a file, which appears only when it is complete and synced. advance(done, total) is called
     with the progress in bytes. Returns the size."""
-    folder, name = os.path.split(os.path.abspath(path))
-    descriptor, part = tempfile.mkstemp(prefix=f"{name}.", suffix=".part", dir=folder)
+    directory, name = os.path.split(os.path.abspath(path))
+    descriptor, part = tempfile.mkstemp(prefix=f"{name}.", suffix=".part", dir=directory)
     done = 0
     try:
         with open(descriptor, "wb") as file:  # noqa: ASYNC230  as fast as it comes
-            async for piece, remaining in snapshot(caller, endpoint):
-                file.write(piece)
-                done += len(piece)
+            async for chunk, remaining in snapshot(caller, endpoint):
+                file.write(chunk)
+                done += len(chunk)
                 advance(done, done + remaining)
             file.flush()
             os.fsync(file.fileno())
@@ -102,9 +102,9 @@ async def save(
         with contextlib.suppress(FileNotFoundError):
             os.unlink(part)
     if hasattr(os, "O_DIRECTORY"):
-        opened = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(opened)
+            os.fsync(directory_fd)
         finally:
-            os.close(opened)
+            os.close(directory_fd)
     return done

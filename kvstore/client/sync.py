@@ -31,7 +31,7 @@ from kvstore.client.threads.blocking import (
 class LeaseSession(BlockingContext[aio.LeaseSession], of=aio.LeaseSession):
     @property
     def id(self) -> int:
-        """The ID, for put(lease=…)."""
+        """The lease ID, to be passed as `put(lease=…)`."""
         return self._of.id
 
     @property
@@ -150,7 +150,7 @@ class Client(BlockingContext[aio.Client], of=aio.Client):
     endpoints = shown(aio.Client.endpoints)
 
     def scan(self, prefix: Key = "", *, page_size: int = 1000, keys_only: bool = False) -> Iterator[Entry]:
-        # By pages, because switching threads for each key would take longer than reading it.
+        # Fetch whole pages, because switching threads for each key would take longer than reading it.
         for page in self.pages(prefix, page_size=page_size, keys_only=keys_only):
             yield from page
 

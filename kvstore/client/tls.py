@@ -1,4 +1,4 @@
-"""TLS settings of a client, and what a failed handshake means."""
+"""The TLS settings of a client, and explanations of handshake failures."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Tls:
-    """Paths of PEM files, "" for none. ca_file: the CA to trust, instead of the system's. cert_file and key_file: the
-    client's certificate, if the server requires one. insecure_skip_verify: accept any certificate of the server."""
+    """The TLS settings of a client. Each file is a path to a PEM file, or "" for none. `ca_file` is the CA to trust
+    instead of the system's CAs. `cert_file` and `key_file` are the client's certificate and key, if the server requires
+    them. `insecure_skip_verify=True` accepts any server certificate."""
 
     ca_file: str = ""
     cert_file: str = ""
@@ -24,8 +25,9 @@ class Tls:
     insecure_skip_verify: bool = False
 
     def context(self) -> ssl.SSLContext:
-        """Reads the files. Raises ValueError with the name of an unusable file, and the reason."""
-        # Some milliseconds that a client without TLS saves.
+        """Reads the files and returns an SSL context. Raises `ValueError` with the name of an unusable file and the
+        reason."""
+        # Imported here, which saves a client without TLS a few milliseconds.
         from kvstore.transport.tls.verification import new_context
 
         context = new_context(ssl.PROTOCOL_TLS_CLIENT)
@@ -65,7 +67,8 @@ class Tls:
 
 
 class TlsContext:
-    """The context for each new connection. Renewed files are read again; if they cannot be used, those before are."""
+    """Provides the SSL context for each new connection. It reloads changed files, and keeps the previous context if the
+    new files are unusable."""
 
     def __init__(self, tls: Tls) -> None:
         """Reads the files. Raises ValueError."""
@@ -79,17 +82,17 @@ class TlsContext:
 
     def _tell(self, changed: list[str], problem: str) -> None:
         if problem:
-            log.warning("cannot use the changed TLS files, going on with those before: %s", problem)
+            log.warning("cannot reload the TLS certificates; keeping the previous ones: %s", problem)
         else:
-            log.info("took over changed TLS files: %s", ", ".join(changed))
+            log.info("reloaded TLS certificates: %s", ", ".join(changed))
 
 
 @functools.cache
 def _copy(path: str) -> str:
-    """What a pipe gives, as in --cacert=<(pass show ca), can be read once: this is where it stays in memory."""
+    """Returns the path of an in-memory copy of a pipe, as in --cacert=<(pass show ca), which can be read only once."""
     if hasattr(os, "memfd_create"):
         copy = os.memfd_create("tls")
-    else:  # Pythons that are built for old systems, such as conda's
+    else:  # Python builds for old systems, such as conda's, lack memfd_create.
         copy = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
     with open(path, "rb") as pipe:
         os.write(copy, pipe.read())
@@ -97,7 +100,7 @@ def _copy(path: str) -> str:
 
 
 def _readable(path: str) -> str:
-    """A path with what is in the file. Raises ValueError."""
+    """Returns a path from which the file's contents can be read repeatedly. Raises ValueError if it is unreadable."""
     try:
         if stat.S_ISFIFO(os.stat(path).st_mode) and sys.platform == "linux":
             return _copy(path)
@@ -109,12 +112,12 @@ def _readable(path: str) -> str:
 
 
 def alert(reason: str) -> str:
-    """One line that explains OpenSSL's reason for a failed handshake."""
+    """Returns a one-line explanation of OpenSSL's reason for a failed handshake."""
     if reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNEXPECTED_EOF_WHILE_READING"):
-        return "it does not speak TLS: http:// is for a server without"
+        return "the server does not speak TLS: use http:// for a server without TLS"
     what = reason.partition("_ALERT_")[2].replace("_", " ").lower()
     if what in ("certificate required", "handshake failure"):
-        return "it demands a certificate of the client (--cert, --key)"
+        return "the server requires a client certificate (--cert, --key)"
     if what:
-        return f"it does not accept this client: {what}"
+        return f"the server does not accept this client: {what}"
     return f"TLS: {reason.replace('_', ' ').lower()}"

@@ -1,4 +1,4 @@
-"""Values without the protocol around them: one key's value, a prefix as a dict, JSON, pages, compare-and-swap."""
+"""Convenience methods for values: reading one value, a prefix as a dict, JSON, pagination and compare-and-swap."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from kvstore.client.requests import EVERYTHING, Key, key_range
 from kvstore.client.results import DeleteResult, Entry, PutResult, RangeResult, entry
 
 PAGE_BYTES = 4 << 20
-"""pages() asks for fewer keys at a time when a page has more than this."""
+"""If a page's values exceed this many bytes, pages() halves the page size."""
 
 
 class ValueClient(EtcdClient):
-    """Keys in results are str; values are bytes."""
+    """The value methods of Client. Keys in their results are str, and values are bytes."""
 
     @overload
     async def value(self, key: Key, default: bytes) -> bytes: ...
@@ -26,35 +26,35 @@ class ValueClient(EtcdClient):
     async def value(self, key: Key, default: bytes | None = None) -> bytes | None: ...
 
     async def value(self, key: Key, default: bytes | None = None) -> bytes | None:
-        """Returns the value of a key, or default if the key does not exist."""
-        found = (await self.get(key)).kvs
-        return found[0].value if found else default
+        """Returns the value of a key, or `default` if the key does not exist."""
+        kvs = (await self.get(key)).kvs
+        return kvs[0].value if kvs else default
 
     async def values(self, prefix: Key) -> dict[str, bytes]:
-        """Returns {key: value} of all keys that begin with prefix, in key order. All are read in one response, which
-        must fit into memory. For more, use scan()."""
+        """Returns a dict of all keys that begin with `prefix` and their values, in key order. They are read in one
+        response, which must fit into memory. For larger ranges, use `scan()`."""
         return {to_text(kv.key): kv.value for kv in (await self.get(prefix, prefix=True)).kvs}
 
     async def get_json(self, key: Key, default: Any = None) -> Any:
-        """Returns the value of a key, decoded from JSON, or default if the key does not exist. Raises ValueError if the
-        value is not JSON."""
-        found = (await self.get(key)).kvs
-        return json.loads(found[0].value) if found else default
+        """Returns the value of a key decoded from JSON, or `default` if the key does not exist. Raises `ValueError` if
+        the value is not JSON."""
+        kvs = (await self.get(key)).kvs
+        return json.loads(kvs[0].value) if kvs else default
 
     async def put_json(self, key: Key, value: Any, *, lease: int = 0) -> PutResult:
-        """Writes value as JSON in UTF-8. Raises TypeError if JSON cannot represent it."""
+        """Writes `value` as JSON in UTF-8. Raises `TypeError` if it cannot be serialized."""
         return await self.put(key, json.dumps(value, ensure_ascii=False), lease=lease)
 
     async def scan(
         self, prefix: Key = "", *, page_size: int = 1000, keys_only: bool = False
     ) -> AsyncIterator[Entry]:
-        """Yields all keys that begin with prefix, in key order and as of one revision.
+        """Yields all keys that begin with `prefix`, in key order and as of one revision.
 
             async for kv in client.scan("users/"):
                 print(kv.key, kv.value)
 
-        It reads page_size keys at a time, or fewer if the values are large. Raises Compacted if the revision is
-        compacted meanwhile."""
+        The keys are read `page_size` at a time, or fewer if the values are large. Raises `Compacted` if the revision is
+        compacted during the scan."""
         async for page in self.pages(prefix, page_size=page_size, keys_only=keys_only):
             for kv in page:
                 yield kv
@@ -62,7 +62,7 @@ class ValueClient(EtcdClient):
     async def pages(
         self, prefix: Key = "", *, page_size: int = 1000, keys_only: bool = False
     ) -> AsyncIterator[list[Entry]]:
-        """Yields the same keys as scan(), in lists of up to page_size."""
+        """Yields the same keys as `scan()`, in lists of up to `page_size` entries."""
         key, end = key_range(prefix, prefix=True)
         revision = 0
         while True:
@@ -87,7 +87,7 @@ class ValueClient(EtcdClient):
     async def pop(self, key: Key, default: bytes | None = None) -> bytes | None: ...
 
     async def pop(self, key: Key, default: bytes | None = None) -> bytes | None:
-        """Deletes the key. Returns its value, or default if it did not exist."""
+        """Deletes the key. Returns its value, or `default` if it did not exist."""
         deleted: DeleteResult = await self.delete(key, prev_kv=True)
         return deleted.prev_kvs[0].value if deleted.prev_kvs else default
 
@@ -98,33 +98,33 @@ class ValueClient(EtcdClient):
     async def compare_and_swap(
         self, key: Key, old: str | bytes | None, new: str | bytes | None, *, lease: int = 0
     ) -> bool:
-        """Writes new only if the current value equals old. Returns whether that was the case. None stands for a missing
-        key: old=None creates the key, and new=None deletes it."""
+        """Writes `new` only if the current value equals `old`, and returns whether it did. None stands for a missing
+        key: `old=None` creates the key, and `new=None` deletes it."""
         condition = Compare.version(key) == 0 if old is None else Compare.value(key) == old
         operation = Op.delete(key) if new is None else Op.put(key, new, lease=lease)
         return (await self.txn([condition], [operation])).succeeded
 
     async def update(self, key: Key, change: Callable[[bytes | None], str | bytes | None]) -> bytes | None:
-        """Changes a value without losing concurrent changes by others.
+        """Updates a value atomically, without overwriting concurrent changes, and returns the new value.
 
             await client.update("visits", lambda old: str(int(old or 0) + 1))
 
-        change(value) gets the current value, or None if the key does not exist. It returns the new value, or None to
-        delete the key. If another client writes the key at the same time, change is called again. The key keeps its
-        lease. Returns the new value."""
-        found = (await self.get(key)).kvs
+        The function `change` receives the current value, or None if the key does not exist. It returns the new value,
+        or None to delete the key. If another client writes the key concurrently, `change` is called again. The key
+        keeps its lease."""
+        kvs = (await self.get(key)).kvs
         while True:
-            now = found[0] if found else None
-            new = change(None if now is None else now.value)
-            if new is None and now is None:
+            kv = kvs[0] if kvs else None
+            new = change(None if kv is None else kv.value)
+            if new is None and kv is None:
                 return None
-            condition = Compare.mod_revision(key) == (0 if now is None else now.mod_revision)
+            condition = Compare.mod_revision(key) == (0 if kv is None else kv.mod_revision)
             operation = (
-                Op.delete(key) if new is None else Op.put(key, new, lease=0 if now is None else now.lease)
+                Op.delete(key) if new is None else Op.put(key, new, lease=0 if kv is None else kv.lease)
             )
-            done = await self.txn([condition], [operation], [Op.get(key)])
-            if done.succeeded:
+            result = await self.txn([condition], [operation], [Op.get(key)])
+            if result.succeeded:
                 return None if new is None else to_bytes(new)
-            current = done.responses[0]
+            current = result.responses[0]
             assert isinstance(current, RangeResult), "the other branch reads"
-            found = current.kvs
+            kvs = current.kvs

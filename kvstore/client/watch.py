@@ -1,7 +1,7 @@
-"""A watch over the network: one two-way call at a time, replaced when it breaks.
+"""The network side of a watch, which uses one bidirectional stream at a time and replaces it when it breaks.
 
-There is no task and no queue: reading the watch reads the call, so a slow reader holds back the server
-through HTTP/2 flow control and memory stays bounded. What to deliver and where to resume is watch_state.py's.
+There is no background task or queue. Reading the watch reads the stream, so a slow reader applies backpressure through
+HTTP/2 flow control and memory stays bounded. watch_state.py decides what to deliver and where to resume.
 """
 
 from __future__ import annotations
@@ -29,9 +29,11 @@ WatchStream = Stream[pb.WatchRequest, pb.WatchResponse]
 
 
 class Watch:
-    """An iterator of WatchBatch objects, for one reader at a time. It reconnects by itself. cancel() and closing the
-    client end the iteration. Compacted and other permanent errors are raised. While no member serves it, it waits, and
-    the log says so after timeout_s. A watch that is garbage-collected is cancelled."""
+    """An iterator of `WatchBatch` objects, for one reader at a time.
+
+    The watch reconnects automatically. While no member can serve it, it keeps retrying, and logs a warning after the
+    client's `timeout_s`. `Compacted` and other permanent errors are raised. The iteration stops when `cancel()` is
+    called or the client is closed. A watch that is garbage-collected is canceled."""
 
     def __init__(self, caller: Caller, state: WatchState) -> None:
         self._caller = caller
@@ -40,25 +42,25 @@ class Watch:
         self._batches: deque[WatchBatch] = deque()
         self._failure: ClientError | None = None
         self._canceled = False
-        self._tried_token = ""  # fetched because the one before was refused, and not accepted yet
-        self._token = ""  # what the present stream showed
+        self._tried_token = ""  # a replacement for a rejected token, not yet accepted itself
+        self._token = ""  # the token that the current stream sent
         self._fruitless_count = 0  # streams lost in a row before the server had confirmed the watch
-        self._complains_at = 0.0  # 0: a member serves it; infinity: the log has said that none does
+        self._complains_at = 0.0  # when to log a warning; 0 while connected, infinity once logged
         self._lock = asyncio.Lock()
 
     @property
     def next_revision(self) -> int:
-        """The first revision that has not been delivered; 0 until the server has confirmed the watch."""
+        """The first revision that has not been delivered. It is 0 until the server has confirmed the watch."""
         return self._state.next_revision
 
     @property
     def header(self) -> Header:
-        """The header of the server's confirmation; empty before that."""
+        """The header of the response that confirmed the watch. It is empty until then."""
         return self._state.header
 
     @property
     def is_connected(self) -> bool:
-        """Whether a member serves the watch at the moment. If not, the watch tries the other endpoints."""
+        """Whether a member is currently serving the watch. If not, the watch tries the other endpoints."""
         return self._stream is not None and self._state.is_created
 
     def __aiter__(self) -> Self:
@@ -72,8 +74,8 @@ class Watch:
         return self._batches.popleft()
 
     async def next(self, timeout_s: float | None = None) -> WatchBatch:
-        """Returns the next batch. Raises TimeoutError if there is none within timeout_s; no event is lost, and next()
-        can be called again. Raises ClientClosed if the watch has ended."""
+        """Returns the next batch. Raises `TimeoutError` if none arrives within `timeout_s`, in which case no event is
+        lost and `next()` can be called again. Raises `ClientClosed` if the watch has been canceled."""
         async with asyncio.timeout(timeout_s):
             try:
                 return await anext(self)
@@ -81,8 +83,8 @@ class Watch:
                 raise ClientClosed("the watch has ended") from None
 
     async def created(self) -> int:
-        """Waits until the server has confirmed the watch. Returns the store's revision at that moment: with
-        no start_revision, every later change will be delivered."""
+        """Waits until the server has confirmed the watch, and returns the store's revision at that moment. Without a
+        `start_revision`, the watch delivers every change after that revision."""
         while not self._state.created_revision:
             if self._canceled:
                 raise ClientClosed("the watch was cancelled")
@@ -90,14 +92,14 @@ class Watch:
         return self._state.created_revision
 
     async def request_progress(self) -> None:
-        """Asks the server for a batch with the current revision. The server ignores this while the watch has events to
-        receive."""
+        """Requests a batch that reports the current revision. The server ignores the request while the watch has
+        undelivered events."""
         await self.created()
         if self._stream is not None:
             await self._stream.write(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
 
     async def cancel(self) -> None:
-        """Ends the watch. Unread batches are dropped."""
+        """Cancels the watch and discards unread batches."""
         self._canceled = True
         self._batches.clear()
         await self._drop_stream()
@@ -113,7 +115,7 @@ class Watch:
             self._caller.drop(self._stream)
 
     async def _pump(self) -> None:
-        """Takes one response, or replaces the stream. Cancelling it loses nothing."""
+        """Reads one response, or replaces the stream. Canceling this coroutine loses no events."""
         self._caller.enter_loop()
         async with self._lock:
             if self._batches or self._canceled:
@@ -148,8 +150,8 @@ class Watch:
                     raise
 
     async def _renewed(self, stream: WatchStream, error: ClientError) -> bool:
-        """Whether it was the token, and there is another one. etcd before 3.6 says no more than "permission
-        denied" of a token whose time is over (etcd 12385): there, one new token is tried."""
+        """Returns whether the error was caused by the token and a new token is available. etcd before 3.6 reports an
+        expired token only as "permission denied" (etcd 12385), so one new token is tried after that error too."""
         caller, token = self._caller, self._token
         if isinstance(error, WatchCanceled) and error.refused and PERMISSION_DENIED in error.reason:
             if not token or token == self._tried_token:
@@ -167,18 +169,18 @@ class Watch:
         return renewed
 
     def _answer_limit_s(self) -> float | None:
-        """A member that takes the stream but never creates the watch is hung; after that, silence is normal."""
+        """Returns the read timeout. A member that never confirms the watch is hung, but later silence is normal."""
         return None if self._state.is_created else self._caller.settings.timeout_s
 
     async def _pause(self) -> None:
-        """Lets members that take streams and drop them again be; the first round of endpoints goes unpaused."""
+        """Backs off if members keep dropping the stream. The first attempt on each endpoint is not delayed."""
         excess_count = self._fruitless_count - len(self._caller.choice.endpoints)
         if excess_count >= 0:
             await asyncio.sleep(delay_s(PAUSE_FIRST_S, PAUSE_LONGEST_S, excess_count))
 
     async def _open(self) -> WatchStream:
-        """A stream with the create request on it, at the first endpoint that takes it. Tries for ever, unless
-        the client is not to wait for endpoints."""
+        """Opens a stream to the first endpoint that accepts it, and sends the create request. Retries indefinitely
+        unless `wait_for_endpoints` is false."""
         caller, backoff = self._caller, Backoff(PAUSE_FIRST_S, PAUSE_LONGEST_S)
         while True:
             failures: dict[Endpoint, ClientError] = {}
@@ -213,14 +215,14 @@ class Watch:
             await asyncio.sleep(backoff.next_s())
 
     def _complain(self, reason: ClientError) -> None:
-        """A watch waits for ever. The log says so when it has waited for timeout_s, as the address may be wrong."""
+        """Logs a warning once the watch has been disconnected for `timeout_s`, because the address may be wrong."""
         now = asyncio.get_running_loop().time()
         if not self._complains_at:
             self._complains_at = now + self._caller.settings.timeout_s
         elif now >= self._complains_at:
             self._complains_at = math.inf
             key = to_text(self._state.request.key)
-            log.warning("no member serves the watch of %r: %s; trying on", key, reason)
+            log.warning("no member serves the watch of %r: %s; retrying", key, reason)
 
     async def _drop_stream(self) -> None:
         stream, self._stream = self._stream, None

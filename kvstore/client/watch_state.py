@@ -3,11 +3,11 @@
 It gets every response of the current stream, and returns the batches to deliver, and whether the watch has failed.
 After a lost stream, create_request() returns the request that resumes the watch on a new one.
 
-Invariants, whatever streams come and go:
-- next_revision is the first revision of which nothing has been delivered (0: not known yet);
-- a batch holds every event of the revisions it holds, and revisions only grow: nothing lost, nothing twice;
-- next_revision is known from the first `created` on, so a watch for "from now on" misses nothing that
-  happens while its stream is being replaced.
+These invariants hold across reconnections:
+- next_revision is the first revision of which no event has been delivered, or 0 if that is not yet known.
+- A batch contains all events of its revisions, and revisions only increase, so no event is lost or duplicated.
+- next_revision is known from the first `created` response on, so a watch without a start revision misses nothing
+  while its stream is being replaced.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 
 @dataclass(slots=True)
 class Step:
-    """The result of one response. failure ends the watch, unless failure.elsewhere is true: then it is resumed at
-    another member."""
+    """The result of one response. A `failure` ends the watch, unless `failure.elsewhere` is true, in which case the
+    watch resumes on another member."""
 
     batches: Sequence[WatchBatch] = ()
     failure: ClientError | None = None
@@ -34,7 +34,7 @@ class Step:
 
 @dataclass(slots=True)
 class WatchState:
-    """request: what the user asked for; start_revision 0 means from now on."""
+    """The progress of one watch. `request` is the user's request, in which start_revision 0 means the current one."""
 
     request: pb.WatchCreateRequest
     next_revision: int = field(init=False)
@@ -43,7 +43,7 @@ class WatchState:
     header: Header = field(init=False, default_factory=Header)
     """The header of the first response that confirmed the watch."""
     is_created: bool = field(init=False, default=False)
-    """The current stream has confirmed the watch."""
+    """Whether the current stream has confirmed the watch."""
     _held: list[Event] = field(init=False, default_factory=list)
     """Events of one revision whose other fragments are still to come."""
 
@@ -88,14 +88,14 @@ class WatchState:
             events, self._held = events[:split], events[split:]
         if not events:
             return ()
-        # The header's revision may be ahead of the events sent (a watch that is catching up), so it is no
-        # place to resume from; the last event's is.
+        # While a watch is catching up, the header's revision is ahead of the events, so resume after the last event.
         revision = events[-1].kv.mod_revision
         self.next_revision = revision + 1
         return (WatchBatch(revision, events, header=head),)
 
     def _progress(self, head: Header) -> Sequence[WatchBatch]:
-        """A notification below what was delivered comes from a member that lags: it says nothing new."""
+        """Handles a progress notification. One that is older than the delivered events comes from a lagging member, and
+        is ignored."""
         if head.revision < self.next_revision - 1 or not self.is_created:
             return ()
         self.next_revision = head.revision + 1

@@ -1,1 +1,1 @@
-"""The web server of the docs' examples."""
+"""The web server that the examples in the documentation use."""

@@ -1,11 +1,11 @@
-"""Announcing and finding services from Python.
+"""Service registration and discovery for Python applications.
 
-    async with announce("web", port=9000):       this process is an instance of web until the block ends
-    async with Instances("web") as web:          who is ready, kept up to date
+    async with announce("web", port=9000):       registers this process as an instance of web during the block
+    async with Instances("web") as web:          lists the ready instances, and keeps the list up to date
         url = f"http://{web.pick().address}/"
 
-Both also work with a plain `with`, in programs that have no event loop. `kvctl announce` and `kvctl route` do the same
-for programs in any language.
+Both also work with a plain `with` in applications that have no event loop. `kvctl announce` and `kvctl route` do the
+same for applications in any language.
 """
 
 from kvstore.discovery.announce import announce

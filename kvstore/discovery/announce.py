@@ -18,19 +18,21 @@ log = logging.getLogger(__name__)
 
 
 class announce(Background):
-    """Announces an instance for the duration of a block: `async with announce("web", port=9000)`, or `with` without an
-    event loop. Until the block ends, routers send requests to this process.
+    """Announces this process as an instance of a service for the duration of a block, so that routers send requests to
+    it. Use `async with announce("web", port=9000)`, or a plain `with` if there is no event loop.
 
-    endpoints: those of the store, or an existing client. address: HOST:PORT at which routers reach this process. port:
-    without an address, this port at the host's address in the store's network. id: the instance's name; default: its
-    address. ttl_s: how long the instance stays announced if its host loses the connection. If only the process dies, it
-    is withdrawn after half a second.
+    - `endpoints` is the store's endpoints, or an existing client. Pass a client to use TLS or authentication.
+    - `address` is the HOST:PORT at which routers reach this process.
+    - `port` can be given instead of `address`. The host is then this host's address on the store's network.
+    - `id` is the name of the instance, and defaults to its address.
+    - `ttl_s` is how long the instance stays announced if its host loses the connection. If only the process crashes,
+      the instance is deregistered after half a second.
 
-    Several processes of one server, such as the workers of gunicorn or uvicorn, are one instance: one of them announces
-    it, and the next one when that has ended.
+    Several processes of one server, such as the workers of gunicorn or uvicorn, form one instance. One of them
+    announces it, and another takes over when that process exits.
 
-    The block begins after the announcement, or after wait_s at the latest. If the store does not answer in time, the
-    instance is announced later. Raises InvalidInstance if an argument is invalid.
+    Entering the block waits for the announcement, but no longer than `wait_s`. If the store does not respond in time,
+    the instance is announced later. Raises `InvalidInstance` if an argument is invalid.
     """
 
     def __init__(
@@ -72,13 +74,14 @@ class announce(Background):
         return self._registration.run()
 
     def _too_late(self) -> None:
-        log.warning("%s is not announced yet; going on without", self.instance.id)
+        log.warning("%s is not announced yet; retrying in the background", self.instance.id)
 
     def _leave(self) -> None:
         self._registration.withdraw_now()
 
     def drain(self) -> None:
-        """Tells routers to send no new requests. Requests in progress can finish."""
+        """Tells routers to send no new requests to this instance. Requests in progress can finish. This method is not a
+        coroutine, even with asyncio."""
         drained = replace(self._wanted, state=State.DRAINING, since_ms=time.time_ns() // 1_000_000)
         self._task.get_loop().call_soon_threadsafe(self._registration.want, drained)
 

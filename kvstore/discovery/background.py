@@ -14,29 +14,30 @@ Endpoints = str | Sequence[str] | Client | SyncClient
 
 
 class Background:
-    """`async with` runs the task on the program's event loop, a plain `with` on the synchronous client's own.
+    """Runs a task for the duration of a block: on the application's event loop with `async with`, and on the
+    synchronous client's loop with a plain `with`.
 
-    endpoints: the store's, or a client to use, which stays open. Entering waits up to wait_s until the task has called
-    self._begun.set(); the program goes on after that time too."""
+    `endpoints` is the store's endpoints, or an existing client, which is left open. Entering the block waits until the
+    task calls self._begun.set(), but no longer than `wait_s`."""
 
     def __init__(self, endpoints: Endpoints, wait_s: float) -> None:
         self._endpoints = endpoints._of if isinstance(endpoints, SyncClient) else endpoints
         self._wait_s = wait_s
 
     def _work(self, client: Client) -> Coroutine[Any, Any, None]:
-        """The coroutine that runs until the end of the block, when it is cancelled."""
+        """Returns the coroutine to run. It is canceled when the block exits."""
         raise NotImplementedError
 
     def _too_late(self) -> None:
-        """Called when wait_s is over before the task has begun."""
+        """Called if `wait_s` elapses before the task has set `_begun`."""
 
     def _leave(self) -> None:
         """Called before the task is cancelled."""
 
     async def __aenter__(self) -> Self:
-        given = self._endpoints
+        endpoints = self._endpoints
         self._begun = asyncio.Event()
-        self._client = given if isinstance(given, Client) else Client(given)
+        self._client = endpoints if isinstance(endpoints, Client) else Client(endpoints)
         self._task = asyncio.create_task(self._work(self._client), name=type(self).__name__)
         try:
             async with asyncio.timeout(self._wait_s):

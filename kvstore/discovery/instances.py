@@ -17,12 +17,13 @@ class NobodyReady(ClientError):
 
 
 class Instances(Background, Sequence[Instance]):
-    """A list of a service's ready instances, ordered by id, which updates itself: `async with Instances("web") as web`,
-    or `with` without an event loop.
+    """A list of a service's ready instances, ordered by ID and updated automatically. Use `async with Instances("web")
+    as web`, or a plain `with` if there is no event loop.
 
-    Changes arrive within milliseconds. While no member can be reached, the list keeps the last known instances.
-    endpoints: those of the store, or an existing client. The block begins when the list is loaded, or after wait_s at
-    the latest; then the list is empty until the store answers.
+    `endpoints` is the store's endpoints, or an existing client. Entering the block waits until the list is loaded, but
+    no longer than `wait_s`. After a timeout, the list is empty until the store responds.
+
+    Changes arrive within milliseconds. While no member is reachable, the list keeps the last known instances.
     """
 
     def __init__(self, service: str, *, endpoints: Endpoints = "127.0.0.1:2379", wait_s: float = 5.0) -> None:
@@ -34,7 +35,7 @@ class Instances(Background, Sequence[Instance]):
         return InstanceWatcher(client, self.service, self.reconcile).run()
 
     def pick(self) -> Instance:
-        """Returns a random instance, chosen in proportion to the weights. Raises NobodyReady if there is none."""
+        """Returns a random instance, chosen in proportion to the weights. Raises `NobodyReady` if there is none."""
         ready = [instance for instance in self._ready if instance.weight]
         if not ready:
             raise NobodyReady(f"{self.service} has no ready instance")
@@ -50,6 +51,6 @@ class Instances(Background, Sequence[Instance]):
         return iter(self._ready)
 
     def reconcile(self, instances: Sequence[Instance]) -> None:
-        """Called by the watcher with all that are ready or draining."""
+        """Updates the list. The watcher calls this with all instances that are ready or draining."""
         self._ready = tuple(instance for instance in instances if instance.is_ready)
         self._begun.set()

@@ -1,2 +1,2 @@
-"""What the store guarantees, checked from outside: clients under load, a recording of what they are told, and checkers
-of such histories. `kvctl check guarantees` and the tests use it."""
+"""Black-box checks of the store's guarantees: a workload, a recorder of its requests and responses, and checkers for
+the recorded history. `kvctl check guarantees` and the tests use this package."""

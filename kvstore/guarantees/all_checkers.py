@@ -21,7 +21,8 @@ def check(history: History) -> Counter[str]:
 
 
 def find_violations(history: History, counts: Counter[str]) -> list[Violation]:
-    """Goes on after a violation, so that one does not hide another. counts: is told what was checked."""
+    """Returns the violations from all checkers, so that one does not hide another. Adds the numbers of checked items to
+    `counts`."""
     violations = _lost_writes(history)
     try:
         timeline = Timeline(history.log, shared=history.shared)
@@ -43,12 +44,12 @@ def find_violations(history: History, counts: Counter[str]) -> list[Violation]:
 
 
 def _lost_writes(history: History) -> list[Violation]:
-    """Writes whose revision was given to a later one. This shows even where the log has become contradictory."""
+    """Finds writes whose revision was reused by a later write. This works even if the log is inconsistent."""
     writers: dict[int, Operation] = {}
-    found = []
+    violations = []
     for operation in history.operations:
         if makes_revision(operation):
             first = writers.setdefault(operation.revision, operation)
             if first is not operation:
-                found.append(Violation("lost", f"{first}, and then {operation}"))
-    return found
+                violations.append(Violation("lost", f"{first}, and then {operation}"))
+    return violations

@@ -1,8 +1,8 @@
-"""The history of a run: what clients asked and were told, and every revision, lease and compaction there was.
+"""The history of a run: the clients' requests and responses, and every revision, lease and compaction.
 
-A history may come from a simulation or from a real cluster; nothing here refers to either. There are two clocks.
-`order` and fields such as `invoked` number the events of the run, so that any two are ordered. Fields that end in _s
-are seconds, which only leases need.
+A history may come from a simulation or from a real cluster, and this module depends on neither. There are two clocks.
+`order` and fields such as `invoked` are sequence numbers that totally order the events of the run. Fields that end in
+_s are times in seconds, which only the lease checks need.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ FOREVER = 1 << 62
 
 
 class KeyValue(NamedTuple):
-    """One version of one key. version=0: a tombstone, which has only a key and a mod_revision."""
+    """One version of one key. Version 0 marks a tombstone, which has only a key and a mod_revision."""
 
     key: bytes
     value: bytes
@@ -49,7 +49,7 @@ class LeaseStart(NamedTuple):
 
 
 class LeaseEnd(NamedTuple):
-    """A lease expired or was revoked. revision: the one that deleted its keys, 0 if it had none."""
+    """A lease expired or was revoked. `revision` is the revision that deleted its keys, or 0 if it had none."""
 
     lease: int
     revision: int
@@ -65,14 +65,14 @@ class Compaction(NamedTuple):
 
 @dataclass(slots=True)
 class Operation:
-    """One unary call of a client. str() shows the request and its outcome in one line."""
+    """One unary RPC of a client. str() shows the request and its outcome in one line."""
 
     client: str
     invoked: int
     returned: int  # FOREVER: there was no response
     request: Any
     response: Any = None  # without its header
-    revision: int = 0  # of the response's header
+    revision: int = 0  # from the response's header
     error: str = ""  # a class of kvstore/errors.py, or "unknown" if the call may or may not have taken effect
     invoked_s: float = 0.0
     returned_s: float = 0.0
@@ -101,8 +101,8 @@ class Received(NamedTuple):
 
 @dataclass(slots=True)
 class WatchRecord:
-    """One watch and all its responses. complete: it was open until the end of the run, when no more events were under
-    way, so it must have received every event."""
+    """One watch and all its responses. If `complete` is true, the watch stayed open until the end of the run, when no
+    events were in flight, so it must have received every event."""
 
     name: str
     request: WatchCreateRequest
@@ -113,7 +113,7 @@ class WatchRecord:
 
 @dataclass(slots=True)
 class Renewal:
-    """A keep-alive request that was answered. ttl_s=0: the lease does not exist."""
+    """A keep-alive request that received a response. A `ttl_s` of 0 means that the lease does not exist."""
 
     lease: int
     ttl_s: int
@@ -125,8 +125,10 @@ class Renewal:
 
 @dataclass(slots=True)
 class History:
+    """Everything that was recorded during one run, as input for the checkers."""
+
     log: list[Revision] = field(default_factory=list)  # every revision, ascending
-    # Others write to the same store: the log lacks some of their revisions, and has no events of the rest.
+    # Whether unrelated clients also write to the store. Their revisions are missing from the log, or have no events.
     shared: bool = False
     operations: list[Operation] = field(default_factory=list)
     watches: list[WatchRecord] = field(default_factory=list)
@@ -134,7 +136,7 @@ class History:
     lease_starts: list[LeaseStart] = field(default_factory=list)
     lease_ends: list[LeaseEnd] = field(default_factory=list)
     compactions: list[Compaction] = field(default_factory=list)
-    # A new leader gives every lease its whole TTL again.
+    # The times of elections. A new leader resets every lease to its full TTL.
     elections_s: list[float] = field(default_factory=list)
     ended_s: float = 0.0
     healthy_since_s: float = FOREVER  # from then on there were no faults
@@ -143,7 +145,7 @@ class History:
 
 
 class Violation(AssertionError):
-    """A history that a correct store cannot produce. name: the property that does not hold."""
+    """A history that a correct store cannot produce. `name` is the property that was violated."""
 
     def __init__(self, name: str, text: str) -> None:
         super().__init__(f"{name}: {text}")

@@ -1,4 +1,4 @@
-"""etcdserverpb.Watch for the relay's clients. Watches of the same keys share one watch of the cluster (WatchSource).
+"""etcdserverpb.Watch for the gRPC proxy's clients. Watches of the same keys share one upstream watch (WatchSource).
 
 A watch that needs older events than its shared source has kept gets a private source, until it has caught up.
 """
@@ -20,25 +20,25 @@ from kvstore.relay.upstream import Upstream, as_client_error, repeat, requires_l
 from kvstore.relay.watch_source import WatchSource
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 
-BUFFER_BYTES_MAX: Final = 4 << 20  # unsent to one client; above it, its events wait in the source's log
-NO_LEADER_AFTER_S: Final = 3.0  # without a member; then streams that require a leader end
-CHECK_INTERVAL_S: Final = 1.0  # of idle sources and lost members
-REJOIN_INTERVAL_S: Final = 1.0  # between two attempts to go from a private source to the shared one
+BUFFER_BYTES_MAX: Final = 4 << 20  # unsent bytes per client; further events wait in the source's log
+NO_LEADER_AFTER_S: Final = 3.0  # time without a member after which streams that require a leader fail
+CHECK_INTERVAL_S: Final = 1.0  # between checks for idle and disconnected sources
+REJOIN_INTERVAL_S: Final = 1.0  # between attempts to move a watch from a private source to the shared one
 NO_WATCH_ID: Final = -1  # in responses that concern no single watch, as in etcd
 _WATCH_ID: Final = b"\x10"  # the protobuf tag of WatchResponse.watch_id
 NO_LEADER: Final = "etcdserver: no leader"
 
 
 class WatchRelay:
-    """The service: all clients' streams, and the sources that they share."""
+    """The proxy's Watch service, which holds all client streams and the sources that they share."""
 
     def __init__(self, upstream: Upstream, namespace: Namespace) -> None:
         self._upstream = upstream
         self.namespace = namespace
         self._sources: dict[str, list[WatchSource]] = {}  # the shared ones, by token
         self.streams: set[RelayedStream] = set()
-        self._disconnected_at: dict[WatchSource, float] = {}  # those without a member, and since when
-        self._is_lost = False  # one of them has been without for NO_LEADER_AFTER_S
+        self._disconnected_at: dict[WatchSource, float] = {}  # when each source lost its member
+        self._is_lost = False  # whether a source has been disconnected for NO_LEADER_AFTER_S
 
     def methods(self) -> Methods:
         return {"/etcdserverpb.Watch/Watch": StreamMethod(lambda call: RelayedStream(self, call))}
@@ -53,21 +53,21 @@ class WatchRelay:
 
     @property
     def disconnected_s(self) -> float:
-        """For how many seconds a source has had no member; 0 if all are connected."""
+        """The longest time in seconds for which a source has been disconnected, or 0 if all are connected."""
         now = asyncio.get_running_loop().time()
         return max((now - since for since in self._disconnected_at.values()), default=0.0)
 
     def find(self, token: str, key: bytes, range_end: bytes) -> WatchSource | None:
-        """A shared source whose range includes this one."""
-        found = [
-            each
-            for each in self._sources.get(token, ())
-            if each.failure is None and each.covers(key, range_end)
+        """Returns a shared source whose range includes this range, or None."""
+        matches = [
+            source
+            for source in self._sources.get(token, ())
+            if source.failure is None and source.covers(key, range_end)
         ]
-        return found[0] if found else None
+        return matches[0] if matches else None
 
     def open(self, token: str, key: bytes, range_end: bytes, start_revision: int) -> WatchSource:
-        """The same, or a new one, which begins at start_revision."""
+        """Returns a shared source for the range. If there is none, opens one at `start_revision`."""
         source = self.find(token, key, range_end)
         if source is None:
             source = self.open_private(token, key, range_end, start_revision)
@@ -75,7 +75,7 @@ class WatchRelay:
         return source
 
     def open_private(self, token: str, key: bytes, range_end: bytes, start_revision: int) -> WatchSource:
-        """A new source that nobody else finds. The caller closes it with close_source()."""
+        """Opens a source that is not shared. The caller closes it with close_source()."""
         client = self._upstream.acquire(token)
         return WatchSource(client, token, key, range_end, start_revision, self.namespace, self)
 
@@ -108,9 +108,9 @@ class WatchRelay:
         }
         was_lost, self._is_lost = self._is_lost, self.disconnected_s > NO_LEADER_AFTER_S
         if self._is_lost and not was_lost:
-            log.warn("no member can be reached: clients get what is known since then, and no news")
+            log.warn("no member can be reached: serving cached data, and watches receive no new events")
         elif was_lost and not self._is_lost:
-            log.info("a member can be reached again: watches go on where they were")
+            log.info("a member can be reached again: watches have resumed")
 
     def _end_leaderless_streams(self, now: float) -> None:
         """Ends the streams that require a leader while their source has no member."""
@@ -124,7 +124,7 @@ class WatchRelay:
                 stream.end(Status.UNAVAILABLE, NO_LEADER)
 
     async def close_idle(self, now: float) -> None:
-        """Closes the shared sources that have failed, or that nobody has used for IDLE_S."""
+        """Closes the shared sources that have failed or have been unused for IDLE_S."""
         for token, sources in list(self._sources.items()):
             for source in list(sources):
                 if source.idle.has_expired(now, is_used=source.users > 0) or source.failure is not None:
@@ -202,8 +202,8 @@ class RelayedWatch:
 
 
 class RelayedStream:
-    """One stream of a client. Its requests are served one after the other, because clients match answers to requests by
-    their order."""
+    """One watch stream of a client. Its requests are served sequentially, because clients match responses to requests
+    by their order."""
 
     def __init__(self, relay: WatchRelay, call: StreamCall) -> None:
         self._relay = relay
@@ -250,8 +250,8 @@ class RelayedStream:
                 elif kind == "progress_request":
                     await self._progress()
         except Exception as error:
-            problem = as_client_error(error)
-            self.end(problem.code, problem.message)
+            client_error = as_client_error(error)
+            self.end(client_error.code, client_error.message)
 
     async def _create(self, request: WatchCreateRequest) -> None:
         key, range_end, start = request.key or b"\0", request.range_end, request.start_revision
@@ -322,8 +322,8 @@ class RelayedStream:
         )
 
     async def _progress(self) -> None:
-        """Answers a progress request: one response for the whole stream, with a revision up to which every watch has
-        received its events. If a watch is behind there is no answer, as in etcd, and the client asks again."""
+        """Responds to a progress request with a revision up to which every watch of the stream has received its events.
+        If a watch is behind, there is no response, as in etcd, and the client asks again."""
         sources = self.sources()
         revisions = [await source.current_revision() for source in sources]
         if revisions and all(watch.is_synced for watch in self.watches.values()):
@@ -361,7 +361,7 @@ class RelayedStream:
             watch.catching_up = None
             await self._relay.close_source(private)
 
-    # From the relay
+    # From the proxy
 
     def source_failed(self, source: WatchSource, problem: ClientError) -> None:
         for watch in [each for each in self.watches.values() if each.source is source]:

@@ -1,1 +1,1 @@
-"""What members, clients and services have in common: the vocabulary of announced instances, and small helpers."""
+"""Code shared by members, clients and services: the data model of announced instances, and small utilities."""

@@ -1,4 +1,4 @@
-"""Who makes a call that changes keys, in the form in which the replicated log has it."""
+"""Encodes the author of a write (user, address and RPC) as it is stored in the replicated log."""
 
 from __future__ import annotations
 
@@ -14,25 +14,26 @@ _MASK: Final = (1 << 64) - 1
 
 @lru_cache(4096)
 def author(address: str, user: str, certificate: str, path: str) -> bytes:
-    """The encoded field `authors` of kvstore.internal.Authors. address: of the client; "": it came through a socket
-    file. certificate: its common name, which counts if there is no user. path: of the call, such as
-    "/etcdserverpb.KV/Put"."""
-    known = Author(
+    """Returns the encoded `authors` field of kvstore.internal.Authors.
+
+    `address` is the client's address, or "" for a Unix socket. `certificate` is the common name of the client's
+    certificate, which is recorded only if there is no user. `path` is the RPC, such as "/etcdserverpb.KV/Put"."""
+    record = Author(
         user=user,
         address=address or "unix",
         certificate="" if user else certificate,
         call=path.rpartition("/")[2],
     )
-    return Authors(authors=[known]).SerializeToString()
+    return Authors(authors=[record]).SerializeToString()
 
 
 def by_itself(reason: str) -> bytes:
-    """As author(), for a change that a member makes by itself."""
+    """Returns the encoded author of a change that a member makes automatically."""
     return Authors(authors=[Author(call=reason)]).SerializeToString()
 
 
 def expired(lease_ids: Sequence[int]) -> bytes:
-    """Of the changes that come from the end of these leases."""
+    """Returns the encoded author of the deletions that the expiry of these leases causes."""
     named = ", ".join(f"{lease_id & _MASK:x}" for lease_id in lease_ids[:NAMED_MAX])
     more = f" and {len(lease_ids) - NAMED_MAX} more" if len(lease_ids) > NAMED_MAX else ""
     return by_itself(f"lease {named}{more} expired")

@@ -1,4 +1,4 @@
-"""The key and value with which the store holds one instance of a service.
+"""The format of the key and value that represent one instance of a service in the store.
 
 Key:    /kvstore/services/SERVICE/INSTANCE
 Value:  one JSON object, version 1:
@@ -6,21 +6,21 @@ Value:  one JSON object, version 1:
     {"version":1,"service":"web","id":"10.0.0.5:8080","address":"10.0.0.5:8080","protocol":"http","weight":100,
      "zone":"","tags":[],"state":"ready","since":"2026-01-31T12:00:00.000Z","host":"machine-7"}
 
-Further fields are informative and may be missing: host is the name of the machine that the announcer runs on, name is
-the name of the instance's container, check and answer are the check that led to the state and its result, and
-held_until is when a flapping instance is checked again.
+Further fields are informational and optional. `host` is the name of the host on which the announcer runs, and `name` is
+the name of the instance's container. `check` and `answer` are the health check that caused the current state and its
+result. `held_until` is the time at which a flapping instance is checked again.
 
 Readers reject a known field with a wrong type or range, and ignore unknown fields. An unknown state is read as UNKNOWN,
-which gets no requests. Later versions may add fields and states, but may not change the meaning of these. service and
-id must be the same in the value as in the key.
+which gets no requests. Newer versions may add fields and states, but may not change the meaning of existing ones.
+`service` and `id` must be the same in the value as in the key.
 
 Key:    /kvstore/services/SERVICE/INSTANCE/drain
 Value:  {"version":1,"since":"2026-01-31T12:00:00.000Z"}
 
 While this key exists the instance gets no new requests, whatever its state is. Routers ignore the value. For a
-container it also has "aliases", the container's name and address, by which the drain can be ended while it is stopped.
+container it also has "aliases", the container's name and address, so that the drain can be undone while it is stopped.
 
-One more key of a service sets the share of a version: shares.py.
+One more key per service holds its traffic split: see shares.py.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from typing import Any
 VERSION = 1
 ROOT = "/kvstore/services/"
 DEFAULT_WEIGHT = 100
-MAX_WEIGHT = 256  # as in HAProxy; 0: ready, but without requests
+MAX_WEIGHT = 256  # as in HAProxy; an instance with weight 0 is ready but gets no requests
 MAX_TAGS = 64
 LOOPBACK = "127.0.0.1"
 _DRAIN = b"/drain"
@@ -52,7 +52,7 @@ _JSON = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False)
 
 
 class InvalidInstance(ValueError):
-    """A field has an invalid value. field: its name. reason: what is wrong with the value."""
+    """A field of an instance is invalid. `field` is its name, and `reason` says what is wrong with the value."""
 
     def __init__(self, field: str, reason: str) -> None:
         super().__init__(f"{field}: {reason}")
@@ -65,11 +65,13 @@ class State(StrEnum):
     READY = "ready"
     DRAINING = "draining"
     FAILED = "failed"
-    UNKNOWN = "unknown"  # a state that a later version has written
+    UNKNOWN = "unknown"  # a state that a newer version has written
 
 
 @dataclass(frozen=True, slots=True)
 class Instance:
+    """One announced instance of a service, with its address, weight and state."""
+
     service: str
     id: str  # unique within the service
     address: str  # HOST:PORT at which clients reach it
@@ -82,8 +84,8 @@ class Instance:
     host: str = ""
     check: str = ""
     answer: str = ""
-    held_until_ms: int = 0  # in Unix time; 0: it does not flap
-    name: str = ""  # of the container; "": the instance was not announced from a container's labels
+    held_until_ms: int = 0  # in milliseconds of Unix time; 0 unless the instance is flapping
+    name: str = ""  # the container's name; "" unless the instance was announced from container labels
 
     @property
     def key(self) -> bytes:
@@ -95,12 +97,12 @@ class Instance:
 
     @property
     def is_serving(self) -> bool:
-        """Whether it gets requests, or finishes those it has."""
+        """Whether the instance receives requests or is finishing requests in progress."""
         return self.state in (State.READY, State.DRAINING)
 
 
 def prefix(service: str) -> bytes:
-    """The prefix of the keys of all instances of the service."""
+    """Returns the key prefix of all instances of the service."""
     return f"{ROOT}{check_name('service', service)}/".encode()
 
 
@@ -109,31 +111,31 @@ def id_from_key(key: bytes) -> str:
 
 
 def drain_key(key: bytes) -> bytes:
-    """The key that drains the instance with this key."""
+    """Returns the key that drains the instance with this key."""
     return key + _DRAIN
 
 
 def drained_key(key: bytes) -> bytes | None:
-    """The instance's key for a drain key; None for any other key. An instance's name has no slash."""
+    """Returns the instance's key for a drain key, or None for any other key. Instance names contain no slash."""
     return (
         key.removesuffix(_DRAIN) if key.endswith(_DRAIN) and key.count(b"/") > ROOT.count("/") + 1 else None
     )
 
 
 def drain_value(now_ms: int, aliases: Sequence[str] = ()) -> bytes:
-    """The value of a drain key. aliases: the name and address of the instance's container."""
+    """Returns the value of a drain key. `aliases` are the name and address of the instance's container."""
     fields = {"version": VERSION, "since": format_time(now_ms), **({"aliases": aliases} if aliases else {})}
     return _JSON.encode(fields).encode()
 
 
 def default_id(address: str) -> str:
-    """An id made from the address, so that a new announcement of the same address replaces the old one."""
+    """Derives an ID from the address, so that a new announcement of the same address replaces the old one."""
     name = re.sub(r"[^A-Za-z0-9._:-]", "", address)
     return f"v6:{name}" if address.startswith("[") else name
 
 
 def check_name(field: str, name: str) -> str:
-    """Returns the name. field: for the error. Raises InvalidInstance."""
+    """Returns the name if it is valid. Otherwise raises InvalidInstance for `field`."""
     if not _NAME.fullmatch(name):
         raise InvalidInstance(
             field,
@@ -142,9 +144,10 @@ def check_name(field: str, name: str) -> str:
     return name
 
 
-@lru_cache(maxsize=4096)  # each step from ready to routed needs it
+@lru_cache(maxsize=4096)  # called at every stage between announcing and routing
 def split_address(address: str) -> tuple[str, int]:
-    """("10.0.0.5", 8080) for "10.0.0.5:8080". An IPv6 host is returned without brackets. Raises InvalidInstance."""
+    """Splits "10.0.0.5:8080" into ("10.0.0.5", 8080). An IPv6 host is returned without brackets. Raises
+    InvalidInstance."""
     host, colon, port = address.rpartition(":")
     if not colon or not host or address.endswith("]"):
         raise InvalidInstance("address", f"{address!r} is not HOST:PORT")
@@ -167,7 +170,7 @@ def join_address(host: str, port: int) -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether every machine finds only itself there. host: with or without the brackets of IPv6."""
+    """Returns whether `host` is a loopback address or localhost. An IPv6 address may be in brackets."""
     try:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
@@ -175,7 +178,8 @@ def is_loopback(host: str) -> bool:
 
 
 def at_host(instance: Instance, host: str = LOOPBACK) -> Instance:
-    """Completes an address that is only :PORT, and the name that is made from it. host: as in an address."""
+    """Completes an address of the form :PORT with `host`, and updates an ID that was derived from the address. An IPv6
+    `host` must be in brackets."""
     if not instance.address.startswith(":"):
         return instance
     address = host + instance.address
@@ -190,7 +194,7 @@ def _check_ip(address: str, text: str) -> str:
         raise InvalidInstance("address", f"{address!r}: {text!r} is not an IP address") from None
     is_multicast = ip[0] == 0xFF if len(ip) == 16 else 0xE0 <= ip[0] < 0xF0
     if is_multicast or not any(ip) or ip == b"\xff\xff\xff\xff":
-        raise InvalidInstance("address", f"{address!r}: nobody can connect to {text}")
+        raise InvalidInstance("address", f"{address!r}: clients cannot connect to {text}")
     return text
 
 
@@ -213,7 +217,7 @@ def check(instance: Instance) -> Instance:
 
 
 def encode(instance: Instance) -> bytes:
-    """The instance's value in the store. Raises InvalidInstance."""
+    """Returns the instance's value in the store. Raises InvalidInstance."""
     check(instance)
     fields = {
         "version": VERSION,
@@ -236,7 +240,7 @@ def encode(instance: Instance) -> bytes:
 
 
 def decode(key: bytes, value: bytes) -> Instance:
-    """The instance with this key and value. Raises InvalidInstance for any value that is not valid."""
+    """Returns the instance with this key and value. Raises InvalidInstance if the value is invalid."""
     try:
         fields = json.loads(value)
     except (ValueError, RecursionError):
@@ -269,7 +273,7 @@ def decode(key: bytes, value: bytes) -> Instance:
 
 
 def _field(fields: dict[str, Any], name: str, kind: type, default: Any) -> Any:
-    """default: None if the field is required."""
+    """Returns a field after checking its type. A `default` of None makes the field required."""
     value = fields.get(name, default)
     if value is None:
         raise InvalidInstance(name, "missing")
@@ -281,7 +285,7 @@ def _field(fields: dict[str, Any], name: str, kind: type, default: Any) -> Any:
 def _tags(fields: dict[str, Any]) -> tuple[str, ...]:
     tags = fields.get("tags", [])
     if not isinstance(tags, list) or not all(isinstance(tag, str) for tag in tags):
-        raise InvalidInstance("tags", "not a list of texts")
+        raise InvalidInstance("tags", "not a list of strings")
     return tuple(tags)
 
 

@@ -1,7 +1,8 @@
-"""The instances that are stored, by key, with drains applied, and the shares of their versions. Pure.
+"""A table of the stored instances by key, with drains applied, and the traffic splits of their services. Pure.
 
-An instance has a key of its own (instance.py). `kvctl drain` writes a separate key below it, so that a new announcement
-of the instance does not end the drain. The drain lasts until `kvctl drain --undo`, even if the instance is withdrawn.
+Each instance has its own key (instance.py). `kvctl drain` writes a separate key under it, so that announcing the
+instance again does not undo the drain. The drain lasts until `kvctl drain --undo`, even if the instance is
+deregistered.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from kvstore.shared.shares import Share, decode_share, sharing_service
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A stored key, or the change of one."""
+    """A stored key with its value, or a change to a key."""
 
     key: bytes
     value: bytes | None  # None: the key was deleted
@@ -23,7 +24,8 @@ class Item:
 
 @dataclass(slots=True)
 class InstanceTable:
-    """Invariant: no key is both in _instances and in invalid. drained may hold keys that are in neither."""
+    """An in-memory copy of the service keys. No key is in both `_instances` and `invalid`, and `drained` may contain
+    keys that are in neither."""
 
     # Instances whose value cannot be read, with the reason.
     invalid: dict[bytes, str] = field(default_factory=dict)
@@ -55,7 +57,7 @@ class InstanceTable:
                 self.invalid[item.key] = str(error)
 
     def replace(self, items: Iterable[Item]) -> None:
-        """Replaces the content by a complete list."""
+        """Replaces the contents with a complete list of keys."""
         self.invalid.clear()
         self.drained.clear()
         self.shares.clear()
@@ -74,7 +76,7 @@ class InstanceTable:
             yield key, self._with_drain(key, instance)
 
     def get(self, key: bytes) -> Instance | None:
-        """The same for one key."""
+        """Returns the instance with this key, with its drain applied, or None."""
         instance = self._instances.get(key)
         return None if instance is None else self._with_drain(key, instance)
 

@@ -1,5 +1,5 @@
 """The keys of locks and elections, as etcd's clients write them: PREFIX/LEASE, where LEASE is the ID of the holder's
-lease in hexadecimal, and the key is attached to a lease. Whatever else lies below PREFIX/ belongs to somebody else."""
+lease in hexadecimal, and the key is attached to a lease. Any other key under PREFIX/ is unrelated to the lock."""
 
 from __future__ import annotations
 
@@ -13,6 +13,6 @@ def key_of(prefix: bytes, lease_id: int) -> bytes:
 
 
 def is_holder(prefix: bytes, key: bytes, lease_id: int) -> bool:
-    """Whether a key belongs to somebody who holds the lock or waits for it. lease_id: of its lease, or 0. It need not
-    be the one in the key, because a leader may proclaim with another."""
+    """Returns whether a key represents a client that holds the lock or waits for it. `lease_id` is the key's lease, or
+    0. It may differ from the ID in the key's name, because a leader may proclaim with another lease."""
     return lease_id != 0 and key.startswith(prefix) and _LEASE.fullmatch(key, len(prefix)) is not None

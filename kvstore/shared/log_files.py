@@ -13,9 +13,11 @@ from dataclasses import asdict, dataclass
 
 @dataclass(frozen=True)
 class Rotation:
+    """The settings of log rotation, with the field names of etcd's JSON configuration."""
+
     maxsize: int = 100  # MB
-    maxage: int = 0  # days to keep a full file; 0: for ever
-    maxbackups: int = 0  # number of full files to keep; 0: all
+    maxage: int = 0  # days to keep a rotated file; 0 keeps it forever
+    maxbackups: int = 0  # number of rotated files to keep; 0 keeps all
     localtime: bool = False  # file names have local time, not UTC
     compress: bool = False
 
@@ -23,19 +25,21 @@ class Rotation:
     def parse(cls, text: str) -> Rotation:
         """Parses etcd's JSON. Raises ValueError."""
         try:
-            given = json.loads(text)
+            config = json.loads(text)
         except ValueError as error:
             raise ValueError(f"{text} is not JSON: {error}") from None
         defaults = asdict(cls())
-        if not isinstance(given, dict) or not given.keys() <= defaults.keys():
-            raise ValueError(f"{text} may hold {', '.join(defaults)}")
-        for name, value in given.items():
+        if not isinstance(config, dict) or not config.keys() <= defaults.keys():
+            raise ValueError(f"{text} must be a JSON object with only the fields {', '.join(defaults)}")
+        for name, value in config.items():
             if type(value) is not type(defaults[name]) or value < 0:
                 raise ValueError(f"{name} cannot be {json.dumps(value)}")
-        return cls(**{**given, "maxsize": given.get("maxsize") or cls.maxsize})
+        return cls(**{**config, "maxsize": config.get("maxsize") or cls.maxsize})
 
 
 class RotatingFile(logging.FileHandler):
+    """A log handler that rotates its file at a size limit, and compresses and deletes old files."""
+
     def __init__(self, path: str, rotation: Rotation) -> None:
         super().__init__(path, "a", encoding="utf-8")
         self._rotation = rotation
@@ -69,14 +73,14 @@ class RotatingFile(logging.FileHandler):
 
     def _remove_old(self, now: float) -> None:
         """Deletes rotated files of this log that are too old or too many, and no other files."""
-        folder, stem = os.path.split(self._stem)
+        directory, stem = os.path.split(self._stem)
         stamp = r"-\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{3}"
-        ours = re.compile(re.escape(stem) + stamp + re.escape(self._ending) + r"(\.gz)?")
-        kept = sorted((name for name in os.listdir(folder) if ours.fullmatch(name)), reverse=True)
-        for place, name in enumerate(kept):
-            path = os.path.join(folder, name)
+        pattern = re.compile(re.escape(stem) + stamp + re.escape(self._ending) + r"(\.gz)?")
+        kept = sorted((name for name in os.listdir(directory) if pattern.fullmatch(name)), reverse=True)
+        for index, name in enumerate(kept):
+            path = os.path.join(directory, name)
             is_old = self._rotation.maxage and now - os.stat(path).st_mtime > self._rotation.maxage * 86400
-            if is_old or (self._rotation.maxbackups and place >= self._rotation.maxbackups):
+            if is_old or (self._rotation.maxbackups and index >= self._rotation.maxbackups):
                 os.unlink(path)
 
 

@@ -21,13 +21,14 @@ IDLE_BYTES: Final = 40 * MIB
 
 @dataclass(frozen=True, slots=True)
 class MemoryBudget:
-    """All sizes are in bytes. total: the memory that the member and its child processes may use."""
+    """The size limits of a member's buffers, in bytes. `total` is the memory that the member and its child processes
+    may use."""
 
     total: int
 
     @property
     def incoming_requests(self) -> int:
-        """Large requests that have arrived in part, over all connections."""
+        """Large requests that have been partially received, across all connections."""
         return self.total // 8
 
     @property

@@ -1,7 +1,7 @@
-"""Counters and histograms, as plain attributes without locks or a library. kvstore/member/metrics reads them and
-knows their names.
+"""Counters and histograms, implemented as plain attributes without locks. kvstore/member/metrics names and exports
+them.
 
-Each is written by one thread. Others may read it, and see a value that is a moment old.
+Each meter is written by one thread. Other threads may read it, and may see a slightly stale value.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 
 
 def doubling(first: float, count: int) -> tuple[float, ...]:
-    """`count` bucket bounds, each twice the previous one. Rounded, because bounds are also labels."""
+    """Returns `count` bucket bounds, each twice the previous one. They are rounded because they are also labels."""
     return tuple(round(first * 2**step, 10) for step in range(count))
 
 
@@ -27,7 +27,7 @@ class Histogram:
         self.sum = 0.0
 
     def observe(self, value: float, count: int = 1) -> None:
-        """count: how many values this one stands for, if only some are sampled."""
+        """Records a value. If values are sampled, `count` is the number of values that this one represents."""
         self.counts[bisect_left(self.bounds, value)] += count
         self.sum += value * count
 
@@ -54,7 +54,7 @@ class SnapshotMeter:
         self.in_flight = 0
         self.successes = 0
         self.failures = 0
-        self.seconds = Histogram(SNAPSHOT_SECONDS)  # of complete ones
+        self.seconds = Histogram(SNAPSHOT_SECONDS)  # durations of successful transfers
 
     def ended(self, arrived: bool, seconds: float) -> None:
         self.in_flight -= 1
@@ -91,7 +91,7 @@ class PeerMeter:
 
 
 class Usage:
-    """What the clients at one address have used, as one user. seconds: of the event loop."""
+    """The resources that one user at one client address has used. `seconds` is time spent on the event loop."""
 
     __slots__ = ("_all", "address", "calls", "received_bytes", "seconds", "sent_bytes", "user")
 
@@ -109,7 +109,7 @@ class Usage:
 
 
 class Usages:
-    """Who uses a member. Keeps USAGES_MAX addresses and users, those that used the most."""
+    """A member's usage by client address and user. It keeps the USAGES_MAX entries that have used the most time."""
 
     def __init__(self) -> None:
         self.known: dict[tuple[str, str], Usage] = {}

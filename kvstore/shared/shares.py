@@ -1,10 +1,11 @@
-"""The share of a service's requests that the instances with one tag get, such as those of a new version. Pure.
+"""Traffic splits: the percentage of a service's requests that goes to instances with one tag, such as a canary. Pure.
 
 Key:    /kvstore/services/SERVICE/.share
 Value:  {"version":1,"tag":"v2","percent":10.0,"since":"2026-01-31T12:00:00.000Z"}
 
-`kvctl services shift` writes it. The other instances get the rest. While only one side has a ready instance, that side
-gets all requests. Every router makes the same weights of it, so the key is all that changes in one step.
+`kvctl services shift` writes the key. The other instances get the remaining requests. While only one side has a ready
+instance, that side gets all requests. Every router derives the same weights from the key, so changing the split takes a
+single write.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ _NAME = b".share"  # no instance's name begins with a dot
 
 @dataclass(frozen=True, slots=True)
 class Share:
+    """A traffic split, which sends `percent` of the requests to the instances that have `tag`."""
+
     tag: str
     percent: float  # 0 to 100
 
@@ -38,7 +41,7 @@ def share_key(service: str) -> bytes:
 
 
 def sharing_service(key: bytes) -> str | None:
-    """The service for a share key; None for any other key."""
+    """Returns the service whose traffic split is stored in this key, or None for any other key."""
     service, _, name = key.decode(errors="replace").removeprefix(ROOT).partition("/")
     return service if name.encode() == _NAME else None
 
@@ -49,59 +52,74 @@ def encode_share(share: Share, now_ms: int) -> bytes:
 
 
 def decode_share(value: bytes) -> Share:
-    """Raises ValueError for any value that is not valid."""
+    """Parses a stored traffic split. Raises ValueError if the value is invalid."""
     try:
         stored = json.loads(value)
         share = Share(str(stored["tag"]), float(stored["percent"]))
     except (ValueError, TypeError, LookupError, RecursionError):
-        raise ValueError("not a share: it needs a tag and a percentage") from None
+        raise ValueError("not a traffic split: expected a tag and a percentage") from None
     if not 0 <= share.percent <= 100:
         raise ValueError(f"{share.percent} is not a percentage")
     return share
 
 
 def parts(instances: Iterable[Instance], share: Share | None) -> dict[bytes, float]:
-    """The part of the service's requests that each instance gets, by key; the sum is 1 unless none is ready.
+    """Returns the fraction of the service's requests that each instance gets, by key. The fractions add up to 1 unless
+    no instance is ready.
 
-    Where every zone has both sides, the share holds within each zone too, for routers that prefer theirs.
+    If every zone has instances on both sides, the split also holds within each zone, for routers that prefer their own.
     """
-    ready = [one for one in instances if one.is_ready and one.weight]
-    total = sum(one.weight for one in ready)
-    found = {one.key: one.weight / total for one in ready}
+    ready = [instance for instance in instances if instance.is_ready and instance.weight]
+    total = sum(instance.weight for instance in ready)
+    fractions = {instance.key: instance.weight / total for instance in ready}
     if share is None:
-        return found
-    sides = [[one for one in ready if (share.tag in one.tags) is has_tag] for has_tag in (True, False)]
+        return fractions
+    sides = [
+        [instance for instance in ready if (share.tag in instance.tags) is has_tag]
+        for has_tag in (True, False)
+    ]
     if not all(sides):
-        return found
-    zones = [{one.zone for one in side} for side in sides]
+        return fractions
+    zones = [{instance.zone for instance in side} for side in sides]
     by_zone = zones[0] == zones[1]
     for zone in zones[0] if by_zone else ("",):
-        here = [[one for one in side if one.zone == zone or not by_zone] for side in sides]
-        whole = sum(found[one.key] for side in here for one in side)
-        for side, percent in zip(here, (share.percent, 100 - share.percent), strict=True):
-            weight = sum(one.weight for one in side)
-            found |= {one.key: whole * percent / 100 * one.weight / weight for one in side}
-    return found
+        zone_sides = [
+            [instance for instance in side if instance.zone == zone or not by_zone] for side in sides
+        ]
+        zone_fraction = sum(fractions[instance.key] for side in zone_sides for instance in side)
+        for side, percent in zip(zone_sides, (share.percent, 100 - share.percent), strict=True):
+            weight = sum(instance.weight for instance in side)
+            fractions |= {
+                instance.key: zone_fraction * percent / 100 * instance.weight / weight for instance in side
+            }
+    return fractions
 
 
 def weighted(instances: Sequence[Instance], share: Share | None) -> Sequence[Instance]:
-    """The instances with weights that give each side its share."""
-    if share is None or not (wanted := parts(instances, share)):
+    """Returns the instances with their weights adjusted to implement the traffic split."""
+    if share is None or not (fractions := parts(instances, share)):
         return instances
-    scale = MAX_WEIGHT / max(wanted.values())
+    scale = MAX_WEIGHT / max(fractions.values())
     weights: dict[bytes, int] = {}
     for has_tag in (True, False):
-        # The rest after rounding goes on to the next instance, so that the sum of many small weights is right. What a
-        # side has is never rounded to nothing.
-        rest = 0.0
-        side = [one.key for one in instances if one.key in wanted and (share.tag in one.tags) is has_tag]
+        # Carry the rounding error over to the next instance, so that many small weights add up correctly. A side with a
+        # nonzero percentage is never rounded down to zero.
+        carry = 0.0
+        side = [
+            instance.key
+            for instance in instances
+            if instance.key in fractions and (share.tag in instance.tags) is has_tag
+        ]
         for key in side:
-            exact = wanted[key] * scale + rest
+            exact = fractions[key] * scale + carry
             weights[key] = round(exact)
-            rest = exact - weights[key]
-        if side and wanted[side[0]] and not any(weights[key] for key in side):
+            carry = exact - weights[key]
+        if side and fractions[side[0]] and not any(weights[key] for key in side):
             weights[side[0]] = 1
-    return [_with_weight(one, weights[one.key]) if one.key in weights else one for one in instances]
+    return [
+        _with_weight(instance, weights[instance.key]) if instance.key in weights else instance
+        for instance in instances
+    ]
 
 
 def _with_weight(instance: Instance, weight: int) -> Instance:

@@ -17,14 +17,14 @@ _ITEM: Final = itemgetter(1)
 
 
 def _taken(items: list[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
-    """Frees each at once: to free a million at the end would take long."""
+    """Yields the items and frees each one immediately, because freeing a million at the end would take too long."""
     items.reverse()
     while items:
         yield items.pop()
 
 
 class Sorted:
-    """(sort key, item) in order. Those with equal keys stay in the order in which they were added, even descending."""
+    """A sorted collection of (sort key, item) pairs. The sort is stable, even in descending order."""
 
     def __init__(self, run_size: int, *, descending: bool = False, limit: int = 0) -> None:
         """A run takes further batches until it has `run_size` items. A `limit` of 0 keeps all items."""
@@ -34,7 +34,8 @@ class Sorted:
         self.runs: list[list[tuple[Any, Any]]] = []
 
     def add(self, items: list[tuple[Any, Any]]) -> None:
-        """Adds some, at most a few thousand. Takes the list over. With a small limit no more than that are kept."""
+        """Adds a batch of at most a few thousand items, and takes ownership of the list. Each run keeps at most `limit`
+        items."""
         runs, limit = self.runs, self._limit
         run = runs.pop() if runs and len(runs[-1]) < self._run_size else []
         if len(items) <= INSERTED_MAX:
@@ -52,7 +53,7 @@ class Sorted:
         return bool(other[0] < sort_key if self._descending else other[0] > sort_key)
 
     def items(self) -> Iterator[Any]:
-        """To be read once."""
+        """Returns an iterator over the items in order. It consumes the runs, so it can be used only once."""
         runs = [_taken(run) for run in self.runs]
         # The type of merge() has no argument for items that can only be compared by a key.
         merged = (

@@ -10,14 +10,14 @@ from typing import Literal
 
 
 class DomainEndpoint(str):
-    """A URL from the SRV records of a domain. They may be forged, so the certificate of the server has to be for the
-    domain, and not for the host that the record names."""
+    """A URL from the SRV records of a domain. Because records can be spoofed, the server's certificate must be valid
+    for the domain, not for the host that the record specifies."""
 
     domain: str
 
 
 def secure(found: list[str], domain: str) -> list[str]:
-    """The https URLs among those that lookup() has found for the domain, as DomainEndpoints."""
+    """Returns the https URLs in a result of lookup() as DomainEndpoints."""
     endpoints = [DomainEndpoint(url) for url in found if url.startswith("https:")]
     for endpoint in endpoints:
         endpoint.domain = domain
@@ -27,10 +27,10 @@ def secure(found: list[str], domain: str) -> list[str]:
 def lookup(
     domain: str, name: str = "", role: Literal["client", "server"] = "client"
 ) -> tuple[list[str], list[str]]:
-    """Returns (URLs by priority, errors by record). Blocks."""
+    """Returns the URLs in order of priority, and an error message for each failed lookup. This function blocks."""
     from dns import exception, resolver
 
-    found: list[str] = []
+    urls: list[str] = []
     problems: list[str] = []
     suffix = f"-{name}" if name else ""
     for scheme, service in (("https", f"etcd-{role}-ssl"), ("http", f"etcd-{role}")):
@@ -40,6 +40,6 @@ def lookup(
         except exception.DNSException as error:
             problems.append(f"{record}: {error}")
             continue
-        for each in sorted(answers, key=lambda answer: (answer.priority, -answer.weight, str(answer.target))):
-            found.append(f"{scheme}://{str(each.target).removesuffix('.')}:{each.port}")
-    return found, problems
+        for srv in sorted(answers, key=lambda answer: (answer.priority, -answer.weight, str(answer.target))):
+            urls.append(f"{scheme}://{str(srv.target).removesuffix('.')}:{srv.port}")
+    return urls, problems

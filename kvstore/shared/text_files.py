@@ -12,7 +12,7 @@ _ENCODINGS = (
 
 
 class InvalidText(ValueError):
-    """A file is not text in a supported encoding. line counts from 1."""
+    """A file is not text in a supported encoding. `line` counts from 1."""
 
     def __init__(self, line: int, reason: str) -> None:
         super().__init__(f"line {line}: {reason}")

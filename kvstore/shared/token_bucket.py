@@ -1,16 +1,15 @@
-"""A token bucket: allows a burst at once, and bounds the rate over time. Times are monotonic seconds, passed in.
-Pure."""
+"""A token bucket, which allows short bursts and limits the average rate. Pure: callers pass in monotonic seconds."""
 
 from __future__ import annotations
 
 
 class TokenBucket:
-    """Starts full."""
+    """A rate limiter whose bucket starts full."""
 
     __slots__ = ("_burst", "_per_s", "_refilled_at", "_tokens")
 
     def __init__(self, *, per_s: float, burst: float, now: float) -> None:
-        """burst: the most tokens that the bucket holds."""
+        """The bucket gains `per_s` tokens per second, and holds at most `burst` tokens."""
         self._per_s = per_s
         self._burst = burst
         self._tokens = burst
@@ -45,5 +44,5 @@ class TokenBucket:
             self._tokens = min(self._tokens, burst)
 
     def wait_s(self, cost: float = 1) -> float:
-        """Seconds from the last refill() until there are `cost` tokens."""
+        """Returns the seconds from the last refill() until `cost` tokens are available."""
         return max(0.0, (cost - self._tokens) / self._per_s)

@@ -1,4 +1,4 @@
-"""A real store for tests: one member in a folder of its own, on a free port of 127.0.0.1.
+"""A real store for tests: one member with its own data directory, on a free port of 127.0.0.1.
 
     from kvstore.testing import running_member
 
@@ -6,8 +6,8 @@
         with member.client() as client:
             client.put("greeting", "hello")
 
-For pytest, put `pytest_plugins = ["kvstore.testing.fixtures"]` into conftest.py and take `kvstore_member`, or
-`kvstore_endpoint` for its address alone.
+For pytest, add `pytest_plugins = ["kvstore.testing.fixtures"]` to conftest.py. Then use the fixture `kvstore_member`,
+or `kvstore_endpoint` if only the address is needed.
 """
 
 from kvstore.testing.member import MemberFailed, RunningMember, running_member

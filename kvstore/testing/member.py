@@ -1,4 +1,4 @@
-"""One member as a process of its own."""
+"""Runs one member in a separate process, for tests."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ POLL_S = 0.005
 
 
 class MemberFailed(Exception):
-    """It ended, or did not answer in time. The message holds the end of its log."""
+    """The member exited or did not respond in time. The message includes the end of its log."""
 
 
 class RunningMember:
-    """A running member. endpoint: HOST:PORT for clients. folder: the folder with its data and its log. Use kill() and
-    start() to test how a program handles a restart of the store; the data is kept."""
+    """A running member. `endpoint` is the HOST:PORT for clients, and `folder` is the directory that contains its data
+    and log. Use `kill()` and `start()` to test how an application handles a restart of the store. The data survives the
+    restart."""
 
     def __init__(self, folder: Path, flags: Sequence[str]) -> None:
         self.folder = folder
@@ -42,7 +43,7 @@ class RunningMember:
         self._process: subprocess.Popen[bytes] | None = None
 
     def client(self) -> Client:
-        """A new synchronous client."""
+        """Returns a new synchronous client that is connected to this member."""
         return Client(self.endpoint)
 
     def clear(self) -> None:
@@ -51,7 +52,7 @@ class RunningMember:
             client.delete("", prefix=True)
 
     def start(self) -> None:
-        """Starts the member unless it is running, and waits until it responds. Raises MemberFailed."""
+        """Starts the member unless it is running, and waits until it responds. Raises `MemberFailed` if it does not."""
         if self._process is not None and self._process.poll() is None:
             return
         environment = {
@@ -65,11 +66,13 @@ class RunningMember:
         while not self._answers():
             if self._process.poll() is not None:
                 raise MemberFailed(
-                    f"it ended with exit status {self._process.returncode}:\n{self._log_end()}"
+                    f"the member exited with exit status {self._process.returncode}:\n{self._log_end()}"
                 )
             if time.monotonic() > deadline:
                 self.kill()
-                raise MemberFailed(f"no answer within {START_TIMEOUT_S:g} s:\n{self._log_end()}")
+                raise MemberFailed(
+                    f"the member did not respond within {START_TIMEOUT_S:g} s:\n{self._log_end()}"
+                )
             time.sleep(POLL_S)
 
     def stop(self) -> None:
@@ -77,20 +80,20 @@ class RunningMember:
         self._end(signal.SIGTERM)
 
     def kill(self) -> None:
-        """Kills the member, like a crash."""
+        """Kills the member with SIGKILL, to simulate a crash."""
         self._end(signal.SIGKILL)
 
-    def _end(self, number: int) -> None:
+    def _end(self, signal_number: int) -> None:
         process, self._process = self._process, None
         if process is not None:
-            process.send_signal(number)
+            process.send_signal(signal_number)
             process.wait()
 
     def _answers(self) -> bool:
         host, _, port = self.endpoint.partition(":")
-        with contextlib.suppress(OSError), socket.create_connection((host, int(port)), timeout=1) as one:
-            one.sendall(b"GET /health HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n")
-            return b" 200 " in one.recv(64)
+        with contextlib.suppress(OSError), socket.create_connection((host, int(port)), timeout=1) as sock:
+            sock.sendall(b"GET /health HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n")
+            return b" 200 " in sock.recv(64)
         return False
 
     def _log_end(self) -> str:
@@ -98,29 +101,29 @@ class RunningMember:
 
 
 def free_port() -> int:
-    """One that nobody has at this moment."""
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
+    """Returns a port that is currently unused."""
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        return int(sock.getsockname()[1])
 
 
 @contextlib.contextmanager
 def running_member(*flags: str, folder: str | os.PathLike[str] | None = None) -> Iterator[RunningMember]:
-    """Runs a member in a separate process until the block ends.
+    """Runs a member in a separate process for the duration of a block.
 
         from kvstore.testing import running_member
 
         with running_member() as member, member.client() as client:
             client.put("greeting", "hello")
 
-    folder: keeps the data there after the block; without it, the data is deleted. flags: additional flags for
-    `kvstore`."""
+    `flags` are additional command-line flags for `kvstore`. If `folder` is given, the data is stored in that directory
+    and kept after the block exits. Otherwise it is deleted."""
     with contextlib.ExitStack() as stack:
         if folder is None:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-"))
-        place = Path(folder)
-        place.mkdir(parents=True, exist_ok=True)
-        member = RunningMember(place, flags)
+        directory = Path(folder)
+        directory.mkdir(parents=True, exist_ok=True)
+        member = RunningMember(directory, flags)
         stack.callback(member.stop)
         member.start()
         yield member

@@ -1,17 +1,17 @@
-"""Recipes: locks, elections, barriers, queues, counters, groups and cached views, out of keys, leases and watches.
+"""Recipes: locks, elections, barriers, queues, counters, groups and cached views, built on keys, leases and watches.
 
-Client has a method for each (methods.py). Keys lie where etcd's own recipes for Go put them, so that programs in
-both languages take part in the same lock, election, barrier or queue.
+Client has a method for each recipe (methods.py). The key layout is that of etcd's Go recipes, so applications in both
+languages can share a lock, election, barrier or queue.
 
-own_keys.py  the keys of a recipe among others with the same prefix
-leased.py    what locks, semaphores and elections have in common
+own_keys.py  distinguishes a recipe's keys from other keys with the same prefix
+leased.py    the base class of locks, semaphores and elections
 lock.py      Lock, ReadLock, WriteLock, Semaphore
-election.py  Leadership, and following who leads
+election.py  Leadership, and observing the leader
 barrier.py   Barrier, DoubleBarrier
 queue.py     Queue, PriorityQueue
 counter.py   Counter
 view.py      View: the keys of a prefix, kept up to date in memory
-group.py     Group: its present members
+group.py     Group: group membership
 """
 
 from kvstore.client.recipes.barrier import Barrier, DoubleBarrier

@@ -1,4 +1,4 @@
-"""Barriers: processes wait until one opens it, or until all have arrived."""
+"""Barriers, at which processes wait until the barrier is opened or until all of them have arrived."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from kvstore.shared.lock_keys import is_holder, key_of
 
 class Barrier:
     """A barrier that is closed while its key exists. The key has no lease, so the barrier stays closed if the process
-    that closed it ends. It is compatible with Go's recipe.Barrier of the same name."""
+    that closed it exits. It is compatible with Go's `recipe.Barrier` of the same name."""
 
     def __init__(self, client: ValueClient, name: str | bytes) -> None:
         self._client = client
         self._key = to_bytes(name)
 
     async def close(self) -> None:
-        """Closes the barrier: later calls of wait() wait. May be called more than once."""
+        """Closes the barrier, so that later calls to `wait()` block. Closing a closed barrier has no effect."""
         await self._client.txn([Compare.version(self._key) == 0], [Op.put(self._key)])
 
     async def open(self) -> None:
-        """Opens the barrier, which ends all calls of wait()."""
+        """Opens the barrier, which releases all processes that are blocked in `wait()`."""
         await self._client.delete(self._key)
 
     async def wait(self) -> None:
@@ -43,8 +43,9 @@ class Barrier:
 
 
 class DoubleBarrier:
-    """`async with` begins when `count` processes have come, and ends when all have left. A process that dies leaves
-    when its lease ends. Go's recipe.DoubleBarrier of the same name takes part."""
+    """A barrier at both ends of a block. Entering the `async with` block waits until `count` processes have arrived,
+    and exiting waits until all of them have left. A process that crashes leaves when its lease expires. It is
+    compatible with Go's `recipe.DoubleBarrier` of the same name."""
 
     def __init__(self, client: ValueClient, name: str | bytes, count: int, *, ttl_s: int = 10) -> None:
         self._client = client
@@ -72,12 +73,12 @@ class DoubleBarrier:
 
     async def _enter(self) -> None:
         self._key = key_of(self._prefix, self._session.id)
-        everybody = Op.get(self._prefix, prefix=True, keys_only=True)
-        entered, found = await write_own(self._client, self._key, b"", self._session.id, everybody)
-        here = len(self._waiters(found.kvs))
-        if here > self._count:
-            raise ClientError(f"{here} came to a barrier for {self._count}")
-        if here == self._count:
+        read_waiters = Op.get(self._prefix, prefix=True, keys_only=True)
+        entered, found = await write_own(self._client, self._key, b"", self._session.id, read_waiters)
+        arrived = len(self._waiters(found.kvs))
+        if arrived > self._count:
+            raise ClientError(f"{arrived} processes entered a barrier for {self._count}")
+        if arrived == self._count:
             is_here = Compare.version(self._key) > 0
             await until_known(lambda: self._client.txn([is_here], [Op.put(self._ready)]))
             return
@@ -87,10 +88,11 @@ class DoubleBarrier:
                     return
 
     async def _leave(self) -> None:
-        """The one that came first leaves last and takes the sign away; it waits for the youngest, the others for it."""
+        """Waits until all processes have left. The first to arrive leaves last and deletes the "ready" key. It watches
+        the newest waiter, and all others watch it."""
         while True:
             if self._session.is_lost:
-                raise LeaseLost("the lease ended inside the barrier: the others did not wait for this one")
+                raise LeaseLost("the lease expired inside the barrier, so the other processes did not wait")
             found = await self._client.get(
                 self._prefix, prefix=True, sort_target="create", sort_order="ascend", keys_only=True
             )
@@ -98,7 +100,7 @@ class DoubleBarrier:
             if not keys:
                 return
             if keys == [self._key]:
-                # The condition keeps a repetition from taking away the sign of the next round.
+                # The condition prevents a retry from deleting the "ready" key of the next round.
                 is_here, last = Compare.version(self._key) > 0, [Op.delete(self._ready), Op.delete(self._key)]
                 await until_known(functools.partial(self._client.txn, [is_here], last))
                 return

@@ -1,4 +1,4 @@
-"""Leader election, with a value that the leader shows to everybody."""
+"""Leader election, in which the leader publishes a value to all clients."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from kvstore.shared.lock_keys import is_holder
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """A leader: the value that it has published, and the fencing token of its leadership."""
+    """The leader of an election, with the value that it has published and its fencing token."""
 
     value: bytes
     token: int
 
 
 class Leadership(Leased):
-    """The leadership of one process at a time, in the order of the requests. It works together with Go's
-    concurrency.Election and `etcdctl elect`, if they use the same name."""
+    """A candidacy in a leader election. One process leads at a time, in the order of the requests. It is compatible
+    with Go's `concurrency.Election` and with `etcdctl elect` if they use the same name."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Leadership(Leased):
         self._value = to_bytes(value)
 
     async def proclaim(self, value: str | bytes) -> None:
-        """Changes the leader's value. Raises LeaseLost if this process no longer leads."""
+        """Changes the leader's value. Raises `LeaseLost` if this process is no longer the leader."""
 
         def replace(old: bytes | None) -> str | bytes | None:
             return None if old is None else value
@@ -58,8 +58,8 @@ async def leader(client: ValueClient, name: str | bytes) -> Leader | None:
 
 
 async def observe_leader(client: ValueClient, name: str | bytes) -> AsyncIterator[Leader]:
-    """Yields the current leader, and again whenever the leader or its value changes. If several changes follow one
-    another quickly, some may be left out, but never the last one."""
+    """Yields the current leader, and yields again whenever the leader or its value changes. Rapid changes may be
+    skipped, but the latest state is always delivered."""
     async for _, holder in observe_key(client, name):
         yield Leader(holder.value, holder.create_revision)
 
@@ -73,7 +73,7 @@ async def observe_key(client: EtcdClient, name: str | bytes) -> AsyncIterator[tu
             await wait_event(client, "PUT", prefix, header.revision + 1, prefix=True)
             continue
         yield header, holder
-        with contextlib.suppress(Compacted):  # then look again
+        with contextlib.suppress(Compacted):  # The outer loop reads the current state again.
             async with client.watch(holder.key, start_revision=header.revision + 1) as watch:
                 async for batch in watch:
                     for event in batch.events:

@@ -1,4 +1,4 @@
-"""Groups: each member shows a value, and is gone when its lease ends."""
+"""Group membership: each member publishes a value, and leaves the group when its lease expires."""
 
 from __future__ import annotations
 
@@ -19,29 +19,29 @@ log = logging.getLogger(__name__)
 
 
 class Group:
-    """The members of a group, as keys `name/member` with a lease each. Other keys there are no members."""
+    """A group whose members are stored as keys `name/member`, each with a lease. Keys without a lease are ignored."""
 
     def __init__(self, client: ValueClient, name: str | bytes) -> None:
         self._client = client
         self._prefix = to_bytes(name) + b"/"
 
     def join(self, member: str, value: str | bytes = b"", *, ttl_s: int = 10) -> GroupMember:
-        """Returns a GroupMember. With `async with`, this process is a member until the block ends."""
+        """Returns a `GroupMember`. This process is a member for the duration of its `async with` block."""
         return GroupMember(self._client, self._prefix + to_bytes(member), to_bytes(value), ttl_s)
 
     async def members(self) -> dict[str, bytes]:
-        """Returns {member: value} of all current members."""
+        """Returns a dict that maps each current member to its value."""
         found, start = await self._client.get(self._prefix, prefix=True), len(self._prefix)
         return {to_text(kv.key[start:]): kv.value for kv in found.kvs if kv.lease}
 
     def view(self) -> View:
-        """The members' keys, kept up to date in memory."""
+        """Returns a `View` of the members' keys, which is kept up to date in memory."""
         return View(self._client, self._prefix, lambda kv: kv.lease != 0)
 
 
 class GroupMember:
-    """The membership of this process. If it cannot reach the store for longer than its lease, others no longer see it.
-    It joins again when it reaches the store."""
+    """This process's membership in a group. If the store is unreachable for longer than the lease's TTL, the process
+    drops out of the group. It rejoins automatically when the store is reachable again."""
 
     def __init__(self, client: ValueClient, key: bytes, value: bytes, ttl_s: int) -> None:
         self._client = client
@@ -88,7 +88,9 @@ class GroupMember:
                     put = Op.put(self._key, self._value, lease=session.id)
                     join = functools.partial(self._client.txn, is_other, [], [Op.txn([is_new], [put])])
                     if (await until_known(join)).succeeded:
-                        raise ClientError(f"{to_text(self._key)!r} exists, and is no member: it has no lease")
+                        raise ClientError(
+                            f"{to_text(self._key)!r} exists but is not a member: it has no lease"
+                        )
                     self._joined.set()
                     await session.lost.wait()
             except ClientClosed:
@@ -97,5 +99,5 @@ class GroupMember:
                 if not self._joined.is_set():
                     raise
                 if not isinstance(error, ClientError):
-                    log.exception("joining %r again failed; trying on", to_text(self._key))
+                    log.exception("failed to rejoin as %r; retrying", to_text(self._key))
                 await asyncio.sleep(RETRY_S)

@@ -2,7 +2,7 @@
 
 Each client writes its own key, which is deleted when its lease ends. The key's create revision is the position in the
 queue, and the fencing token. A client holds the lock if fewer than `limit` keys in the queue are older than its own.
-Other keys with the same prefix do not count (shared/lock_keys.py).
+Other keys with the same prefix are ignored (see kvstore/shared/lock_keys.py).
 """
 
 from __future__ import annotations
@@ -24,19 +24,20 @@ from kvstore.shared.lock_keys import is_holder, key_of
 
 
 class Leased:
-    """Something that a client holds with a lease. `async with` waits until it is held, and releases it at the end. The
-    lease is renewed every third of ttl_s.
+    """The base class of locks, semaphores and leadership, which a client holds through a lease. `async with` acquires
+    the lock on entry and releases it on exit. The lease is renewed three times per `ttl_s`.
 
-    A holder that cannot reach the store for ttl_s loses it: is_lost becomes true, another client may hold it, and
-    leaving the block raises LeaseLost. So two clients may briefly believe that they hold it. To exclude that for a
-    write to the store, put `held` into the transaction. For another system, pass `token` along, and let that system
-    refuse lower tokens.
+    A holder that cannot reach the store for `ttl_s` seconds loses the lock: `is_lost` becomes true, another client may
+    acquire the lock, and exiting the block raises `LeaseLost`. Two clients may therefore briefly both believe that they
+    hold it. To protect a write to the store, add `held` to the conditions of a transaction. To protect another system,
+    send it the fencing token, `token`, and have that system reject lower tokens.
     """
 
-    # Below the name: where the own key is written, where older keys are ahead in the queue, and where in there.
+    # Prefixes under the name: _own is where this client writes its key, _queue is where it looks for older keys to wait
+    # for, and _queues lists the prefixes within _queue that contain holders.
     _own, _queue = b"", b""
     _queues: tuple[bytes, ...] = (b"",)
-    _limit = 1  # of holders
+    _limit = 1  # maximum number of holders
 
     def __init__(
         self, client: ValueClient, name: str | bytes, *, ttl_s: int = 10, timeout_s: float | None = None
@@ -61,12 +62,13 @@ class Leased:
         await self.release()
         if was_lost and error is None:
             raise LeaseLost(
-                f"the lease of {to_text(self._name)!r} ended early: somebody else may have held it meanwhile"
+                f"the lease of {to_text(self._name)!r} was lost: another client may have held the lock"
             )
 
     async def acquire(self, timeout_s: float | None = None) -> int:
-        """Waits until it is held, and returns the token. Raises TimeoutError if others still hold it after timeout_s
-        (0: do not wait), LeaseLost if the lease ends while waiting, and the errors of calls."""
+        """Waits until the lock is acquired, and returns the fencing token. Raises `TimeoutError` if other clients still
+        hold the lock after `timeout_s` (0 does not wait), `LeaseLost` if the lease expires during the wait, and
+        `ClientError` if a request fails."""
         if self._session is not None:
             raise RuntimeError(
                 f"{to_text(self._name)!r} is held by this object already; use one object for each holder"
@@ -83,31 +85,31 @@ class Leased:
         return self._token
 
     async def release(self) -> None:
-        """Releases it. If the store cannot be reached, others can take it after at most ttl_s, when the lease has
-        ended. May be called more than once."""
+        """Releases the lock. If the store is unreachable, other clients can acquire the lock when the lease expires,
+        after at most `ttl_s`. It is safe to call this method more than once."""
         session, self._session = self._session, None
         if session is not None:
             await self._leave(session)
 
     @property
     def key(self) -> bytes:
-        """The key that shows who holds it. It is deleted at the end."""
+        """The key that represents this holder. It is deleted on release."""
         return self._key
 
     @property
     def token(self) -> int:
-        """The fencing token, which is higher for each later holder; 0 while it is not held."""
+        """The fencing token, which increases with each new holder. It is 0 while the lock is not held."""
         return self._token
 
     @property
     def is_lost(self) -> bool:
-        """Whether the lease ended while this was held."""
+        """Whether the lease was lost while the lock was held."""
         return self._session is not None and self._session.is_lost
 
     @property
     def held(self) -> Compare:
-        """A condition for txn(): true only while this is held."""
-        never = -1  # no key has such a revision, while 0 stands for one that does not exist
+        """A condition for `txn()` that is true only while this object holds the lock."""
+        never = -1  # No key has this revision, whereas 0 would match a missing key.
         return Compare.create_revision(self._key or self._name) == (self._token or never)
 
     async def wait_lost(self) -> None:
@@ -117,7 +119,7 @@ class Leased:
         await self._session.lost.wait()
 
     async def _join(self, lease_id: int) -> bool:
-        """Writes the key. Returns whether this client already holds the lock: True is certain."""
+        """Writes this client's key. Returns True if the client holds the lock; False requires a further check."""
         self._key = key_of(self._own_prefix, lease_id)
         queue = Op.get(
             self._queue_prefix,
@@ -131,8 +133,8 @@ class Leased:
         return sum(kv.create_revision < self._token for kv in first.kvs) < self._limit
 
     async def _ahead(self) -> tuple[bytes, int] | None:
-        """Returns the key of the one before this client, and the revision of the store; None if this client holds the
-        lock."""
+        """Returns the key that precedes this client's in the queue, and the store's revision. Returns None if this
+        client holds the lock."""
         older = await first_own(
             self._client,
             self._queue_prefix,
@@ -174,7 +176,7 @@ class Leased:
 
 
 async def _before(waiting: Coroutine[Any, Any, None], lost: asyncio.Event, timeout_s: float | None) -> None:
-    """Awaits the coroutine. Raises TimeoutError after timeout_s, or LeaseLost if the lease is lost before."""
+    """Awaits the coroutine. Raises TimeoutError after `timeout_s`, or LeaseLost if the lease is lost first."""
     waiter, loss = asyncio.ensure_future(waiting), asyncio.ensure_future(lost.wait())
     try:
         await asyncio.wait((waiter, loss), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
@@ -182,7 +184,7 @@ async def _before(waiting: Coroutine[Any, Any, None], lost: asyncio.Event, timeo
             return waiter.result()
         if loss.done():
             raise LeaseLost("the lease ended while waiting")
-        raise TimeoutError(f"others still hold it after {timeout_s:g} s")
+        raise TimeoutError(f"the lock is still held by another client after {timeout_s:g} s")
     finally:
         waiter.cancel()
         loss.cancel()

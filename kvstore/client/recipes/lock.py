@@ -7,27 +7,27 @@ from kvstore.client.values import ValueClient
 
 
 class Lock(Leased):
-    """A lock with one holder at a time; whoever asked first gets it first. It also excludes the holders of Go's
-    concurrency.Mutex and of `etcdctl lock` with the same name."""
+    """An exclusive lock that is granted in the order of the requests. It also excludes holders of Go's
+    `concurrency.Mutex` and of `etcdctl lock` with the same name."""
 
 
 class ReadLock(Leased):
-    """A lock that many readers can hold at once. It waits for everybody who asked for the WriteLock of the same name
-    earlier. Go's recipe.RWMutex uses the same keys."""
+    """A shared lock that many readers can hold concurrently. It waits for all earlier requests for the WriteLock of the
+    same name. Go's `recipe.RWMutex` uses the same keys."""
 
     _own, _queue = b"read/", b"write/"
 
 
 class WriteLock(Leased):
-    """A lock with one holder, who also excludes the holders of the ReadLock of the same name. Go's recipe.RWMutex uses
-    the same keys."""
+    """An exclusive lock that also excludes holders of the ReadLock of the same name. Go's `recipe.RWMutex` uses the
+    same keys."""
 
     _own, _queues = b"write/", (b"read/", b"write/")
 
 
 class Semaphore(Leased):
-    """A lock with at most `limit` holders at a time; whoever asked first gets it first. All clients must use the same
-    limit."""
+    """A lock with at most `limit` holders at a time, granted in the order of the requests. All clients must use the
+    same limit."""
 
     def __init__(
         self,

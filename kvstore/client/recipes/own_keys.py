@@ -1,4 +1,4 @@
-"""The keys of a recipe. Others may keep keys below the same prefix: a recipe neither waits for those nor takes them."""
+"""Finds and writes a recipe's keys. A recipe ignores unrelated keys that applications store under the same prefix."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ async def first_own(
     max_create_revision: int = 0,
     keys_only: bool = False,
 ) -> RangeResult:
-    """Returns the first `count` keys with this prefix that are the recipe's own, or all if there are fewer. Values of
-    others, which may be large, are read only if they come first."""
+    """Returns the first `count` keys with this prefix that belong to the recipe, or all of them if there are fewer.
+    Unrelated values, which may be large, are read only if they come first."""
     limit = count
     while True:
-        found = await client.get(
+        result = await client.get(
             prefix,
             prefix=True,
             limit=limit,
@@ -39,16 +39,16 @@ async def first_own(
             max_create_revision=max_create_revision,
             keys_only=keys_only or limit > count,
         )
-        own = [kv for kv in found.kvs if is_own(kv)][:count]
-        if len(own) < count and len(found.kvs) == limit:
+        own = [kv for kv in result.kvs if is_own(kv)][:count]
+        if len(own) < count and len(result.kvs) == limit:
             limit *= 64
             continue
         if limit > count and not keys_only:
             complete = [kv for each in own for kv in (await client.get(each.key)).kvs]
             if len(complete) < len(own):
-                continue  # deleted meanwhile
+                continue  # A key was deleted between the two reads.
             own = complete
-        return replace(found, kvs=own)
+        return replace(result, kvs=own)
 
 
 async def write_own(

@@ -1,4 +1,4 @@
-"""Queues with any number of writers and readers. Each value is taken by one reader."""
+"""Queues with any number of producers and consumers. Each value is delivered to one consumer."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ PRIORITY_MAX = 65535
 
 
 class Queue:
-    """A queue, first in, first out. It is compatible with Go's recipe.Queue of the same name.
+    """A first-in, first-out queue. It is compatible with Go's `recipe.Queue` of the same name.
 
-    get() removes the value from the queue. So it is lost if the reader then dies, or if get() raises OutcomeUnknown. If
-    that must not happen, keep the current work in a key, and protect it with a lock."""
+    `get()` removes the value from the queue, so the value is lost if the consumer then crashes or if `get()` raises
+    `OutcomeUnknown`. If that is unacceptable, store the work in progress in a key and protect it with a lock."""
 
     _order: SortTarget = "create"
     _own = re.compile(rb"\d{19}(-[0-9a-f]{8})?")  # after the prefix: a time in nanoseconds, as in Go
@@ -36,20 +36,20 @@ class Queue:
         await self._add(self._prefix, value)
 
     async def get(self, timeout_s: float | None = None) -> bytes:
-        """Removes and returns the first value. Waits if the queue is empty. Raises TimeoutError after timeout_s (0: do
-        not wait)."""
+        """Removes and returns the first value, waiting if the queue is empty. Raises `TimeoutError` after `timeout_s`
+        (0 does not wait)."""
         clock = time.monotonic
         deadline = None if timeout_s is None else clock() + timeout_s
         while True:
-            found = await first_own(self._client, self._prefix, self._is_own, sort_target=self._order)
-            if not found.kvs:
+            result = await first_own(self._client, self._prefix, self._is_own, sort_target=self._order)
+            if not result.kvs:
                 left_s = None if deadline is None else deadline - clock()
                 if left_s is not None and left_s <= 0:
                     raise TimeoutError("the queue is empty")
                 async with asyncio.timeout(left_s):
-                    await wait_event(self._client, "PUT", self._prefix, found.revision + 1, prefix=True)
+                    await wait_event(self._client, "PUT", self._prefix, result.revision + 1, prefix=True)
                 continue
-            first = found.kvs[0]
+            first = result.kvs[0]
             is_there = Compare.mod_revision(first.key) == first.mod_revision
             if (await self._client.txn([is_there], [Op.delete(first.key)])).succeeded:
                 return first.value
@@ -70,21 +70,22 @@ class Queue:
                 await self._client.txn([Compare.version(key) == 0], [Op.put(key, value)])
                 return
             except OutcomeUnknown:
-                # It may have been written and taken already: a second one could be a second value.
+                # The value may have been written and already consumed, so a retry could deliver it twice.
                 if (await self._client.get(key)).kvs:
                     return
                 raise
 
 
 class PriorityQueue(Queue):
-    """A queue that returns the value with the lowest priority number first; values of the same priority are first in,
-    first out. It is compatible with Go's recipe.PriorityQueue of the same name."""
+    """A queue that delivers the value with the lowest priority number first. Values with the same priority are
+    delivered in the order in which they were added. It is compatible with Go's `recipe.PriorityQueue` of the same
+    name."""
 
     _order = "key"
     _own = re.compile(rb"\d{5,}/\d{16,}(-[0-9a-f]{8})?")
 
     async def put(self, value: str | bytes, priority: int = 0) -> None:
-        """Adds a value. priority is from 0 to 65535."""
+        """Adds a value. `priority` ranges from 0 to 65535."""
         if not 0 <= priority <= PRIORITY_MAX:
             raise ValueError(f"a priority is from 0 to {PRIORITY_MAX}, not {priority}")
         await self._add(self._prefix + b"%05d/" % priority, value)

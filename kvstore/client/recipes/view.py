@@ -17,19 +17,19 @@ from kvstore.client.watch import Watch
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A changed key with its new value. value None: the key was deleted."""
+    """A changed key with its new value. `value` is None if the key was deleted."""
 
     key: str
     value: bytes | None
 
 
 class View(Mapping[str, bytes]):
-    """`async with client.view("config/") as view`: a mapping of every key with the prefix to its value.
+    """A mapping of every key with a prefix to its value, for use in `async with client.view("config/") as view`.
 
-    It always shows the consistent state at `revision`, and follows the store until the block ends. While no member can
-    be reached, it keeps the last known state. If revisions that it has not read yet are compacted, it continues with
-    the current values. If the store refuses to continue, for example because a permission was revoked, reading the view
-    raises the error.
+    The view always contains the consistent state at `revision`, and tracks the store until the block exits. While no
+    member is reachable, it keeps the last known state. If revisions that it has not yet read are compacted, it reloads
+    the current values. If the store rejects the watch, for example because a permission was revoked, reading the view
+    raises that error.
     """
 
     def __init__(
@@ -80,9 +80,9 @@ class View(Mapping[str, bytes]):
         return self._kvs.get(key)
 
     async def changes(self) -> AsyncIterator[list[Change]]:
-        """Yields the changes since the block was entered, and later ones after the mapping has been updated. Each list
-        leads from one consistent state to the next. Ends with the view, and raises the error if the store refuses to
-        continue."""
+        """Yields the changes since the block was entered, and then each later change after it has been applied to the
+        mapping. Each list takes the view from one consistent state to the next. The iterator stops when the view is
+        closed, and raises the error if the store rejects the watch."""
         queue: asyncio.Queue[list[Change] | None] = asyncio.Queue()
         if earlier := self._differences(self._entered):
             queue.put_nowait(earlier)
@@ -114,7 +114,7 @@ class View(Mapping[str, bytes]):
             self._tell(changed)
 
     def _differences(self, before: dict[str, int]) -> list[Change]:
-        """What has changed since the keys had these revisions."""
+        """Returns the changes relative to `before`, which maps each key to its earlier mod revision."""
         deleted = [Change(key, None) for key in before if key not in self._kvs]
         return deleted + [
             Change(key, kv.value) for key, kv in self._kvs.items() if before.get(key) != kv.mod_revision
@@ -131,7 +131,7 @@ class View(Mapping[str, bytes]):
                     await self._load()
                 finally:
                     await watch.cancel()
-        except Exception as error:  # whoever reads the view or its changes gets it
+        except Exception as error:  # Raised later, when the view or its changes are read.
             self._failure = error
             self._tell(None)
 

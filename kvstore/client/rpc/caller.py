@@ -1,6 +1,6 @@
-"""One call with failover. endpoints.py says which endpoint is next, errors.py whether the call may be repeated there.
+"""Makes RPCs with failover. client/endpoints.py chooses the endpoint, and client/errors.py decides whether to retry.
 
-A request is given only to a channel that is connected. Where none is, it is certain that nothing was sent.
+A request is passed only to a connected channel. If no channel connects, the request was certainly not sent.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ NEXT_ENDPOINT_S = 0.25
 
 @dataclass(frozen=True)
 class Settings:
-    """The arguments of Client, whose docstring (client.py) says what each means."""
+    """The arguments of Client, which are documented in its docstring (client/client.py)."""
 
     endpoints: str | Sequence[str] = "127.0.0.1:2379"
     _: KW_ONLY
@@ -78,7 +78,8 @@ class Settings:
 
 @dataclass(slots=True)
 class Question(Generic[Response]):
-    """A unary call, wherever it is sent. write: it may have an effect. leader: a member without one is to refuse."""
+    """A unary RPC, independent of its endpoint. `write` is true if it may have an effect. If `leader` is true, a member
+    without a leader must reject it."""
 
     method: Method[Any, Response]
     request: Message
@@ -88,6 +89,8 @@ class Question(Generic[Response]):
 
 
 class Caller:
+    """Holds a client's connections and login for one event loop, and sends RPCs with retries and failover."""
+
     def __init__(self, choice: EndpointChoice, settings: Settings) -> None:
         self.choice = choice
         self.settings = settings
@@ -95,18 +98,20 @@ class Caller:
         self._metadata = tuple((name.lower(), value) for name, value in (settings.metadata or {}).items())
         self._login = self._new_login()
         self._given_token = secret(settings.token) if self._login is None else ""
-        self._loop: asyncio.AbstractEventLoop | None = None  # that the channels belong to
+        self._loop: asyncio.AbstractEventLoop | None = None  # the loop that owns the channels
         self._channels: dict[Endpoint, Channel] = {}
         self.streams: set[Stream[Any, Any]] = set()
-        """The open streams of watches. close() ends them."""
+        """The open watch streams, which close() cancels."""
         self._tls = TlsContext(settings.tls) if settings.tls is not None else None
 
     def _new_login(self) -> Login | None:
-        given = self.settings
-        if not given.user and not callable(given.token):
+        settings = self.settings
+        if not settings.user and not callable(settings.token):
             return None
-        # Without any token, a member that begins to ask for names would take the one in the certificate.
-        return Login(self._authenticate, "none" if given.tls is not None and given.tls.cert_file else "")
+        # Without a placeholder token, a member would use the certificate's user once authentication is enabled.
+        return Login(
+            self._authenticate, "none" if settings.tls is not None and settings.tls.cert_file else ""
+        )
 
     def enter_loop(self) -> None:
         """Binds this object to the running event loop. Called before each operation that waits. Raises RuntimeError if
@@ -116,13 +121,13 @@ class Caller:
             return
         if self._loop is not None and self._loop.is_running():
             raise RuntimeError(
-                "this client belongs to another event loop, which is running: make one for each loop"
+                "this client belongs to another running event loop: create one client for each loop"
             )
         self.abandon()
         self._loop = loop
 
     def abandon(self) -> None:
-        """Lets go of the connections from outside of their event loop, which has ended."""
+        """Drops the connections from outside their event loop, which has stopped."""
         for channel in self._channels.values():
             channel.abandon()
         self._channels.clear()
@@ -134,7 +139,7 @@ class Caller:
             channel.disown()
 
     def drop(self, stream: Stream[Any, Any]) -> None:
-        """Ends a stream that was garbage-collected. May be called on any thread."""
+        """Cancels a stream that was garbage-collected. May be called from any thread."""
         self.streams.discard(stream)
         if self._loop is not None and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(stream.cancel)
@@ -164,8 +169,10 @@ class Caller:
         timeout_s: float | None = None,
         metadata: Metadata = (),
     ) -> Response:
-        """Repeats the call at other endpoints until one answers or the time is up.
-        leader: have a member without a leader refuse at once; False for what a lone member can answer."""
+        """Sends a read, retrying on other endpoints until one responds or the timeout expires.
+
+        If `leader` is true, a member without a leader rejects the request immediately. Pass False for requests that a
+        member can serve alone."""
         return await self._call(
             Question(method, request, write=False, leader=leader, metadata=metadata), timeout_s
         )
@@ -178,7 +185,7 @@ class Caller:
         timeout_s: float | None = None,
         metadata: Metadata = (),
     ) -> Response:
-        """Repeats the call only while it is certain that no endpoint took it. Raises OutcomeUnknown else."""
+        """Sends a write, retrying only while it certainly had no effect. Otherwise raises OutcomeUnknown."""
         return await self._call(
             Question(method, request, write=True, leader=True, metadata=metadata), timeout_s
         )
@@ -192,7 +199,7 @@ class Caller:
         write: bool = False,
         timeout_s: float | None = None,
     ) -> Response:
-        """One attempt at one endpoint, which need not be one of the client's."""
+        """Makes one attempt on one endpoint, which need not be one of the client's endpoints."""
         timeout_s = self.settings.timeout_s if timeout_s is None else timeout_s
         return await self._attempt(endpoint, Question(method, request, write=write, leader=False), timeout_s)
 
@@ -249,13 +256,13 @@ class Caller:
             self.choice.answered(endpoint)
 
     async def _attempt(self, endpoint: Endpoint, question: Question[Response], timeout_s: float) -> Response:
-        """One call at one endpoint, within the interceptors."""
-        shown = OutgoingCall(question.method.path, endpoint.name)
+        """Makes one RPC to one endpoint, wrapped in the interceptors."""
+        outgoing = OutgoingCall(question.method.path, endpoint.name)
         with contextlib.ExitStack() as stack:
             for interceptor in self.settings.interceptors:
-                stack.enter_context(interceptor(shown))
-            if shown.metadata:
-                added = tuple((name.lower(), value) for name, value in shown.metadata.items())
+                stack.enter_context(interceptor(outgoing))
+            if outgoing.metadata:
+                added = tuple((name.lower(), value) for name, value in outgoing.metadata.items())
                 question = replace(question, metadata=question.metadata + added)
             return await self._with_token(endpoint, question, timeout_s)
         raise AssertionError("an interceptor may not suppress the error of a call")
@@ -263,8 +270,8 @@ class Caller:
     async def _with_token(
         self, endpoint: Endpoint, question: Question[Response], timeout_s: float
     ) -> Response:
-        """Sends the request. If the token is refused, gets a new one and sends the request again, which is safe because
-        the server did not process it."""
+        """Sends the request. If the token is rejected, gets a new one and sends the request again, which is safe
+        because the server did not process it."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
         await self.connect(endpoint, timeout_s)
@@ -285,18 +292,18 @@ class Caller:
             text = f"CLIENT: Sent message larger than max ({len(message)} vs. {limit})"
             raise RequestTooLarge(text, code=Status.RESOURCE_EXHAUSTED)
         leader = LEADER_METADATA if question.leader and self.settings.require_leader else ()
-        shown = (*leader, *self._own_metadata(), *question.metadata)
+        metadata = (*leader, *self._own_metadata(), *question.metadata)
         channel, clock = self._channel(endpoint), asyncio.get_running_loop().time
-        ending, answer = await channel.unary(method.path, shown, message, deadline)
+        ending, payload = await channel.unary(method.path, metadata, message, deadline)
         if ending.delivery is not Delivery.SENT and clock() < deadline:
-            # The server did not look at it, or never got it: once more, over a new connection if need be.
+            # The server did not process the request, so send it once more, reconnecting if necessary.
             await channel.connect(deadline - clock())
-            ending, answer = await channel.unary(method.path, shown, message, deadline)
+            ending, payload = await channel.unary(method.path, metadata, message, deadline)
         if ending.status is Status.OK:
             try:
-                return method.response.FromString(answer)
+                return method.response.FromString(payload)
             except DecodeError as error:
-                text = f"the answer cannot be read: {error}"
+                text = f"cannot decode the response: {error}"
                 raise (OutcomeUnknown if write else ClientError)(text, code=Status.INTERNAL) from None
         if self.closed:
             is_unknown = write and ending.delivery is Delivery.SENT
@@ -311,28 +318,28 @@ class Caller:
         *,
         require_leader: bool | None = None,
     ) -> Stream[Request, Response]:
-        """A two-way call at one endpoint; connect() first. Raises Unreachable where that did not last."""
+        """Opens a bidirectional stream. Call connect() first. Raises Unreachable if that connection was lost."""
         if require_leader is None:
             require_leader = self.settings.require_leader
         leader = LEADER_METADATA if require_leader else ()
-        shown = (*leader, *self._own_metadata(), *metadata)
-        return Stream(endpoint, self._channel(endpoint), method, shown)
+        all_metadata = (*leader, *self._own_metadata(), *metadata)
+        return Stream(endpoint, self._channel(endpoint), method, all_metadata)
 
     def open_server_stream(
         self, endpoint: Endpoint, method: Method[Request, Response], request: Request
     ) -> Stream[Request, Response]:
-        """A call with one request and many responses; connect() first. Raises Unreachable where that did not last."""
+        """Opens a server-streaming RPC. Call connect() first. Raises Unreachable if that connection was lost."""
         return Stream(endpoint, self._channel(endpoint), method, self._own_metadata(), request)
 
-    # The user
+    # Authentication
 
     @property
     def token(self) -> str:
         return self._given_token if self._login is None else self._login.token
 
     async def renewed(self, endpoint: Endpoint, error: ClientError, token: str, timeout_s: float) -> bool:
-        """Whether a call that showed this token failed because of it, and there is another one now. Raises
-        AuthenticationFailed, and what any call does."""
+        """Returns whether `error` was caused by `token` and a new token is now available. Raises AuthenticationFailed
+        or any other error of an RPC."""
         if self._login is None:
             return False
         return await self._login.renew(endpoint, error, token, timeout_s)
@@ -342,11 +349,11 @@ class Caller:
         return (*self._metadata, ("token", token)) if token else self._metadata
 
     async def _authenticate(self, endpoint: Endpoint, timeout_s: float) -> str:
-        """Returns a new token: the program's, or the server's for the user."""
-        given = self.settings
-        if not given.user:
-            return secret(given.token)
-        request = pb.AuthenticateRequest(name=given.user, password=secret(given.password))
+        """Returns a new token, either from the application's callback or by logging in as the user."""
+        settings = self.settings
+        if not settings.user:
+            return secret(settings.token)
+        request = pb.AuthenticateRequest(name=settings.user, password=secret(settings.password))
         deadline = asyncio.get_running_loop().time() + timeout_s
         question = Question(AUTHENTICATE, request, write=False, leader=True)
         return (await self._send(endpoint, question, deadline)).token
@@ -354,12 +361,13 @@ class Caller:
     # Connections
 
     def order(self) -> list[Endpoint]:
-        """Every endpoint once, for take()."""
+        """Returns all endpoints in the order in which to try them, as input for take()."""
         return self.choice.order(asyncio.get_running_loop().time())
 
     async def take(self, waiting: list[Endpoint], timeout_s: float | None = None) -> Endpoint:
-        """Takes the endpoint to connect() to next out of waiting. That is the first, unless it is silent and another
-        accepts or refuses sooner: each is tried NEXT_ENDPOINT_S after the one before, which goes on (RFC 8305)."""
+        """Removes and returns the endpoint in `waiting` to connect to next. This is the first one, unless another
+        accepts or refuses a connection sooner. Connection attempts start NEXT_ENDPOINT_S apart and run concurrently
+        (RFC 8305)."""
         if len(waiting) == 1 or self.closed or self._channel(waiting[0]).is_connected:
             return waiting.pop(0)
         if timeout_s is None:
@@ -374,16 +382,16 @@ class Caller:
                 if done:
                     break
         finally:
-            for each in tries:
-                each.cancel()  # the connection itself goes on
+            for attempt in tries:
+                attempt.cancel()  # This cancels only the wait; the dial continues.
         await asyncio.gather(*tries, return_exceptions=True)
-        found = next(endpoint for each, endpoint in tries.items() if each in done)
-        waiting.remove(found)
-        return found
+        chosen = next(endpoint for attempt, endpoint in tries.items() if attempt in done)
+        waiting.remove(chosen)
+        return chosen
 
     async def connect(self, endpoint: Endpoint, timeout_s: float) -> None:
-        """Afterwards the channel is connected, and with a user there is a token for it. Raises Unreachable, and what
-        authenticating does."""
+        """Connects the endpoint's channel and, if there is a user, obtains a token. Raises Unreachable or an
+        authentication error."""
         clock = asyncio.get_running_loop().time
         started = clock()
         await self._channel(endpoint).connect(timeout_s)
@@ -391,8 +399,8 @@ class Caller:
             await self._login.prepare(endpoint, timeout_s - (clock() - started))
 
     async def reach(self, limit_s: float) -> None:
-        """Waits until one of the endpoints takes a connection, for a program that is started together with its
-        server; calls begin there. Raises Unreachable where none does in time."""
+        """Waits until an endpoint accepts a connection, and selects it for the next RPC. This is for applications that
+        start at the same time as their server. Raises Unreachable after `limit_s`."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + limit_s
         endpoints = self.choice.endpoints
@@ -404,7 +412,7 @@ class Caller:
                     await self._channel(endpoint).connect(min(turn_s, deadline - clock()), again=True)
                 except Unreachable as error:
                     if error.by_tls:
-                        return  # that does not pass by itself, and the next call says why
+                        return  # Waiting cannot fix a TLS mismatch. The next RPC reports it.
                     failures[endpoint] = error
                 else:
                     self.choice.answered(endpoint)
@@ -427,14 +435,14 @@ class Caller:
 
 
 class CallerMethods:
-    """Base of the groups of methods that Client consists of."""
+    """The base class of the method groups that make up Client."""
 
     @property
     def caller(self) -> Caller:
         raise NotImplementedError
 
     async def _read(self, method: Method[Any, Response], **fields: Any) -> Response:
-        """Caller.read() with these fields of the request, none of which may be None."""
+        """Calls Caller.read() with a request that has these fields, none of which may be None."""
         return await self.caller.read(method, message(method.request, **fields))
 
     async def _write(self, method: Method[Any, Response], **fields: Any) -> Response:
@@ -446,11 +454,11 @@ def secret(given: str | Callable[[], str]) -> str:
 
 
 def summary(failures: dict[Endpoint, ClientError]) -> ClientError:
-    """The one error to raise for a round in which every endpoint failed: the most telling of them."""
+    """Returns the most informative error after all endpoints have failed."""
     reached = [error for error in failures.values() if not isinstance(error, Unreachable)]
     if reached:
         return reached[-1]
-    found = [error for error in failures.values() if isinstance(error, Unreachable)]
+    unreachable = [error for error in failures.values() if isinstance(error, Unreachable)]
     reasons = {endpoint.name: error.message for endpoint, error in failures.items()}
     text = "; ".join(f"{name}: {reason}" for name, reason in reasons.items())
-    return Unreachable(text, reasons=reasons, by_tls=any(error.by_tls for error in found))
+    return Unreachable(text, reasons=reasons, by_tls=any(error.by_tls for error in unreachable))

@@ -1,6 +1,6 @@
-"""Connections belong to the event loop they were made in: a client has one caller for each loop that uses it.
+"""Keeps one Caller for each event loop that uses a client, because connections belong to the loop that opened them.
 
-A process that is forked begins without any: the connections that it inherits are its parent's.
+A forked process starts without callers, because the connections that it inherits belong to its parent.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from kvstore.client.threads import forks
 
 
 class Callers:
+    """The Callers of one client, by event loop."""
+
     def __init__(self, endpoints: Sequence[Endpoint], settings: Settings) -> None:
         self.endpoints = list(endpoints)
         self._settings = settings
@@ -24,12 +26,12 @@ class Callers:
         _everybodys.add(self)
 
     def __reduce__(self) -> tuple[type[Callers], tuple[Sequence[Endpoint], Settings]]:
-        """Copied or sent to another process, a client makes connections of its own."""
+        """Pickles only the settings, so a client that is copied or sent to another process opens new connections."""
         return Callers, (self.endpoints, self._settings)
 
     def current(self) -> Caller:
-        """The Caller of the running event loop. Without a running loop, returns a Caller that the next loop takes
-        over."""
+        """Returns the Caller of the running event loop or, if no loop is running, a Caller that the next loop
+        adopts."""
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
@@ -40,7 +42,7 @@ class Callers:
         return self._find(loop)
 
     async def close(self) -> None:
-        """Ends them all; those of loops on other threads soon after."""
+        """Closes all callers. Those that belong to loops on other threads are closed asynchronously."""
         self._closed = True
         running = asyncio.get_running_loop()
         own = self.current()
@@ -56,9 +58,9 @@ class Callers:
         await own.close()
 
     def _make(self) -> Caller:
-        made = Caller(EndpointChoice(self.endpoints), self._settings)
-        made.closed = self._closed
-        return made
+        caller = Caller(EndpointChoice(self.endpoints), self._settings)
+        caller.closed = self._closed
+        return caller
 
     def _find(self, loop: asyncio.AbstractEventLoop | None) -> Caller:
         forks.notice()
@@ -84,7 +86,7 @@ class Callers:
 
 _everybodys: weakref.WeakSet[Callers] = weakref.WeakSet()
 _inherited: list[object] = []
-"""Kept, so that nothing of it is finalized: that would reach for the parent's event loop."""
+"""The parent process's callers. They stay referenced because their finalizers would use the parent's event loop."""
 
 
 def _after_fork() -> None:

@@ -1,6 +1,6 @@
-"""One call as its connection sees it, and who is told of its answer. Pure.
+"""The state of one RPC on a connection, and the listener that receives its response. Pure.
 
-waiting (number 0) ── the server allows one more ──► open ── trailers, a reset, the connection's end ──► ended
+waiting (number 0) ── a stream slot becomes free ──► open ── trailers, a reset or a lost connection ───► ended
       └───────────────── cancel(), deadline ──────────┴─────────────────────────────────────────────────────┘
 """
 
@@ -14,18 +14,18 @@ from kvstore.transport.wire.messages import MessageReader
 
 
 class CallListener(Protocol):
-    """Gets the response to a call."""
+    """Receives the response to an RPC."""
 
     def message(self, data: bytes) -> None: ...
 
     def ended(self, ending: Ending) -> None: ...
 
     def drained(self) -> None:
-        """All that was given to send() is on its way, after some of it had to wait."""
+        """Called when all data that send() had to queue has been written."""
 
 
 class Call:
-    """One stream. number: 0 while it waits for the server to allow one more."""
+    """One HTTP/2 stream. `number` is the stream ID, or 0 while the server's limit on streams keeps it waiting."""
 
     __slots__ = (
         "block",
@@ -50,9 +50,9 @@ class Call:
         self.deadline = deadline
         self.holds = holds
         self.number = 0
-        self.window = 0  # the server's, for what we send
-        self.pending: deque[memoryview] = deque()  # given to send(); drained() tells when nothing is left
-        self.ends = False  # no message comes after those that are pending
+        self.window = 0  # the flow-control window for sending, in bytes
+        self.pending: deque[memoryview] = deque()  # queued by send(); drained() reports when it is empty
+        self.ends = False  # whether the pending messages are the last ones
         self.end_sent = False
         self.head: Head | None = None
         self.reader: MessageReader | None = None

@@ -1,8 +1,8 @@
-"""The user a client speaks for, and the token it shows for it.
+"""Obtains and renews a client's authentication token.
 
-The token is fetched with the first call and again when a member refuses it, which it does when the token's time
-is over, when that member has been restarted, or when the password was changed. While a cluster asks for no
-names, none is said; one that begins to ask refuses the first call, and the answer to that is a token as well.
+The token is fetched for the first RPC, and again whenever a member rejects it: after the token expires, the member
+restarts or the password changes. While authentication is disabled, the client sends no real token. Once authentication
+is enabled, the next RPC is rejected, which also makes the client fetch a token.
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ from kvstore.client.errors import AuthNotEnabled, AuthStoreOld, ClientError, Inv
 
 Authenticate = Callable[[Endpoint, float], Awaitable[str]]
 REFUSALS = (InvalidAuthToken, AuthStoreOld, NoUserName)
-"""Nothing was done, and a new token may help."""
+"""Errors after which the request had no effect and a new token may help."""
 
 
 class Login:
+    """Holds the current token, and fetches a new one when it is rejected."""
+
     def __init__(self, authenticate: Authenticate, placeholder: str) -> None:
-        """authenticate(endpoint, timeout_s) returns a new token. placeholder: the token while the cluster asks for no
-        names."""
+        """`authenticate(endpoint, timeout_s)` returns a new token. `placeholder` is sent as the token while
+        authentication is disabled."""
         self._authenticate = authenticate
         self._placeholder = placeholder
         self._known = False
@@ -43,7 +45,7 @@ class Login:
         return self.token != refused
 
     async def _fetch(self, endpoint: Endpoint, refused: str, timeout_s: float) -> None:
-        """Gets a new token. Calls that were refused with the same token share one request."""
+        """Gets a new token. RPCs that were rejected with the same token share one request."""
         async with self._lock:
             if self._known and self.token != refused:
                 return

@@ -1,5 +1,5 @@
-"""Repeating writes that do no harm when they are made twice, and when an earlier attempt takes effect after later
-writes. Mostly a condition sees to that."""
+"""Retries idempotent writes. Such a write must be harmless if it is applied twice, or if an earlier attempt takes
+effect after later writes. Usually a transaction's condition ensures this."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ ATTEMPTS_MAX = 5
 
 
 async def until_known(write: Callable[[], Awaitable[T]]) -> T:
-    """Makes the write again while its outcome is unknown, as when the leader dies with it in hand. Raises
-    OutcomeUnknown after several attempts, each as long as the client's timeout_s."""
+    """Retries the write while its outcome is unknown, for example because the leader failed while processing it. Raises
+    OutcomeUnknown after ATTEMPTS_MAX attempts, each of which can take the client's `timeout_s`."""
     for _ in range(ATTEMPTS_MAX - 1):
         try:
             return await write()

@@ -1,6 +1,6 @@
 """The event loop of the synchronous clients. Each process has one, on a separate thread.
 
-The thread starts with the first call and ends with the program. A forked process starts a new one, because threads do
+The thread starts with the first call and stops at process exit. A forked process starts a new one, because threads do
 not survive a fork.
 
 Each call switches threads twice: the calling thread wakes the loop, and the end of the coroutine wakes the calling
@@ -30,28 +30,28 @@ _has_ended = False
 
 
 def loop() -> asyncio.AbstractEventLoop:
-    """The running loop of this process. Raises ClientClosed when the program is ending."""
+    """Returns this process's background loop, starting it if necessary. Raises ClientClosed during process exit."""
     global _loop, _thread
     forks.notice()
     if _has_ended:
-        raise ClientClosed("the program is ending, and the client has ended with it")
+        raise ClientClosed("the client is closed because the process is exiting")
     if _loop is not None:
         return _loop
     with _lock:
         if _loop is None:
-            made: asyncio.AbstractEventLoop
+            new_loop: asyncio.AbstractEventLoop
             if greenlets.are_threads():
-                made = greenlets.EventLoop()
-                greenlets.start_thread(made.run_forever)
+                new_loop = greenlets.EventLoop()
+                greenlets.start_thread(new_loop.run_forever)
             else:
-                made = asyncio.new_event_loop()
-                _thread = threading.Thread(target=made.run_forever, name="kvstore client", daemon=True)
+                new_loop = asyncio.new_event_loop()
+                _thread = threading.Thread(target=new_loop.run_forever, name="kvstore client", daemon=True)
                 _thread.start()
-            _loop = made
+            _loop = new_loop
         return _loop
 
 
-@atexit.register  # with the import, so that what a program registers itself still reaches the store
+@atexit.register  # Registered at import, so that the application's exit handlers run first and can use the client.
 def _end() -> None:
     global _has_ended
     _has_ended = True
@@ -61,7 +61,7 @@ def _end() -> None:
 
 
 _inherited: list[object] = []
-"""Loops of the parent process; kept, so that they are not finalized here."""
+"""The parent process's loops. They stay referenced so that this process does not finalize them."""
 
 
 def _forget() -> None:
@@ -102,8 +102,9 @@ class _Call(Generic[T]):
         self._done.release()
 
     def result(self, loop: asyncio.AbstractEventLoop) -> T:
-        """Waits for it. Raises what the coroutine raised. Interrupted meanwhile, by Ctrl-C for one, it cancels the
-        coroutine and gives it END_TIMEOUT_S to clean up: a lock that is waited for has to leave its queue."""
+        """Waits for the coroutine, and returns its result or raises its exception. If the wait is interrupted, for
+        example by Ctrl-C, the coroutine is canceled and gets END_TIMEOUT_S to clean up, so that a lock waiter can leave
+        its queue."""
         try:
             self._done.acquire()
         except BaseException:
@@ -124,23 +125,23 @@ class _Call(Generic[T]):
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Runs it there and waits for its result."""
+    """Runs the coroutine on the background loop and returns its result."""
     try:
-        made = _Call(coroutine)
+        pending = _Call(coroutine)
         target = loop()
         if asyncio._get_running_loop() is target:
             raise RuntimeError(
                 "a synchronous call from within the client's own event loop would wait for itself"
             )
-        target.call_soon_threadsafe(made.start)
+        target.call_soon_threadsafe(pending.start)
     except BaseException:
         coroutine.close()
         raise
-    return made.result(target)
+    return pending.result(target)
 
 
 def call(function: Callable[..., T], *arguments: Any, **named: Any) -> T:
-    """Calls it there: what it makes belongs to that loop."""
+    """Calls the function on the background loop, so that the objects it creates belong to that loop."""
 
     async def made() -> T:
         return function(*arguments, **named)
@@ -149,7 +150,7 @@ def call(function: Callable[..., T], *arguments: Any, **named: Any) -> T:
 
 
 def iterate(items: AsyncIterator[T]) -> Iterator[T]:
-    """The items one by one. Ends the asynchronous iterator when this one is closed."""
+    """Yields the items of an asynchronous iterator, and closes that iterator when this generator is closed."""
     try:
         while True:
             try:
@@ -159,7 +160,7 @@ def iterate(items: AsyncIterator[T]) -> Iterator[T]:
     finally:
         close = getattr(items, "aclose", None)
         if close is not None:
-            with contextlib.suppress(ClientClosed):  # an iterator that is left over when the program ends
+            with contextlib.suppress(ClientClosed):  # The iterator may be finalized during process exit.
                 run(close())
 
 

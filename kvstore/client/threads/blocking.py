@@ -1,4 +1,4 @@
-"""What makes the synchronous classes (sync.py) out of the asynchronous ones: each method runs on the background loop.
+"""Wrappers that derive the classes in client/sync.py from the asyncio classes. Methods run on the background loop.
 
 A class lists its methods; their arguments, types and docstrings are those of the asynchronous class.
 """
@@ -33,13 +33,13 @@ class LookupWithDefault(Protocol):
 
 
 class Blocking(Generic[Of]):
-    """Base of the synchronous classes. _of: the asynchronous object that does the work."""
+    """The base class of the synchronous classes. `_of` is the asynchronous object that does the work."""
 
     def __init__(self, of: Of) -> None:
         self._of = of
 
     def __init_subclass__(cls, *, of: type | None = None) -> None:
-        """of: the asynchronous class, whose docstrings this one takes over."""
+        """Copies the docstrings of the asynchronous class `of`, without the async and await keywords."""
         super().__init_subclass__()
         for name, value in vars(cls).items() if of else ():
             if not name.startswith("_"):
@@ -54,7 +54,7 @@ def _synchronous(text: str | None) -> str | None:
 
 
 class BlockingContext(Blocking[Entered]):
-    """One that is entered and left."""
+    """A synchronous wrapper of an asynchronous context manager."""
 
     def __enter__(self) -> Self:
         run(self._of.__aenter__())
@@ -65,7 +65,7 @@ class BlockingContext(Blocking[Entered]):
 
 
 def shown(attribute: Callable[[Any], T]) -> T:
-    """The property that reads this one of the asynchronous object."""
+    """Returns a property that reads the given property of the asynchronous object."""
     read = cast(property, attribute).fget
     assert read is not None, "a property can be read"
     return cast(T, property(functools.wraps(read)(lambda self: read(self._of))))
@@ -74,7 +74,7 @@ def shown(attribute: Callable[[Any], T]) -> T:
 def awaited(
     method: Callable[Concatenate[Any, Given], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, Given], T]:
-    """The method that waits for the result."""
+    """Returns a synchronous method that waits for the result of the coroutine method."""
 
     @functools.wraps(method)
     def called(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> T:
@@ -86,7 +86,7 @@ def awaited(
 def iterated(
     method: Callable[Concatenate[Any, Given], AsyncIterator[T]],
 ) -> Callable[Concatenate[Any, Given], Iterator[T]]:
-    """The method that waits for each item."""
+    """Returns a synchronous method that iterates over the items of the asynchronous iterator."""
 
     @functools.wraps(method)
     def called(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> Iterator[T]:
@@ -101,7 +101,7 @@ def iterated(
 def made(
     method: Callable[Concatenate[Any, Given], Of], kind: Callable[[Of], Made]
 ) -> Callable[Concatenate[Any, Given], Made]:
-    """The method that makes the synchronous object of this kind."""
+    """Returns a synchronous method that wraps the result of `method` in the synchronous class `kind`."""
 
     @functools.wraps(method)
     def called(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> Made:

@@ -1,6 +1,7 @@
-"""Begins anew in a forked process: threads and event loops do not survive a fork, and connections are the parent's.
+"""Resets state in a forked process: threads and event loops do not survive a fork, and connections belong to the
+parent.
 
-Python tells of its own forks. uWSGI forks in C, so whoever is about to use what is the parent's calls notice().
+Python reports its own forks. uWSGI forks from C, so code must also call notice() before it uses inherited state.
 """
 
 from __future__ import annotations
@@ -11,24 +12,25 @@ from collections.abc import Callable
 
 _hooks: list[Callable[[], None]] = []
 _pid = os.getpid()
-# Whoever takes it out calls the hooks: a lock may have been held by another thread at the fork.
+# The thread that pops this item runs the hooks. A lock would not work: another thread may hold it during the fork.
 _turn = [None]
 
 
 def in_child(hook: Callable[[], None]) -> None:
-    """Has this function called in each forked process."""
+    """Registers a function to be called in each forked process."""
     _hooks.append(hook)
 
 
 def notice() -> None:
+    """Runs the hooks if this process was forked since they last ran."""
     global _pid
     while _pid != os.getpid():
         try:
             _turn.pop()
-        except IndexError:  # another thread is at it
+        except IndexError:  # Another thread is running the hooks.
             time.sleep(0.001)
             continue
-        if _pid != os.getpid():  # else another thread was faster
+        if _pid != os.getpid():  # Another thread may have run the hooks already.
             for hook in _hooks:
                 hook()
             _pid = os.getpid()

@@ -1,7 +1,7 @@
-"""The synchronous client in programs whose threads are greenlets: gunicorn -k gevent, celery -P gevent.
+"""Supports the synchronous client in applications whose threads are greenlets (gunicorn -k gevent, celery -P gevent).
 
-The client's event loop gets a real thread, and a selector that is not gevent's. Greenlets that wait for it let others
-run.
+The client's event loop runs on a native thread with an unpatched selector. A greenlet that waits for the loop yields to
+other greenlets.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from typing import Any
 
 
 def are_threads() -> bool:
-    """Whether gevent has replaced threads. Raises RuntimeError where eventlet has: it cannot wait for a real thread."""
+    """Returns whether gevent has patched threads. Raises RuntimeError if eventlet has patched them, because eventlet
+    cannot wait for a native thread."""
     eventlet = sys.modules.get("eventlet.patcher")
     if eventlet is not None and eventlet.is_monkey_patched("thread"):
         raise RuntimeError(
@@ -31,12 +32,12 @@ def _original(module: str, name: str) -> Any:
 
 
 def start_thread(function: Callable[[], object]) -> None:
-    """Starts a real one."""
+    """Starts a native thread, bypassing gevent."""
     _original("_thread", "start_new_thread")(function, ())
 
 
 class EventLoop(asyncio.SelectorEventLoop):
-    """For a real thread."""
+    """An event loop for a native thread, which uses the unpatched selector and resolver."""
 
     def __init__(self) -> None:
         super().__init__(_original("selectors", "DefaultSelector")())
@@ -60,7 +61,7 @@ class EventLoop(asyncio.SelectorEventLoop):
 
 
 class Signal:
-    """Has a greenlet wait for something that happens on a real thread."""
+    """Lets a greenlet wait for an event on a native thread."""
 
     def __init__(self) -> None:
         from gevent import get_hub
@@ -71,7 +72,7 @@ class Signal:
         self._watcher.start(self._event.set)
 
     def acquire(self, timeout: float | None = None) -> None:
-        """Without a timeout it may be interrupted, and then called once more with one."""
+        """Waits for release(). If a call without a timeout is interrupted, it may be repeated once with a timeout."""
         self._event.wait(timeout)
         self._watcher.stop()
 

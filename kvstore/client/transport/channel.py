@@ -1,11 +1,11 @@
-"""One endpoint: its connection, made on first use and kept, and the calls on it.
+"""The channel to one endpoint: its connection, which is opened on first use and then reused, and its RPCs.
 
     idle ── connect() ──► dialing ── the server's settings ──► connected ── lost, GOAWAY ──► idle
-                             └── failed ──► backoff: connect() fails at once, with the error of the last attempt
+                             └── failed ──► backoff: connect() fails immediately, with the last attempt's error
 
 The backoff is 50 ms at first and doubles to 1 s. A connection that the server is about to close (GOAWAY) is kept for
 the calls on it, and new calls get a new one. A request is written only to a connection whose server has sent its
-settings. Where there is none, the request is certain not to have been sent.
+settings. If there is no such connection, the request was certainly not sent.
 """
 
 from __future__ import annotations
@@ -56,16 +56,18 @@ class _Answer:
 
 
 class Channel:
+    """Manages the connection to one endpoint, including dialing and backoff, and starts RPCs on it."""
+
     def __init__(self, endpoint: Endpoint, tls: TlsContext | None, settings: Settings) -> None:
         self._endpoint = endpoint
         self._tls = tls
         self._settings = settings
         self._keepalive_s = settings.keepalive_s
         self._connection: Connection | None = None
-        self._connections: set[Connection] = set()  # those that end, and the one that does not
+        self._connections: set[Connection] = set()  # the current connection and those that are draining
         self._dialing: asyncio.Task[None] | None = None
         self._failure: DialFailed | None = None
-        self._left: Address | None = None  # of a member that could not serve: tried last
+        self._left: Address | None = None  # the address of a member that failed, which is tried last
         self._backoff = Backoff(BACKOFF_FIRST_S, BACKOFF_LONGEST_S)
         self._backoff_until = 0.0
         self._closed = False
@@ -76,8 +78,8 @@ class Channel:
         return self._connection is not None and self._connection.takes_calls
 
     async def connect(self, timeout_s: float, *, again: bool = False) -> None:
-        """Afterwards there is a connection that takes calls. again: without the backoff after a failure. Raises
-        Unreachable, ClientClosed."""
+        """Ensures that there is a connection that accepts RPCs. `again=True` skips the backoff after a failure. Raises
+        Unreachable or ClientClosed."""
         if self.is_connected:
             return
         if self._closed:
@@ -122,8 +124,8 @@ class Channel:
             settings.max_message_bytes, self._keepalive_s, settings.keepalive_timeout_s, self._changed
         )
 
-    def _failed(self, problem: DialFailed) -> None:
-        self._failure = problem
+    def _failed(self, failure: DialFailed) -> None:
+        self._failure = failure
         self._backoff_until = asyncio.get_running_loop().time() + self._backoff.next_s()
 
     def change_address(self) -> None:
@@ -137,22 +139,22 @@ class Channel:
     def _changed(self, connection: Connection) -> None:
         if self._connection is connection:
             self._connection = None
-            if connection.too_many_pings:  # as gRPC's keepalive asks of clients
+            if connection.too_many_pings:  # required by gRPC's keepalive specification
                 self._keepalive_s *= 2
         if connection.is_gone:
             self._connections.discard(connection)
 
     def _too_long(self, limit_s: float) -> DialFailed:
-        # The time may have been spent before.
+        # The caller may have used up its timeout before dialing.
         when = f"within {limit_s:.3g} s" if limit_s > 0.01 else "in time"
         return DialFailed(f"no connection to {self._endpoint.name} {when}")
 
-    def _unreachable(self, problem: DialFailed) -> Unreachable:
-        reasons = {self._endpoint.name: problem.reason}
-        return Unreachable(problem.reason, reasons=reasons, by_tls=problem.by_tls)
+    def _unreachable(self, failure: DialFailed) -> Unreachable:
+        reasons = {self._endpoint.name: failure.reason}
+        return Unreachable(failure.reason, reasons=reasons, by_tls=failure.by_tls)
 
     def abandon(self) -> None:
-        """close() from outside of its event loop, which has ended."""
+        """Closes the channel from outside its event loop, which has stopped."""
         self._closed = True
         self._connection = None
         for connection in list(self._connections):
@@ -164,7 +166,7 @@ class Channel:
             connection.disown()
 
     def retire(self) -> None:
-        """close() that waits for nothing. Calls in progress continue."""
+        """Closes the channel without waiting. RPCs in progress continue."""
         self._closed = True
         if self._dialing is not None:
             self._dialing.cancel()
@@ -185,7 +187,8 @@ class Channel:
     async def unary(
         self, path: str, metadata: Metadata, message: bytes, deadline: float
     ) -> tuple[Ending, bytes]:
-        """How the call ended, and the answer where that is OK. deadline: by the loop's clock."""
+        """Makes a unary RPC, and returns its final status and, if that is OK, the response. `deadline` is a time on the
+        event loop's clock."""
         connection, loop = self._connection, asyncio.get_running_loop()
         if connection is None or not connection.takes_calls:
             return Ending(Status.UNAVAILABLE, _LOST.reason, Delivery.UNSENT), b""
@@ -209,7 +212,7 @@ class Channel:
     def open(
         self, path: str, metadata: Metadata, listener: CallListener, message: bytes | None = None
     ) -> tuple[Connection, Call]:
-        """A call of many messages. message: the only one from this side. Raises Unreachable."""
+        """Opens a streaming RPC. If `message` is given, it is the client's only message. Raises Unreachable."""
         connection = self._connection
         if self._closed:
             raise ClientClosed("the client is closed")

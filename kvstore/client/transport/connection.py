@@ -1,7 +1,7 @@
-"""The asyncio half of one connection: what is read feeds the state machine, what it puts out is written.
+"""The asyncio side of one connection, which feeds received bytes to the HTTP/2 state machine and writes its output.
 
-The first write within an iteration of the event loop is sent at once, as it is most often the only one. What follows in
-the same iteration is joined into one more write, in the next.
+The first write in an iteration of the event loop is sent immediately, because it is usually the only one. Later writes
+in the same iteration are combined into one write in the next iteration.
 """
 
 from __future__ import annotations
@@ -26,8 +26,10 @@ HUNG_UP = "the server closed the connection"
 
 
 class Connection(asyncio.Protocol):
-    """ready is done when the server has sent its settings, or never will: then failure says why. on_change is called
-    when it takes no new calls any more, and when it is gone."""
+    """One HTTP/2 connection to a member.
+
+    The future `ready` completes when the server has sent its settings or the connection has failed, in which case
+    `failure` has the reason. `on_change` is called when the connection stops accepting RPCs, and when it is closed."""
 
     def __init__(
         self,
@@ -49,16 +51,16 @@ class Connection(asyncio.Protocol):
         self._timer_at = 0.0
         self._ending: asyncio.TimerHandle | None = None
         self.first_bytes = b""
-        """The first from a server that did not begin with HTTP/2 settings."""
+        """The first bytes received, for diagnosing a server that did not begin with HTTP/2 settings."""
         self.ready: asyncio.Future[None] = self._loop.create_future()
         self._gone: asyncio.Future[None] = self._loop.create_future()
         self.failure: str | BaseException = ""
-        """Why it is gone: a text of ours, or what the socket or TLS raised."""
+        """The reason why the connection was closed: a message, or the exception from the socket or TLS."""
         self.socket: socket.socket | None = None
         self.address: Address | None = None
-        """The server's, as the socket module has it."""
+        """The server's address, in the format of the socket module."""
         self.has_alternatives = False
-        """The endpoint's name has other addresses too."""
+        """Whether the endpoint's host name also resolves to other addresses."""
 
     @property
     def takes_calls(self) -> bool:
@@ -74,7 +76,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def why(self) -> str:
-        """Why it takes no calls, in plain words."""
+        """A readable reason why the connection accepts no RPCs."""
         return self._machine.goaway_text or words(self.failure) or HUNG_UP
 
     # Calls
@@ -122,7 +124,7 @@ class Connection(asyncio.Protocol):
     # Bytes
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one in all but name
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         self._was_made = True
         self._flush()
 
@@ -134,7 +136,7 @@ class Connection(asyncio.Protocol):
         try:
             machine.receive(data)
         except ConnectionFault as fault:
-            self.failure = f"the server broke HTTP/2: {fault.reason}"
+            self.failure = f"the server violated HTTP/2: {fault.reason}"
             machine.fail(fault)
             self._end()
             return
@@ -178,7 +180,7 @@ class Connection(asyncio.Protocol):
         self._write()
 
     def _write(self) -> None:
-        assert self._transport is not None, "a write to nobody"
+        assert self._transport is not None, "cannot write without a transport"
         if not self._machine.output:
             return
         output = self._machine.output
@@ -216,17 +218,17 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_busy(self) -> bool:
-        """Whether calls wait on it."""
+        """Whether any RPC is in progress on this connection."""
         return self._machine.is_busy
 
     def ping(self) -> None:
         self._machine.ping(_PING)
         self._flush()
 
-    # Ending
+    # Closing
 
     def retire(self) -> None:
-        """Takes no new calls, and ends with the last one on it."""
+        """Stops accepting RPCs, and closes the connection when the last one completes."""
         self._machine.is_draining = True
         self._on_change(self)
         self._close_when_idle()
@@ -236,7 +238,8 @@ class Connection(asyncio.Protocol):
             self._end()
 
     def _end(self) -> None:
-        """A server that does not take the last bytes, or does not answer the end of TLS, is not waited for."""
+        """Closes the connection, and aborts it if the server does not read the last bytes or finish the TLS
+        shutdown."""
         if self._transport is None or self._transport.is_closing():
             return
         self._write()
@@ -245,7 +248,7 @@ class Connection(asyncio.Protocol):
         self._ending = self._loop.call_later(CLOSE_TIMEOUT_S, _abort, self._transport)
 
     def abort(self, why: str) -> None:
-        """Ends it and every call on it, at once."""
+        """Closes the connection immediately and fails all of its RPCs."""
         self.failure = self.failure or why
         self._machine.lost(why)
         if self._transport is None:
@@ -285,7 +288,7 @@ class Connection(asyncio.Protocol):
 
 
 def words(failure: str | BaseException) -> str:
-    """The failure as a short text, such as "Connection reset by peer"."""
+    """Returns a short description of the failure, such as "Connection reset by peer"."""
     if isinstance(failure, str):
         return failure
     if isinstance(failure, ssl.SSLError):
@@ -296,7 +299,7 @@ def words(failure: str | BaseException) -> str:
 
 
 def _abort(transport: asyncio.Transport) -> None:
-    """asyncio's TLS transport cannot be aborted once it was closed twice, as it is when a handshake is cancelled: the
-    second time has ended it."""
+    """Aborts a transport. asyncio's TLS transport raises AttributeError if it was closed twice, which happens when a
+    handshake is canceled. In that case the connection is already closed."""
     with contextlib.suppress(AttributeError):
         transport.abort()

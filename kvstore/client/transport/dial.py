@@ -1,4 +1,4 @@
-"""Making one connection: a socket, TLS where it is asked for, and the server's settings; or why there is none."""
+"""Establishes one connection (the socket, optional TLS and the server's HTTP/2 settings), or diagnoses the failure."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ UNKNOWN_CA = (18, 19, 20, 21)  # self-signed, or its issuer is not among the tru
 
 
 class DialFailed(Exception):
-    """by_tls: a server answered, and the TLS settings of one side or the other are wrong."""
+    """A connection attempt failed. `by_tls` is true if a server responded, but the TLS settings do not match."""
 
     def __init__(self, reason: str, *, by_tls: bool = False) -> None:
         super().__init__(reason)
@@ -36,8 +36,9 @@ Make = Callable[[], Connection]
 async def dial(
     endpoint: Endpoint, context: ssl.SSLContext | None, make: Make, *, last: Address | None = None
 ) -> Connection:
-    """A connection whose server has sent its settings. context: for TLS. last: an address of the endpoint to try after
-    the others. Raises DialFailed. Nothing is left behind where it is cancelled, which is what bounds its time."""
+    """Returns a connection whose server has sent its settings. `context` enables TLS. `last` is an address of the
+    endpoint to try after all others. Raises DialFailed. The caller enforces a timeout by canceling, which releases all
+    resources."""
     addresses = await _addresses(endpoint)
     addresses.sort(key=lambda each: each[1] == last)
     sock = await first_of(addresses)
@@ -55,7 +56,7 @@ async def dial(
             raise
         await asyncio.wait((connection.ready,))
     except ssl.SSLCertVerificationError as error:
-        text = f"its certificate is not accepted: {error.verify_message}"
+        text = f"the server's certificate is not accepted: {error.verify_message}"
         if error.verify_code == HOSTNAME_MISMATCH:
             text = f"{text.rstrip('.')}: only alternative names count, not the common name"
         elif error.verify_code in UNKNOWN_CA:
@@ -66,9 +67,7 @@ async def dial(
     except OSError as error:
         if context is None:
             raise DialFailed(words(error)) from None
-        text = (
-            "it closed the connection in the handshake: does it speak TLS? http:// is for one that does not"
-        )
+        text = "the server closed the connection in the handshake: if it does not speak TLS, use http://"
         raise DialFailed(text, by_tls=True) from None
     except BaseException:
         connection.abort("the connection was given up")
@@ -78,27 +77,28 @@ async def dial(
     failure, why, first = connection.failure, connection.why, connection.first_bytes
     connection.abort("it takes no calls")
     if first.startswith(b"HTTP/1"):
-        raise DialFailed("it speaks HTTP/1, not gRPC")
+        raise DialFailed("the server speaks HTTP/1, not gRPC")
     if context is not None:
         raise _after_handshake(failure, why)
     if first.startswith(_TLS_ALERT) or (not first and await _speaks_tls(endpoint)):
-        raise DialFailed("it speaks TLS: give the endpoint as https://", by_tls=True)
+        raise DialFailed("the server speaks TLS: give the endpoint as https://", by_tls=True)
     raise DialFailed(why)
 
 
 def _after_handshake(failure: str | BaseException, why: str) -> DialFailed:
-    """A server that wants another certificate says so after the handshake (TLS 1.3), or only hangs up."""
+    """Returns the error for a failure after the handshake. A server that rejects the client's certificate sends an
+    alert at that point (TLS 1.3), or just closes the connection."""
     if isinstance(failure, ssl.SSLError):
         return DialFailed(alert(str(failure.reason or failure)), by_tls=True)
     if failure == HUNG_UP or isinstance(failure, ConnectionError):
-        text = "it closed the connection after the handshake: it may not allow the certificate of this client"
+        text = "the server closed the connection after the handshake: it may not allow the client certificate"
         return DialFailed(text, by_tls=True)
     return DialFailed(why)
 
 
 async def first_of(addresses: Sequence[tuple[int, Address]]) -> socket.socket:
-    """Connected to the first address that answers. Those that say nothing do not hold up the others (RFC 8305): after a
-    while the next is tried beside them, and at once where one fails. Raises DialFailed."""
+    """Returns a socket connected to the first address that responds. An unresponsive address does not delay the others
+    (RFC 8305): the next attempt starts after NEXT_ADDRESS_S, or immediately if one fails. Raises DialFailed."""
     if len(addresses) == 1:
         return await _connected(*addresses[0])
     failure, waiting = DialFailed("it has no address"), list(addresses)
@@ -109,19 +109,19 @@ async def first_of(addresses: Sequence[tuple[int, Address]]) -> socket.socket:
                 tries.add(asyncio.ensure_future(_connected(*waiting.pop(0))))
             limit_s = NEXT_ADDRESS_S if waiting else None
             done, _ = await asyncio.wait(tries, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
-            for each in done:
-                problem = each.exception()
-                if problem is None:
-                    tries.discard(each)
-                    return each.result()
-                if not isinstance(problem, DialFailed):
-                    raise problem
-                tries.discard(each)
-                failure = problem
+            for attempt in done:
+                error = attempt.exception()
+                if error is None:
+                    tries.discard(attempt)
+                    return attempt.result()
+                if not isinstance(error, DialFailed):
+                    raise error
+                tries.discard(attempt)
+                failure = error
     finally:
-        for each in tries:
-            each.cancel()
-            each.add_done_callback(_close)
+        for attempt in tries:
+            attempt.cancel()
+            attempt.add_done_callback(_close)
     raise failure
 
 
@@ -192,7 +192,7 @@ async def _over(
 
 
 async def _speaks_tls(endpoint: Endpoint) -> bool:
-    """Whether a server that closed a plain connection without a word speaks TLS. Tries it with a second connection."""
+    """Returns whether a server that silently closed a plaintext connection speaks TLS, by opening a second one."""
     context = Tls(insecure_skip_verify=True).context()
     sock: socket.socket | None = None
     try:

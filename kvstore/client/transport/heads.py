@@ -1,4 +1,4 @@
-"""The header blocks of calls to one endpoint. HPACK without its table, so that a block can be used again."""
+"""Encodes the header blocks of RPCs to one endpoint. HPACK's dynamic table is not used, so blocks can be reused."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ class Heads:
         self._blocks: dict[tuple[str, Metadata], bytes] = {}
 
     def block(self, path: str, metadata: Metadata, left_s: float | None = None) -> bytes:
-        """left_s: until the call's deadline."""
+        """Returns the header block of an RPC. `left_s` is the time until its deadline, in seconds."""
         block = self._blocks.get((path, metadata))
         if block is None:
             if len(self._blocks) >= _BLOCKS_MAX:
-                self._blocks.clear()  # of tokens that came and went
+                self._blocks.clear()  # Most of the blocks contain expired tokens.
             more = b"".join(literal(name, value) for name, value in metadata)
             block = self._blocks[path, metadata] = self._begin + literal(":path", path) + self._common + more
         return block if left_s is None else block + _timeout(_rounded(left_s))
 
 
 def _rounded(timeout_s: float) -> int:
-    """Milliseconds for the server, not below what is left. Few different ones, so that a server which remembers
-    header blocks sees the same again; the time is kept here."""
+    """Returns the timeout for the server in milliseconds, rounded up. Coarse rounding lets a server that caches header
+    blocks reuse them. The client enforces the exact deadline."""
     if timeout_s > 1:
         return math.ceil(timeout_s * 10 - 1e-6) * 100
     return math.ceil(timeout_s * 1000)

@@ -1,15 +1,15 @@
-"""gRPC over HTTP/2, the client's side of one connection. Pure: bytes in, calls told, bytes out; no socket, no clock.
+"""The client side of one gRPC connection over HTTP/2. Pure: it consumes and produces bytes, without a socket or clock.
 
     open(), send(), cancel()                ─┐         ┌─► CallListener: message(), ended(), drained()
     receive(bytes), expire(now), lost(text) ─┴─► Http2 ┴─► output: bytes to write, in order
 
 Invariants:
-- What is on `output` was allowed by both of the server's windows, and by its limit of streams, when it was put there.
-- A listener's ended() is called once, and last; after cancel() nothing of it is called.
+- Everything in `output` was within both of the server's flow-control windows and its stream limit when it was added.
+- A listener's ended() is called exactly once, as its last callback. After cancel(), the listener is not called at all.
 - Messages that a call's owner has not taken yet (`held`) keep the stream's flow-control window small, so that a slow
   reader slows the server down. An incomplete message does not, or the rest of it could never arrive.
 - Every header block is decoded, also for calls that have ended, as HPACK's state depends on all of them.
-- Whatever the server sends, nothing but ConnectionFault comes out of receive().
+- receive() raises no exception other than ConnectionFault, whatever the server sends.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from kvstore.transport.wire.messages import PREFIX, PREFIX_BYTES, MessageFault, 
 
 STREAM_WINDOW_BYTES = 4 << 20
 CONNECTION_WINDOW_BYTES = 1 << 30
-ACKNOWLEDGE_BYTES = 1 << 28  # of the connection's window, in one go
-HEADER_BLOCK_BYTES_MAX = 64 << 10  # a flood of CONTINUATION
-ACKS_UNWRITTEN_MAX = 1000  # a flood of PING and SETTINGS from a server that reads nothing
+ACKNOWLEDGE_BYTES = 1 << 28  # received bytes after which the connection's window is replenished
+HEADER_BLOCK_BYTES_MAX = 64 << 10  # protects against a CONTINUATION flood
+ACKS_UNWRITTEN_MAX = 1000  # protects against a PING or SETTINGS flood from a server that does not read
 STREAM_NUMBER_MAX = 0x7FFF_FFFF
 _HEADER_TABLE_SIZE, _ENABLE_PUSH = 1, 2
 
@@ -46,15 +46,17 @@ _SETTINGS_ACK = frame(h2.SETTINGS, h2.ACK, 0)
 
 
 class Http2:
+    """The HTTP/2 state machine of one connection: its streams, flow control and frame parsing."""
+
     def __init__(self, max_message_bytes: int) -> None:
         self._max_message_bytes = max_message_bytes
         self._heads = HeadReader()
         self._buffer = b""
         self._calls: dict[int, Call] = {}
-        self._waiting: dict[Call, None] = {}  # for the server's limit of streams, in order
-        self._blocked: dict[Call, None] = {}  # with something to send, and no window or no socket for it
+        self._waiting: dict[Call, None] = {}  # calls that exceed the server's stream limit, in order
+        self._blocked: dict[Call, None] = {}  # calls whose data waits for flow control or the socket
         self._next = 1
-        self._block: bytearray | None = None  # of a header block under way, with the next two
+        self._block: bytearray | None = None  # an incomplete header block; its stream and flags follow
         self._block_stream = 0
         self._block_flags = 0
         self._unacknowledged = 0
@@ -66,9 +68,9 @@ class Http2:
         self._acks_unwritten = 0
         self.output: list[bytes] = [GREETING]
         self.is_ready = False  # the server has sent its settings
-        self.is_draining = False  # no call begins on it any more
-        self.goaway_text = ""  # what the server's GOAWAY said
-        self.too_many_pings = False  # ... where it was that
+        self.is_draining = False  # the connection accepts no new calls
+        self.goaway_text = ""  # the reason in the server's GOAWAY
+        self.too_many_pings = False  # the reason was too_many_pings
         self.next_deadline: float | None = None
 
     @property
@@ -87,9 +89,11 @@ class Http2:
         deadline: float | None = None,
         holds: bool = False,
     ) -> Call:
-        """Begins a call with this header block. message: the first; ends: and the last. deadline: by the clock of
-        expire(). holds: the owner tells by taken() when it has taken a message."""
-        assert not self.is_draining, "a call on a connection that ends"
+        """Starts a call with this header block.
+
+        `message` is the first message, and `ends` says that it is also the last. `deadline` uses the same clock as
+        expire(). If `holds` is true, the owner calls taken() for each message that it has consumed."""
+        assert not self.is_draining, "cannot open a call on a draining connection"
         call = Call(block, listener, deadline, holds)
         if deadline is not None and (self.next_deadline is None or deadline < self.next_deadline):
             self.next_deadline = deadline
@@ -119,7 +123,7 @@ class Http2:
             self._pump(call)
 
     def half_close(self, call: Call) -> None:
-        """No message follows: ends this side with the last one that waits, or with an empty frame."""
+        """Closes the sending side of the stream, with the last pending message or with an empty frame."""
         if call.has_ended or call.end_sent:
             return
         call.ends = True
@@ -132,7 +136,7 @@ class Http2:
         self.output.append(frame(h2.DATA, h2.END_STREAM, call.number, b""))
 
     def taken(self, call: Call, message: bytes) -> None:
-        """The owner has taken one message of a call that holds."""
+        """Records that the owner has consumed one message of a call that was opened with `holds`."""
         call.held -= len(message) + PREFIX_BYTES
         if not call.has_ended:
             self._acknowledge(call)
@@ -145,7 +149,7 @@ class Http2:
             self._start_waiting()
 
     def expire(self, now: float) -> None:
-        """Ends the calls whose time is up, and finds the next deadline."""
+        """Fails the calls whose deadline has passed, and computes the next deadline."""
         self.next_deadline = None
         for call in [*self._calls.values(), *self._waiting]:
             if call.deadline is None or call.has_ended:
@@ -169,12 +173,12 @@ class Http2:
         if len(block) <= self._frame_bytes_max:
             self.output.append(frame(h2.HEADERS, h2.END_HEADERS, call.number, block))
             return
-        pieces = [
+        fragments = [
             block[at : at + self._frame_bytes_max] for at in range(0, len(block), self._frame_bytes_max)
         ]
-        for index, piece in enumerate(pieces):
-            flags = h2.END_HEADERS if index == len(pieces) - 1 else 0
-            self.output.append(frame(h2.CONTINUATION if index else h2.HEADERS, flags, call.number, piece))
+        for index, fragment in enumerate(fragments):
+            flags = h2.END_HEADERS if index == len(fragments) - 1 else 0
+            self.output.append(frame(h2.CONTINUATION if index else h2.HEADERS, flags, call.number, fragment))
 
     def _start_waiting(self) -> None:
         while self._waiting and len(self._calls) < self._streams_max and not self.is_draining:
@@ -199,35 +203,36 @@ class Http2:
         call.reader = None
 
     def _end(self, call: Call, ending: Ending, code: int = h2.NO_ERROR) -> None:
-        """The call is over for the server, or is none that it keeps to the rules with: code tells it which."""
+        """Ends a call that the server has completed or, if `code` is set, on which it violated the protocol."""
         if not call.end_sent or code:
             self.output.append(frame(h2.RST_STREAM, 0, call.number, U32.pack(code)))
         self._forget(call)
         self._start_waiting()
         call.listener.ended(ending)
 
-    # Sending what waits
+    # Sending pending data
 
     def _pump(self, call: Call) -> None:
-        """Sends of a call's pending bytes what may go; the rest is blocked, behind all others that are."""
+        """Sends as much of a call's pending data as allowed. If data remains, the call goes last in the blocked
+        queue."""
         was_blocked = call in self._blocked
         if was_blocked:
             del self._blocked[call]
         while call.pending:
-            piece = call.pending[0]
-            size = min(len(piece), self._frame_bytes_max, self._window, call.window)
-            if (size <= 0 and piece) or self._socket_full:
+            chunk = call.pending[0]
+            size = min(len(chunk), self._frame_bytes_max, self._window, call.window)
+            if (size <= 0 and chunk) or self._socket_full:
                 self._blocked[call] = None
                 return
-            if size == len(piece):
+            if size == len(chunk):
                 call.pending.popleft()
             else:
-                call.pending[0] = piece[size:]
+                call.pending[0] = chunk[size:]
             call.end_sent = call.ends and not call.pending
             self._window -= size
             call.window -= size
             flags = h2.END_STREAM if call.end_sent else 0
-            self.output.append(frame(h2.DATA, flags, call.number, bytes(piece[:size])))
+            self.output.append(frame(h2.DATA, flags, call.number, bytes(chunk[:size])))
         if was_blocked:
             call.listener.drained()
 
@@ -252,7 +257,7 @@ class Http2:
         self.output.append(frame(h2.PING, 0, 0, payload))
 
     def lost(self, text: str) -> None:
-        """The connection is gone: so is every call."""
+        """Fails all calls, because the connection was lost."""
         self.is_draining = True
         self._fail_waiting(self.goaway_text or text)
         for call in list(self._calls.values()):
@@ -261,14 +266,15 @@ class Http2:
                 call.listener.ended(Ending(Status.UNAVAILABLE, self.goaway_text or text))
 
     def fail(self, fault: ConnectionFault) -> None:
-        """The last thing to say to a server that broke the rules; output it, then close."""
+        """Queues a GOAWAY for a protocol violation and fails all calls. The caller writes the output and closes."""
         self.output.append(
             frame(h2.GOAWAY, 0, 0, U32.pack(0) + U32.pack(fault.code) + fault.reason.encode()[:256])
         )
-        self.lost(f"the server broke HTTP/2: {fault.reason}")
+        self.lost(f"the server violated HTTP/2: {fault.reason}")
 
     def receive(self, data: bytes) -> None:
-        """Raises ConnectionFault where the server breaks the protocol or a bound: fail() is next, then the end."""
+        """Processes received bytes. Raises ConnectionFault if the server violates the protocol or a limit, after which
+        the caller must call fail() and close the connection."""
         if self._buffer:
             data = self._buffer + data
         at, size = 0, len(data)
@@ -276,7 +282,7 @@ class Http2:
             high, low, kind, flags, number = FRAME.unpack_from(data, at)
             length = high << 8 | low
             if not self.is_ready and (kind != h2.SETTINGS or flags & h2.ACK or number):
-                raise ConnectionFault(h2.PROTOCOL_ERROR, "its first bytes are no HTTP/2")
+                raise ConnectionFault(h2.PROTOCOL_ERROR, "its first bytes are not HTTP/2")
             if length > h2.MAX_FRAME_BYTES:
                 raise ConnectionFault(h2.FRAME_SIZE_ERROR, f"a frame of {length} bytes")
             end = at + FRAME_BYTES + length
@@ -308,23 +314,25 @@ class Http2:
         elif kind == h2.GOAWAY:
             self._goaway(number, payload)
         elif kind == h2.PUSH_PROMISE:
-            raise ConnectionFault(h2.PROTOCOL_ERROR, "a push, which was not asked for")
+            raise ConnectionFault(h2.PROTOCOL_ERROR, "PUSH_PROMISE although push is disabled")
 
     def _ack(self, data: bytes) -> None:
         if self._socket_full:
             self._acks_unwritten += 1
             if self._acks_unwritten > ACKS_UNWRITTEN_MAX:
-                raise ConnectionFault(h2.ENHANCE_YOUR_CALM, "it asks and does not read the answers")
+                raise ConnectionFault(
+                    h2.ENHANCE_YOUR_CALM, "too many unread PING or SETTINGS acknowledgments"
+                )
         self.output.append(data)
 
     def _call(self, number: int) -> Call | None:
-        """The call that a frame is for; None where it is over. Raises ConnectionFault where there never was one."""
+        """Returns the call of a stream, or None if it has ended. Raises ConnectionFault if it was never opened."""
         call = self._calls.get(number)
         if call is None and (number >= self._next or not number & 1):
             raise ConnectionFault(h2.PROTOCOL_ERROR, f"a frame for stream {number}, which was never opened")
         return call
 
-    # Answers
+    # Responses
 
     def _data(self, flags: int, number: int, payload: bytes) -> None:
         size = len(payload)
@@ -351,10 +359,10 @@ class Http2:
             self._acknowledge(call)
 
     def _messages(self, call: Call, body: bytes) -> bool:
-        """Hands over the messages that end in body. False: the call is over."""
+        """Delivers the messages that `body` completes. Returns False if the call has ended."""
         size = len(body) - PREFIX_BYTES
         if call.reader is None:
-            # The usual answer: one message, whole.
+            # Fast path: the frame contains exactly one complete message.
             if size >= 0 and PREFIX.unpack_from(body) == (0, size) and size <= self._max_message_bytes:
                 self._deliver(call, body[PREFIX_BYTES:], size)
                 return not call.has_ended
@@ -363,13 +371,13 @@ class Http2:
         reader = call.reader
         before = reader.partial_bytes + len(body)
         try:
-            found = reader.feed(body)
+            messages = reader.feed(body)
         except MessageFault as fault:
-            ending = Ending(fault.status, f"the answer cannot be read: {fault.reason}")
+            ending = Ending(fault.status, f"cannot decode the response: {fault.reason}")
             self._end(call, ending, h2.CANCEL)
             return False
-        for message in found:
-            # Unpacked it may be larger than what came: what is held is what is in memory.
+        for message in messages:
+            # Count the decompressed size, because that is what occupies memory.
             self._deliver(call, message, len(message))
             if call.has_ended:
                 return False
@@ -392,7 +400,7 @@ class Http2:
         block = unpadded(payload, flags)
         if flags & h2.PRIORITY_FLAG:
             if len(block) < 5:
-                raise ConnectionFault(h2.FRAME_SIZE_ERROR, "no room for the priority")
+                raise ConnectionFault(h2.FRAME_SIZE_ERROR, "HEADERS frame too short for its priority")
             block = block[5:]
         if flags & h2.END_HEADERS:
             self._head(flags, number, block)
@@ -401,7 +409,7 @@ class Http2:
 
     def _continuation(self, flags: int, payload: bytes) -> None:
         if self._block is None:
-            raise ConnectionFault(h2.PROTOCOL_ERROR, "a CONTINUATION of nothing")
+            raise ConnectionFault(h2.PROTOCOL_ERROR, "CONTINUATION without preceding HEADERS")
         self._block += payload
         if len(self._block) > HEADER_BLOCK_BYTES_MAX:
             raise ConnectionFault(h2.ENHANCE_YOUR_CALM, "header block too large")
@@ -419,7 +427,7 @@ class Http2:
             if head.http // 100 == 1 and not ends:
                 return
             if head.http < 200:
-                ending = Ending(Status.INTERNAL, "the server's headers have no status of HTTP")
+                ending = Ending(Status.INTERNAL, "the server's headers have no HTTP status")
                 self._end(call, ending, h2.PROTOCOL_ERROR)
             elif ends:
                 self._end(call, head.ending)
@@ -443,7 +451,7 @@ class Http2:
             self._start_waiting()
             call.listener.ended(reset_ending(U32.unpack(payload)[0], answered=call.head is not None))
 
-    # What the server says of the connection
+    # Connection-level frames
 
     def _settings(self, flags: int, number: int, payload: bytes) -> None:
         if number or len(payload) % h2.SETTING.size or (flags & h2.ACK and payload):
@@ -460,14 +468,14 @@ class Http2:
                 window = value
             elif key == h2.MAX_FRAME_SIZE:
                 if not h2.MAX_FRAME_BYTES <= value < 1 << 24:
-                    raise ConnectionFault(h2.PROTOCOL_ERROR, f"frames of at most {value}")
+                    raise ConnectionFault(h2.PROTOCOL_ERROR, f"invalid maximum frame size {value}")
                 self._frame_bytes_max = value
         change, self._initial_window = window - self._initial_window, window
         if change:
             for call in self._calls.values():
                 call.window += change
                 if call.window > h2.WINDOW_MAX:
-                    raise ConnectionFault(h2.FLOW_CONTROL_ERROR, "a window beyond all bounds")
+                    raise ConnectionFault(h2.FLOW_CONTROL_ERROR, "flow-control window overflow")
         self.is_ready = True
         self._ack(_SETTINGS_ACK)
         self._start_waiting()
@@ -475,23 +483,23 @@ class Http2:
 
     def _window_update(self, number: int, payload: bytes) -> None:
         _sized(payload, 4, True)
-        more = U32.unpack(payload)[0] & h2.WINDOW_MAX
+        increment = U32.unpack(payload)[0] & h2.WINDOW_MAX
         call = self._call(number) if number else None
         if number:
             if call is None:
                 return
-            if not more or call.window + more > h2.WINDOW_MAX:
+            if not increment or call.window + increment > h2.WINDOW_MAX:
                 ending = Ending(Status.INTERNAL, "the server's window for the stream is out of bounds")
-                self._end(call, ending, h2.FLOW_CONTROL_ERROR if more else h2.PROTOCOL_ERROR)
+                self._end(call, ending, h2.FLOW_CONTROL_ERROR if increment else h2.PROTOCOL_ERROR)
                 return
-            call.window += more
+            call.window += increment
             if call in self._blocked:
                 self._pump(call)
             return
-        if not more or self._window + more > h2.WINDOW_MAX:
-            code = h2.FLOW_CONTROL_ERROR if more else h2.PROTOCOL_ERROR
+        if not increment or self._window + increment > h2.WINDOW_MAX:
+            code = h2.FLOW_CONTROL_ERROR if increment else h2.PROTOCOL_ERROR
             raise ConnectionFault(code, "its window for the connection is out of bounds")
-        self._window += more
+        self._window += increment
         self._pump_all()
 
     def _goaway(self, number: int, payload: bytes) -> None:
@@ -513,6 +521,6 @@ class Http2:
 
 def _sized(payload: bytes, size: int, is_placed: bool) -> None:
     if len(payload) != size:
-        raise ConnectionFault(h2.FRAME_SIZE_ERROR, f"a frame of {len(payload)} bytes where {size} belong")
+        raise ConnectionFault(h2.FRAME_SIZE_ERROR, f"a frame of {len(payload)} bytes, expected {size}")
     if not is_placed:
         raise ConnectionFault(h2.PROTOCOL_ERROR, "a frame for the wrong stream")

@@ -1,16 +1,16 @@
-"""When a connection counts as dead: the one place for the rule.
+"""Detects dead connections.
 
-A firewall that is reloaded, a VPN or NAT that is renewed, a machine without power: packets vanish, and nobody is told.
+When a firewall is reloaded, a VPN or NAT mapping is renewed, or a host loses power, packets are dropped silently.
 
-| on the connection | how it shows | after |
+| Situation | Symptom | Detected after |
 |---|---|---|
-| something was sent | TCP sends it again and again, and nothing of it is acknowledged | 1 s |
-| the server hangs, its machine acknowledges | no answer to the ping | ping_after_s + answer_within_s |
-| calls wait, a watch for example | TCP's own keepalive, which no process of the server notices | 0.4 to 1.4 s |
-| nothing happens | the same, by the kernel alone | 3 s |
+| data was sent | TCP retransmits it, and nothing is acknowledged | 1 s |
+| the server hangs, but its host acknowledges | no response to a ping | ping_after_s + answer_within_s |
+| an RPC such as a watch is waiting | TCP keepalive fails (the server process never sees the probes) | 0.4 to 1.4 s |
+| the connection is idle | TCP keepalive fails, detected by the kernel alone | 3 s |
 
-The first and the third line need Linux; elsewhere the others serve. TCP_USER_TIMEOUT is simpler, but also ends
-connections to a server that is too busy to read.
+The first and third checks require Linux; other systems rely on the remaining two. TCP_USER_TIMEOUT would be simpler,
+but it also closes connections to a server that is too busy to read.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ RETRANSMITS_MAX = 2  # reached after 0.8 s on a fast network, and later on a slo
 PROBED_WITHIN_S = 0.2  # after a probe, on a fast network
 _LAST_READ_S = 0.001
 _TCP_KEEPALIVE = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}  # seconds, seconds, probes
-"""The kernels do it alone: 10,000 idle clients cost a member's machine a few hundredths of a core."""
+"""The kernels handle these probes, so 10,000 idle clients cost a member's host only a few percent of a core."""
 
 
 class Socket(Protocol):
@@ -35,14 +35,14 @@ class Socket(Protocol):
 
 
 class Watched(Protocol):
-    """The connection."""
+    """The interface of a connection that Liveness monitors."""
 
     @property
     def socket(self) -> Socket | None: ...
 
     @property
     def is_busy(self) -> bool:
-        """Whether calls wait on it."""
+        """Whether any RPC is in progress on the connection."""
 
     def ping(self) -> None: ...
 
@@ -50,7 +50,7 @@ class Watched(Protocol):
 
 
 class Liveness:
-    """Of one connection, which tells what it sends and hears. ping_after_s 0: no pings while calls wait."""
+    """Monitors one connection, which reports when it sends and receives data. A `ping_after_s` of 0 disables pings."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Liveness:
         self._prove()
 
     def heard(self) -> None:
-        """Something came from the server."""
+        """Records that data was received from the server."""
         self._heard_at = self._loop.time()
         if self._proof is not None:
             self._prove()
@@ -88,14 +88,14 @@ class Liveness:
             self._acknowledgement = self._loop.call_later(ACKNOWLEDGED_WITHIN_S, self._check_acknowledged)
 
     def waits(self) -> None:
-        """The first call begins to wait. Only from here on it is unusual that the server is silent."""
+        """Records that the first RPC has started waiting. Silence before this point is normal."""
         self._waits_since = self._loop.time()
         self._watch_silence()
         if self._probe is None:
             self._probe = self._loop.call_later(PROBED_WITHIN_S, self._check_probed)
 
     async def proven(self, timeout_s: float) -> bool:
-        """Pings, and waits until the server has said something or the connection is gone. False: neither in time."""
+        """Pings the server, and waits until it sends anything or the connection closes. Returns False on timeout."""
         if self._proof is None:
             self._proof = self._loop.create_future()
             self._connection.ping()
@@ -111,13 +111,13 @@ class Liveness:
         self._acknowledgement = None
         retransmits, unacknowledged = _of_tcp(self._connection.socket)
         if retransmits >= RETRANSMITS_MAX:
-            self._connection.abort("the network has lost the connection: nothing that is sent arrives")
+            self._connection.abort("the network has lost the connection: sent data is not acknowledged")
         elif unacknowledged:
             self.sent()
 
     def _check_probed(self) -> None:
-        """TCP probes after each second of silence. If there is no answer, has it probe again at once. When that is in
-        vain too, TCP ends the connection, unless it could not even send the probes."""
+        """Checks TCP's keepalive probes, which are sent after each second of silence. An unanswered probe is repeated
+        immediately. If that one also fails, TCP closes the connection, unless it could not even send the probes."""
         self._probe = None
         sock = self._connection.socket
         info = _tcp_info(sock) if self._connection.is_busy else b""
@@ -128,7 +128,7 @@ class Liveness:
         pause_s = _TCP_KEEPALIVE["TCP_KEEPIDLE"] + answers_within_s - silent_s
         if pause_s <= 0:
             if pause_s < -1.9 * answers_within_s and not any(info[24:28] + info[144:148]):
-                # Nothing is on its way or waits for room there, so probes were due.
+                # No data is in flight or queued, so TCP should have sent probes.
                 self._connection.abort("the network has lost the connection: no probe is answered")
                 return
             pause_s = answers_within_s
@@ -141,7 +141,7 @@ class Liveness:
             self._silence = self._loop.call_at(since + self._ping_after_s, self._check_silence)
 
     def _check_silence(self) -> None:
-        """Pings a server that has been silent with calls on it; one that stays silent is gone."""
+        """Pings a server that has been silent during an RPC, and aborts the connection if it stays silent."""
         self._silence = None
         if not self._connection.is_busy:
             return
@@ -152,7 +152,7 @@ class Liveness:
         self._connection.ping()
 
         def read_once_more() -> None:
-            # A loop that was busy for long runs its timers before it reads, and the answer may be there.
+            # After a long stall, the event loop runs timers before it reads, so the response may be waiting.
             self._silence = self._loop.call_later(_LAST_READ_S, abort_if_silent)
 
         def abort_if_silent() -> None:
@@ -166,9 +166,11 @@ class Liveness:
 
 
 def _of_tcp(sock: Socket | None) -> tuple[int, bool]:
-    """How often TCP has sent the oldest unacknowledged data again, and whether some is unacknowledged or unsent. 0 and
-    False where nobody knows. Without its own address, a machine cannot even send: then TCP probes in vain. A server
-    that is too busy to read answers probes."""
+    """Returns how often TCP has retransmitted the oldest unacknowledged data, and whether any data is unacknowledged or
+    unsent. Returns (0, False) if this information is unavailable.
+
+    Unanswered probes count as retransmissions, because a host that has lost its address cannot send data at all. A
+    server that is merely too busy to read still answers probes."""
     info = _tcp_info(sock)
     if not info:
         return 0, False
@@ -177,7 +179,7 @@ def _of_tcp(sock: Socket | None) -> tuple[int, bool]:
 
 
 def _tcp_info(sock: Socket | None) -> bytes:
-    """struct tcp_info of linux/tcp.h; empty where there is none, as for a Unix socket."""
+    """Returns struct tcp_info (linux/tcp.h), or b"" if it is unavailable, as for a Unix socket."""
     if sock is not None and sys.platform == "linux":
         with contextlib.suppress(OSError):
             return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 148)
@@ -185,7 +187,7 @@ def _tcp_info(sock: Socket | None) -> bytes:
 
 
 def keep_alive(sock: socket.socket) -> None:
-    """Turns TCP's keepalive on. It also has a NAT remember the connection."""
+    """Enables TCP keepalive, which also keeps NAT mappings from expiring."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in _TCP_KEEPALIVE.items():
         if hasattr(socket, name):

@@ -32,7 +32,7 @@ class Delivery(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """How a call ended. text: the server's own where there is one."""
+    """The final status of an RPC. `text` is the server's message, if it sent one."""
 
     status: Status
     text: str = ""
@@ -68,8 +68,8 @@ def code_name(code: int) -> str:
 
 
 def reset_ending(code: int, *, answered: bool) -> Ending:
-    """The ending of a call that the server reset with this HTTP/2 error code. answered: part of the response had
-    arrived, so the server has processed the call, whatever the code says."""
+    """Returns the status of an RPC that the server reset with this HTTP/2 error code. If `answered` is true, part of
+    the response had arrived, so the server has processed the RPC regardless of the code."""
     delivery = Delivery.REFUSED if code == h2.REFUSED_STREAM and not answered else Delivery.SENT
     return Ending(
         _RESETS.get(code, Status.UNKNOWN), f"the server reset the stream with {code_name(code)}", delivery
@@ -78,8 +78,10 @@ def reset_ending(code: int, *, answered: bool) -> Ending:
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """One header block. ending: what it says where it ends the stream. refusal: why what follows it is no answer
-    of gRPC's, None where it is one or where it is trailers. http: its :status, 0 for trailers."""
+    """A parsed header block.
+
+    `http` is its :status, or 0 for trailers. `ending` is the RPC's status if this block ends the stream. `refusal` is
+    the error if the response is not gRPC, and None for a gRPC response or for trailers."""
 
     http: int
     encoding: bytes
@@ -88,7 +90,7 @@ class Head:
 
 
 class HeadReader:
-    """One connection's HPACK decoder, and the heads it has seen."""
+    """The HPACK decoder of one connection, with a cache of the header blocks that it has decoded."""
 
     def __init__(self) -> None:
         self._decoder = Decoder(max_header_list_size=HEADER_LIST_BYTES_MAX)
@@ -96,7 +98,7 @@ class HeadReader:
         self._seen: dict[bytes, Head] = {}
 
     def read(self, block: bytes) -> Head:
-        """Raises ConnectionFault."""
+        """Decodes a header block. Raises ConnectionFault if it is malformed or too large."""
         head = self._seen.get(block)
         return head if head is not None else self._decode(block)
 
@@ -116,20 +118,20 @@ class HeadReader:
 
 
 def _understand(fields: dict[bytes, bytes]) -> Head:
-    given = fields.get(b":status", b"0")
-    if not given.isdigit() or len(given) > 3:
-        raise ConnectionFault(h2.PROTOCOL_ERROR, f"a :status of {given!r}")
-    http, refusal = int(given), None
+    http_status = fields.get(b":status", b"0")
+    if not http_status.isdigit() or len(http_status) > 3:
+        raise ConnectionFault(h2.PROTOCOL_ERROR, f"a :status of {http_status!r}")
+    http, refusal = int(http_status), None
     content_type = fields.get(b"content-type", b"")
     if http not in (0, 200):
         refusal = Ending(_HTTP.get(http, Status.UNKNOWN), f"the server answered with HTTP status {http}")
     elif http == 200 and not content_type.startswith(b"application/grpc"):
         text = f'the server answered with content type "{content_type.decode("latin-1")}", not with gRPC'
         refusal = Ending(Status.UNKNOWN, text)
-    said = fields.get(b"grpc-status")
-    if said is not None:
+    grpc_status = fields.get(b"grpc-status")
+    if grpc_status is not None:
         text = unquote_to_bytes(fields.get(b"grpc-message", b"")).decode("utf-8", "replace")
-        ending = Ending(_status(said), text)
+        ending = Ending(_status(grpc_status), text)
     else:
         ending = refusal or Ending(Status.UNKNOWN, "the server ended the call without a grpc-status")
     return Head(http, fields.get(b"grpc-encoding", b"identity"), ending, refusal)

@@ -1,4 +1,4 @@
-"""Endpoints from a domain's SRV records."""
+"""Discovers endpoints in a domain's DNS SRV records."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from kvstore.shared import srv_records
 
 
 def srv_endpoints(domain: str, name: str = "", *, insecure: bool = True) -> list[str]:
-    """The endpoints that a domain's SRV records name, by priority, as `etcdctl --discovery-srv` finds them:
+    """Returns the endpoints in a domain's SRV records, ordered by priority, like `etcdctl --discovery-srv`.
 
         client = Client(srv_endpoints("example.com"))
 
-    The records are _etcd-client-ssl._tcp.DOMAIN for https and _etcd-client._tcp.DOMAIN for http; with a name,
-    _etcd-client-ssl-NAME and _etcd-client-NAME. insecure=False protects against forged records: it leaves http
-    endpoints out, and the servers' certificates have to be for the domain. It waits for the answer, so in an event loop
-    call it with asyncio.to_thread(). Raises Unreachable where DNS names none."""
-    found, problems = srv_records.lookup(domain, name)
-    allowed = found if insecure else srv_records.secure(found, domain)
+    The records are `_etcd-client-ssl._tcp.DOMAIN` for HTTPS and `_etcd-client._tcp.DOMAIN` for HTTP. With a `name`,
+    they begin with `_etcd-client-ssl-NAME` and `_etcd-client-NAME`. `insecure=False` protects against spoofed records:
+    it omits HTTP endpoints, and requires the servers' certificates to be valid for the domain. The function blocks, so
+    in an event loop call it through `asyncio.to_thread()`. Raises `Unreachable` if DNS lists no usable endpoint."""
+    urls, problems = srv_records.lookup(domain, name)
+    allowed = urls if insecure else srv_records.secure(urls, domain)
     if not allowed:
-        ignored = [f"{endpoint} is not secure" for endpoint in found]
+        ignored = [f"{endpoint} is not secure" for endpoint in urls]
         raise Unreachable(f"no endpoint in DNS: {'; '.join(ignored or problems)}")
     return allowed

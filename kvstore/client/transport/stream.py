@@ -1,4 +1,4 @@
-"""One call of many messages."""
+"""The client side of a streaming RPC."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from kvstore.rpc import Status
 
 
 class Stream(Generic[Request, Response]):
-    """One reader and one writer at a time. A read that its caller gives up on loses nothing: what comes is kept for
-    the next. Messages that nobody reads hold the server back, so that memory stays bounded."""
+    """A streaming RPC, for one reader and one writer at a time. Canceling a read loses no message, because it is kept
+    for the next read. Unread messages apply backpressure to the server, so memory stays bounded."""
 
     def __init__(
         self,
@@ -30,27 +30,27 @@ class Stream(Generic[Request, Response]):
         metadata: Metadata,
         request: Request | None = None,
     ) -> None:
-        """Opens the call, on a channel that is connected. request: the only one from this side. Raises Unreachable."""
+        """Opens the RPC on a connected channel. If `request` is given, it is the only request. Raises Unreachable."""
         self.endpoint = endpoint
-        # Gets each message in the same turn of the event loop. Then only the end of the stream can be read.
+        # If set, this receives each message as it arrives, and reads return only the end of the stream.
         self.on_message: Callable[[bytes], None] | None = None
         self._parse: Callable[[bytes], Response] = method.response.FromString
         self._messages: deque[bytes] = deque()
         self._ending: Ending | None = None
         self._cancelled = False
-        self._waiter: asyncio.Future[None] | None = None  # of who reads
+        self._waiter: asyncio.Future[None] | None = None  # the waiting reader
         self._may_wake = False
-        self._writer: asyncio.Future[None] | None = None  # of who writes more than may go
+        self._writer: asyncio.Future[None] | None = None  # the writer that flow control has blocked
         message = None if request is None else request.SerializeToString()
         self._connection, self._call = channel.open(method.path, metadata, self, message)
 
     def put(self, request: Request) -> None:
-        """write() that does not wait for room: for what is small and rare. Raises what ended the call."""
+        """Sends a small, infrequent request without waiting for flow control. Raises the error that ended the RPC."""
         self._raise_if_over()
         self._connection.send(self._call, request.SerializeToString())
 
     async def write(self, request: Request) -> None:
-        """Returns once it is on its way. Raises what ended the call."""
+        """Sends a request, and waits until flow control lets it through. Raises the error that ended the RPC."""
         self.put(request)
         while self._call.pending:
             self._writer = asyncio.get_running_loop().create_future()
@@ -61,11 +61,11 @@ class Stream(Generic[Request, Response]):
             self._raise_if_over()
 
     def half_close(self) -> None:
-        """Tells the server that no request follows. Answers still come."""
+        """Tells the server that no more requests follow. Responses can still be read."""
         self._connection.half_close(self._call)
 
     async def read(self, timeout_s: float | None) -> Response:
-        """The next response. Raises ConnectionLost or another ClientError when there will be none."""
+        """Returns the next response. Raises ConnectionLost or another ClientError if the stream has ended."""
         response = await self.next(timeout_s)
         if response is None:
             raise ConnectionLost("the server ended the stream")
@@ -81,7 +81,7 @@ class Stream(Generic[Request, Response]):
             try:
                 return self._parse(message)
             except DecodeError as error:
-                raise ClientError(f"the answer cannot be read: {error}", code=Status.INTERNAL) from None
+                raise ClientError(f"cannot decode the response: {error}", code=Status.INTERNAL) from None
         if self._ending is not None and self._ending.status is Status.OK:
             return None
         raise self._error()
@@ -96,14 +96,14 @@ class Stream(Generic[Request, Response]):
             self._may_wake = False
 
     async def must_respond(self, timeout_s: float) -> None:
-        """Pings the server. If nothing comes from it in time, ends the connection, with every call on it."""
+        """Pings the server. If nothing arrives within `timeout_s`, aborts the connection and all of its RPCs."""
         if not await self._connection.liveness.proven(timeout_s):
             self._connection.abort(
                 f"{self.endpoint.name} hangs: no answer to a ping within {timeout_s:.3g} s"
             )
 
     def wake(self) -> None:
-        """Ends the wait() under way, if there is one; a read goes on."""
+        """Interrupts a pending wait(), if there is one. A pending read is not affected."""
         if self._may_wake:
             _release(self._waiter)
 
@@ -146,7 +146,7 @@ class Stream(Generic[Request, Response]):
             return ConnectionLost("the server ended the stream")
         return from_ending(self._ending, write=False)
 
-    # What the connection tells
+    # Callbacks from the connection
 
     def message(self, data: bytes) -> None:
         if self.on_message is not None:

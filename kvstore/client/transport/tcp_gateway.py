@@ -1,4 +1,4 @@
-"""Forwards connections to any member that accepts one, as bytes: TLS stays between the client and that member."""
+"""A TCP proxy to any member that accepts connections. It copies bytes, so TLS stays end to end."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ _READ_BYTES = 1 << 16
 
 
 class Gateway:
+    """Forwards each client connection to a randomly chosen member."""
+
     def __init__(self, endpoints: Sequence[tuple[str, int]], retry_delay_s: float) -> None:
         self._endpoints = list(endpoints)
         self._retry_delay_s = retry_delay_s
@@ -56,7 +58,7 @@ class Gateway:
 
 
 class End:
-    """One of the two connections. It ends when the network has lost it, so that the client can use another member."""
+    """One side of a proxied connection. It is aborted if the network drops it, so that the client can fail over."""
 
     is_busy = True  # the forwarded bytes do not show whether calls are pending
 
@@ -77,7 +79,7 @@ class End:
         self.writer.close()
 
     def ping(self) -> None:
-        """Not in somebody else's connection."""
+        """Does nothing, because a proxy must not inject frames into a client's connection."""
 
     def abort(self, why: str) -> None:
         log.warn(
@@ -87,7 +89,7 @@ class End:
 
 
 async def _forward(reader: asyncio.StreamReader, end: End) -> None:
-    """Forwards one direction until it ends, and then ends it on the other side too."""
+    """Copies data in one direction, and passes the end of the stream on to the other side."""
     writer = end.writer
     with contextlib.suppress(OSError):
         while data := await reader.read(_READ_BYTES):
