@@ -1,17 +1,17 @@
-"""Applies commands: decides for each kind what runs it, and collects the replies.
+"""Dispatches each command to the handler for its kind, and collects the responses.
 
     key_commands.py     put, delete, transactions, compaction
     lease_commands.py   leases and announced instances
-    member_commands.py  what members publish of themselves
-    auth_commands.py    users, roles, whether authentication is on
+    member_commands.py  the names, URLs and versions that members publish
+    auth_commands.py    users, roles, enabling and disabling authentication
     quota_commands.py   quotas on prefixes
 
 A command that touches many keys is a job. Reads between its steps see the state before the command
 (Keyspace.suspend). An entry with many commands also takes several steps.
 
 Deterministic: the result depends only on the command, the entry's term and the state. A command either raises a
-StoreError before it changes anything, or takes effect completely. Any other exception is a bug: it stops the member,
-which could otherwise differ from the others.
+StoreError before it changes anything, or takes effect completely. Any other exception is a bug and stops the member,
+because its state could otherwise diverge from that of the other members.
 """
 
 from __future__ import annotations
@@ -59,19 +59,20 @@ from kvstore.pb.internal_pb2 import AuthorizedCommand, Authors, MemberRecord
 from kvstore.shared.scheduler import Job
 
 Effect = Callable[[bytes], bytes | Job[Body]]
-"""Applies a command's payload. The result is the body of the reply. Raises a StoreError to refuse it."""
+"""A handler that applies a command's payload and returns the response body. Raises a StoreError to reject the
+command."""
 Outcome = tuple[int, Body] | errors.StoreError
-"""(revision after the command, body of the reply), or why it was refused."""
+"""The revision after a command and its response body, or the error with which the command was rejected."""
 Authorize = Callable[[AuthStore, Lessor, AuthorizedCommand], None]
-"""Raises a StoreError if the command's user may not do this."""
+"""A check that raises a StoreError if the command's user is not permitted to run it."""
 AUTHORS_VERSION: Final = REQUIRED_VERSIONS[Kind.AUTHORS]
 CHANGING: Final = (
     *(Kind.PUT, Kind.DELETE_RANGE, Kind.TXN, Kind.COMPACT),
     *(Kind.LEASE_GRANT, Kind.LEASE_REVOKE, Kind.LEASE_EXPIRE, Kind.ANNOUNCE, Kind.ANNOUNCE_END),
     Kind.QUOTA_SET,
 )
-"""Refused while the alarm CORRUPT is on, since further changes would make the members differ more, and while READONLY
-is."""
+"""The kinds that are rejected while the READONLY, CUTOVER or CORRUPT alarm is active. With CORRUPT, further changes
+would make the members diverge even more."""
 
 
 class Applier:
@@ -91,7 +92,7 @@ class Applier:
         space: Space,
         level: int = 0,
     ) -> None:
-        """level: of the commands that have changed the state so far."""
+        """`level` is the highest feature version of the commands that have changed the state so far."""
         self._keyspace = keyspace
         self._meter = keyspace.meter
         self._write_buffer = write_buffer
@@ -101,16 +102,16 @@ class Applier:
         self._space = space
         self.feature_version = level
         self._commands: Sequence[tuple[int, bytes]] = ()
-        """Of the current entry."""
+        """The commands of the current entry."""
         self._refused_kinds: list[int] = []
         self._signed_kinds: list[int] = []
-        """Of its commands with a user's identity."""
+        """The inner kinds of the current entry's commands that carry a user's identity."""
         self._outcomes: list[Outcome] = []
         self._revision_before = 0
         self._authors = b""
-        """kvstore.internal.Authors of the current entry, if it has some."""
+        """The encoded kvstore.internal.Authors of the current entry, or b"" if it has none."""
         self._running: Job[Body] | None = None
-        """The command that is applied in part."""
+        """The job of the partially applied command, if there is one."""
         self._key_commands = KeyCommands(keyspace, write_buffer, lessor, deletions, compaction)
         self._lease_commands = LeaseCommands(self._key_commands, lessor, write_buffer)
         self._auth_commands = AuthCommands(auth, write_buffer)
@@ -131,7 +132,7 @@ class Applier:
         self._alarms_changed()
 
     def _recording_version(self, level: int, effect: Effect) -> Effect:
-        """An effect that also records the level of commands that readers of this state must know."""
+        """Wraps a handler so that it also records the feature version that readers of this state must support."""
 
         def apply(payload: bytes) -> bytes | Job[Body]:
             reply = effect(payload)
@@ -141,14 +142,14 @@ class Applier:
         return apply
 
     def record_feature_version(self, level: int) -> None:
-        """The state has something that members below this level would misread."""
+        """Records that the state contains data that members below this feature version would misread."""
         if level > self.feature_version:
             self.feature_version = level
             self._write_buffer.filling.operations[META, FEATURE_VERSION_KEY] = ID.pack(level)
 
     def begin(self, commands: list[tuple[int, bytes]], index: int, term: int) -> list[Outcome] | None:
-        """Applies the commands of the log entry at this index. Returns None if proceed() has to go on with them. Who
-        sent them is taken off their end, and has no outcome."""
+        """Starts applying the commands of the log entry at `index`. Returns their outcomes, or None if proceed() must
+        be called to continue. A trailing AUTHORS command is removed from `commands` and has no outcome."""
         self._authors = commands.pop()[1] if commands and commands[-1][0] == AUTHORS else b""
         self._auth_commands.index = self._lease_commands.index = index
         self._lease_commands.term = term
@@ -157,7 +158,7 @@ class Applier:
         return self.proceed()
 
     def proceed(self) -> list[Outcome] | None:
-        """Applies more of the entry. Returns all outcomes at its end, else None."""
+        """Continues applying the entry. Returns all outcomes if it is finished, and None otherwise."""
         budget = self._keyspace.budget
         budget.renew()
         if self._running is not None:
@@ -168,10 +169,10 @@ class Applier:
         return self._apply(self._commands[done : done + budget.items])
 
     def _apply(self, commands: Sequence[tuple[int, bytes]]) -> list[Outcome] | None:
-        """Applies these commands in one loop: one call for each command would cost a third of a put.
+        """Applies the commands in one loop, because a method call per command would cost a third as much as a put.
 
-        Raises UnknownCommand before any other check of such a command: members that know it may refuse it, but this
-        one cannot tell."""
+        An unknown kind raises UnknownCommand before any other check: members that support the kind may reject the
+        command, but this member cannot tell whether they do."""
         auth, effects, keyspace = self._auth, self._effects, self._keyspace
         outcomes, budget = self._outcomes, keyspace.budget
         for kind, payload in commands:
@@ -180,7 +181,7 @@ class Applier:
                 raise UnknownCommand(kind, self._lease_commands.index)
             try:
                 if auth.enabled and kind not in MEMBERS_OWN:
-                    raise errors.NoUserName  # proposed by a member that did not know yet that authentication is on
+                    raise errors.NoUserName  # the proposer did not know yet that authentication is enabled
                 body = effect(payload)
             except errors.StoreError as refusal:
                 self._refused(kind, refusal)
@@ -222,24 +223,27 @@ class Applier:
             self._signed_kinds = []
         if not kinds:
             return
-        each = meter.command_s = seconds / len(kinds)
+        seconds_per_command = meter.command_s = seconds / len(kinds)
         if kinds.count(kinds[0]) == len(kinds) and not refused:
-            meter.apply_seconds[kinds[0], True].observe(each, len(kinds))
+            meter.apply_seconds[kinds[0], True].observe(seconds_per_command, len(kinds))
         else:
             applied = Counter(kinds)
             applied.subtract(refused)
             for ok, counts in ((True, applied), (False, Counter(refused))):
                 for kind, count in counts.items():
                     if count:
-                        meter.apply_seconds[kind, ok].observe(each, count)
+                        meter.apply_seconds[kind, ok].observe(seconds_per_command, count)
             refused.clear()
         if seconds > meter.slow_apply_s:
             meter.slow_applies += 1
-            told = ", ".join(f"{count} x {Kind(kind).name}" for kind, count in sorted(Counter(kinds).items()))
-            meter.warn(seconds, "", told)
+            summary = ", ".join(
+                f"{count} x {Kind(kind).name}" for kind, count in sorted(Counter(kinds).items())
+            )
+            meter.warn(seconds, "", summary)
 
     def _authorized(self, authorize: Authorize, payload: bytes) -> bytes | Job[Body]:
-        """A command with a user's identity, which is ignored if authentication has been turned off meanwhile."""
+        """Applies a command that carries a user's identity. The identity is ignored if authentication is now
+        disabled."""
         command = AuthorizedCommand.FromString(payload)
         self._signed_kinds.append(command.kind)
         effect = self._effects.get(command.kind)
@@ -250,7 +254,8 @@ class Applier:
         return effect(command.payload)
 
     def _logged_by_etcd(self, payload: bytes) -> bytes | Job[Body]:
-        """A lease gets no grant index: members that found it in etcd's database know none."""
+        """Applies a command from etcd's log. A lease that it grants gets no grant index, because members that imported
+        the lease from etcd's database do not know one."""
         index, self._lease_commands.index = self._lease_commands.index, 0
         try:
             return self._authorized(authorize_as_etcd, payload)
@@ -258,7 +263,7 @@ class Applier:
             self._lease_commands.index = index
 
     def log_authors(self) -> None:
-        """To be called when the whole entry is applied."""
+        """Records the entry's authors for the change log. Call it after the entry is completely applied."""
         payload, before, revision = self._authors, self._revision_before, self._keyspace.revision
         if not payload or revision == before:
             return
@@ -266,7 +271,7 @@ class Applier:
         if payload[AT_MS_BYTES] == AUTHORS_COUNTS_TAG:
             payload = self._count_revisions(payload)
         elif filling.named_to == before and filling.authors[-1] == payload:
-            filling.named_to = revision  # the same client goes on
+            filling.named_to = revision  # same author as the previous entry
             return
         if self.feature_version < AUTHORS_VERSION:
             self.record_feature_version(AUTHORS_VERSION)
@@ -274,7 +279,7 @@ class Applier:
             memtable.add_authors(before, revision, payload)
 
     def _count_revisions(self, payload: bytes) -> bytes:
-        """Replaces the number of commands that each author sent by the number of revisions that these made."""
+        """Replaces the number of commands that each author sent with the number of revisions that they created."""
         authors, at, before = Authors.FromString(payload), 0, self._revision_before
         counts: list[int] = []
         for count in authors.counts:
@@ -288,16 +293,16 @@ class Applier:
         return authors.SerializeToString()
 
     def succeed_etcd(self) -> None:
-        """Called before the first command of the cluster that took etcd's place. Makes equal what members know only if
-        they followed etcd's log from early on."""
+        """Resets the authentication history, which differs depending on when each member began to follow etcd's log.
+        Called before the first command of the cluster that replaces etcd."""
         self._auth_commands.forget_changes()
         self.record_feature_version(REQUIRED_VERSIONS[Kind.LOGGED_BY_ETCD])
 
     # Alarms
 
     def _alarms_changed(self) -> None:
-        """Replaces effects while an alarm is on, so that commands need not check for alarms otherwise. Alarms are part
-        of the state, so every member refuses the same commands."""
+        """Replaces handlers while an alarm is active, so that commands need not check for alarms. Alarms are part of
+        the replicated state, so every member rejects the same commands."""
         raised = {alarm.alarm for alarm in self._alarms}
         self._space.alarmed = AlarmType.NOSPACE in raised
         self._effects.update(self._effects_without_alarms)
@@ -316,7 +321,8 @@ class Applier:
             self._effects |= dict.fromkeys(CHANGING, partial(_refuse, errors.Corrupt))
 
     def _alarm(self, payload: bytes) -> bytes:
-        """Member 0 means all members, and type NONE all types. An activation of NONE does nothing."""
+        """Lists, activates or deactivates alarms. Member 0 matches all members, and type NONE matches all types.
+        Activating NONE does nothing."""
         request = AlarmRequest.FromString(payload)
         matching = [
             each

@@ -1,10 +1,11 @@
-"""Applies commands that change users, roles, or whether authentication is on.
+"""Applies the commands that change users and roles, or enable and disable authentication.
 
-As in apply.py a command either raises a StoreError before it changes anything, or takes effect completely and equally
-on every member. Whatever needs a clock, randomness or much time (hashes, tokens) was computed by the proposing member.
+As in applier.py, a command either raises a StoreError before it changes anything, or takes effect completely and
+identically on every member. The proposing member has already computed anything that is slow or needs a clock or
+randomness (hashes and tokens).
 
-Rules and errors are etcd's (auth/store.go), with three differences: empty ranges and unknown kinds of permission
-cannot be granted, and granting the same range twice results in one permission.
+The rules and errors are etcd's (auth/store.go), with three differences: empty ranges cannot be granted, unknown
+permission types cannot be granted, and granting the same range twice results in one permission.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ _KINDS = (Permission.READ, Permission.WRITE, Permission.READWRITE)
 
 
 class AuthCommands:
+    """Applies authentication commands to the AuthStore, and adds the changed records to the write buffer."""
+
     def __init__(self, auth: AuthStore, write_buffer: WriteBuffer) -> None:
         self._auth = auth
         self._write_buffer = write_buffer
@@ -56,7 +59,7 @@ class AuthCommands:
             Kind.ROLE_REVOKE_PERMISSION: self._role_revoke_permission,
         }
 
-    # Authentication on and off, and tokens
+    # Enabling and disabling authentication, and granting tokens
 
     def _enable(self, payload: bytes) -> bytes:
         """Leaves the auth revision unchanged, as in etcd, because no user changes."""
@@ -82,7 +85,7 @@ class AuthCommands:
         return b""
 
     def _token_grant(self, payload: bytes) -> bytes:
-        """Refused if the password has changed since it was checked."""
+        """Grants a simple token. The command is rejected if the password has changed since it was checked."""
         auth, grant = self._auth, TokenGrant.FromString(payload)
         if not auth.enabled:
             raise errors.AuthNotEnabled
@@ -188,12 +191,12 @@ class AuthCommands:
         request = pb.AuthRoleGrantPermissionRequest.FromString(payload)
         if not request.HasField("perm") or request.perm.permType not in _KINDS:
             raise errors.NoPermissionGiven
-        wanted = request.perm
-        if not wanted.key or (wanted.range_end not in (b"", b"\0") and wanted.range_end <= wanted.key):
+        granted = request.perm
+        if not granted.key or (granted.range_end not in (b"", b"\0") and granted.range_end <= granted.key):
             raise errors.InvalidAuthManagement
         role = self._role(request.name)
-        permissions = [each for each in role.keyPermission if not _same_keys(each, wanted)]
-        permissions.append(wanted)
+        permissions = [each for each in role.keyPermission if not _same_keys(each, granted)]
+        permissions.append(granted)
         permissions.sort(key=lambda each: (each.key, each.range_end))
         del role.keyPermission[:]
         role.keyPermission.extend(permissions)
@@ -211,7 +214,7 @@ class AuthCommands:
         return self._role_changed(request.role)
 
     def forget_changes(self) -> None:
-        """Identities that were proven before now are invalid."""
+        """Invalidates all identities that were authenticated before the current auth revision."""
         auth = self._auth
         auth.ended_revision = auth.revision
         for name, record in auth.users.items():
@@ -237,13 +240,13 @@ class AuthCommands:
         self._write_buffer.filling.operations[AUTH, user_place(name)] = content
 
     def _user_changed(self, name: str) -> bytes:
-        """Returns the reply."""
+        """Stores a changed user, and returns the empty response body."""
         self._store_user(name)
         self._changed()
         return b""
 
     def _role_changed(self, name: str) -> bytes:
-        """Returns the reply."""
+        """Stores a changed role, and returns the empty response body."""
         role = self._auth.roles.get(name)
         content = None if role is None else role.SerializeToString()
         self._write_buffer.filling.operations[AUTH, role_place(name)] = content
@@ -256,8 +259,8 @@ def _same_keys(one: Permission, other: Permission) -> bool:
 
 
 def _hash(text: str) -> bytes:
-    """The decoded hash, which the proposing member has checked. b"", which matches no password, if it cannot be
-    decoded."""
+    """Decodes a base64 password hash, which the proposing member has validated. If decoding fails, returns b"", which
+    matches no password."""
     try:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):

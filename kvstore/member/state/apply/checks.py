@@ -1,7 +1,8 @@
 """Validates requests, independently of the state. Services call these functions before they propose anything.
 
-The order of checks and the errors are etcd's (api/v3rpc/key.go). What depends on the state (leases, ignore_value for a
-missing key, the revision of a range) is checked when applied, in apply.py and txn.py.
+The order of checks and the errors are etcd's (api/v3rpc/key.go). Conditions that depend on the state (leases,
+ignore_value for a missing key, the revision of a range) are checked when the command is applied, in key_commands.py and
+txn.py.
 """
 
 from __future__ import annotations
@@ -53,10 +54,11 @@ def check_delete(request: pb.DeleteRangeRequest) -> None:
 
 
 def check_txn(request: pb.TxnRequest, max_ops: int) -> None:
-    """max_ops limits each list of operations. A nested transaction may have what its parent's longest list leaves."""
+    """Validates a transaction. `max_ops` limits each list of operations. For a nested transaction, the limit is reduced
+    by the length of its parent's longest list."""
     _check_shape(request, max_ops)
     for ops in _branches(request):
-        if len(ops) > 1 or (ops and ops[0].HasField("request_txn")):  # a single one writes no key twice
+        if len(ops) > 1 or (ops and ops[0].HasField("request_txn")):  # one operation writes no key twice
             _writes_of(ops)
 
 
@@ -78,7 +80,7 @@ def is_serializable(request: pb.TxnRequest) -> bool:
 
 
 def put_cost(request: pb.TxnRequest) -> int:
-    """The space that its puts may take at most, in either branch; 0 without puts."""
+    """Returns the maximum number of bytes that the transaction's puts take in either branch, or 0 if it has no puts."""
     return max(sum(map(_cost, ops)) for ops in _branches(request))
 
 
@@ -90,8 +92,8 @@ def _cost(op: pb.RequestOp) -> int:
 
 
 def plain_write_cost(payload: bytes, max_ops: int) -> int | None:
-    """put_cost() of an encoded TxnRequest that check_txn() accepts and that is not read-only, without protobuf. None if
-    that has to decide."""
+    """Returns put_cost() of an encoded TxnRequest without using protobuf, if the request passes check_txn() and is not
+    read-only. Returns None if the caller must decode and validate the request with protobuf instead."""
     at, size = 0, len(payload)
     if size > PLAIN_BYTES_MAX:
         return None
@@ -172,19 +174,19 @@ def _writes_of(ops: Iterable[pb.RequestOp]) -> _Writes:
     """
     put_by: dict[bytes, int] = {}  # key -> index of the operation
     deletes: list[tuple[int, bytes, bytes | None]] = []
-    for place, op in enumerate(ops):
+    for op_index, op in enumerate(ops):
         writes = _writes_of_one(op)
         for key in writes.puts:
             if key in put_by:
                 raise errors.DuplicateKey
-            put_by[key] = place
-        deletes += [(place, start, end) for start, end in writes.deletes]
+            put_by[key] = op_index
+        deletes += [(op_index, start, end) for start, end in writes.deletes]
     ordered = sorted(put_by)
-    for place, start, end in deletes:
+    for op_index, start, end in deletes:
         for at in range(bisect.bisect_left(ordered, start), len(ordered)):
             if end is not None and ordered[at] >= end:
                 break
-            if put_by[ordered[at]] != place:
+            if put_by[ordered[at]] != op_index:
                 raise errors.DuplicateKey
     return _Writes(ordered, [(start, end) for _, start, end in deletes])
 

@@ -1,8 +1,9 @@
-"""The compares of transactions.
+"""Evaluates the comparisons of transactions.
 
-Other writes wait while a transaction is applied. So the member that is asked compares a long range before it proposes,
-and marks in the Compare how far it was true, and at which revision (ComparedRange in internal.proto). When it is
-applied, all members look only at the keys that have changed since. The result is the same with and without a mark.
+Other writes wait while a transaction is applied. The member that receives the request therefore compares a long range
+before it proposes, and marks in the Compare up to which key it was true, and at which revision (ComparedRange in
+internal.proto). When the transaction is applied, members check only the keys that have changed since. The result is the
+same with and without a mark.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.shared.scheduler import Job
 
 _VERSION, _CREATE, _MOD, _VALUE = 0, 1, 2, 3
-"""Compare's targets. They are slow as attributes of protobuf's class."""
+"""The targets of Compare, copied here because attribute lookups on a protobuf class are slow."""
 
 
 def all_true(keyspace: Keyspace, compares: Iterable[Compare], now: int, *, marks: bool = False) -> Job[bool]:
@@ -44,7 +45,7 @@ def all_true(keyspace: Keyspace, compares: Iterable[Compare], now: int, *, marks
 
 
 def _number_of(latest: Latest | None, target: int) -> int:
-    """The version, create revision, mod revision or lease, as the target says; 0 for a missing key."""
+    """Returns the version, create revision, mod revision or lease that `target` selects, or 0 for a missing key."""
     if latest is None or not latest.version:
         return 0
     if target == _MOD:
@@ -55,7 +56,7 @@ def _number_of(latest: Latest | None, target: int) -> int:
 
 
 def is_plain_true(latest: Latest | None, target: int, result: int, wanted: int | bytes) -> bool:
-    """Whether a compare of plain_compare() is true of the newest version of its key."""
+    """Returns whether a comparison decoded by plain_compare() is true for the newest version of its key."""
     if target != _VALUE:
         return _holds(result, _number_of(latest, target), wanted)
     return latest is not None and latest.version > 0 and _holds(result, ranges.value_of(latest), wanted)
@@ -68,7 +69,7 @@ _FIELDS: Final[dict[int, str]] = {
     Compare.VALUE: "value",
     Compare.LEASE: "lease",
 }
-"""The field of KeyValue and of Compare, by target."""
+"""Maps each target to its field name, which is the same in KeyValue and Compare."""
 
 
 def _is_true_in_range(keyspace: Keyspace, view: ReadView, compare: Compare, marks: bool) -> Job[bool]:
@@ -83,9 +84,9 @@ def _is_true_in_range(keyspace: Keyspace, view: ReadView, compare: Compare, mark
             yield from _is_still_true(keyspace, view, compare, (start, unchecked or end), known.revision)
         ):
             return False
-    field_of, holds, wanted = _comparison(compare)
+    field_of, holds, operand = _comparison(compare)
     for page in view.pages(unchecked, end) if unchecked is not None else ():
-        if not all(map(holds, map(field_of, page.pairs()), repeat(wanted))):
+        if not all(map(holds, map(field_of, page.pairs()), repeat(operand))):
             break
         unchecked = page.next_key
         if page.has_more:
@@ -124,9 +125,9 @@ def _is_still_true(
 
 
 def _comparison(compare: Compare) -> tuple[Callable[[KeyValue], Any], Callable[[Any, Any], bool], Any]:
-    """(field, operator, operand): the compare is true of a pair if operator(field(pair), operand) is. As in etcd, a
-    target_union that is missing or belongs to another target counts as zero, and an unknown target counts as zero on
-    both sides."""
+    """Returns (field, operator, operand), such that the comparison is true for a KeyValue if operator(field(kv),
+    operand) is true. As in etcd, a target_union that is missing or belongs to another target counts as zero, and an
+    unknown target counts as zero on both sides."""
     holds = _OPERATORS.get(compare.result, _always)
     name = _FIELDS.get(compare.target)
     if name is None:
@@ -139,16 +140,16 @@ def _is_true_of(compare: Compare, kv: KeyValue | None) -> bool:
     of its value is false, even NOT_EQUAL."""
     if kv is None and compare.target == Compare.VALUE:
         return False
-    field_of, holds, wanted = _comparison(compare)
-    return holds(field_of(kv or _MISSING), wanted)
+    field_of, holds, operand = _comparison(compare)
+    return holds(field_of(kv or _MISSING), operand)
 
 
-def _holds(result: int, actual: Any, wanted: Any) -> bool:
+def _holds(result: int, actual: Any, operand: Any) -> bool:
     """The result of a compare for two values of one type."""
-    return _OPERATORS.get(result, _always)(actual, wanted)
+    return _OPERATORS.get(result, _always)(actual, operand)
 
 
-def _always(actual: Any, wanted: Any) -> bool:
+def _always(actual: Any, operand: Any) -> bool:
     """As in etcd, an unknown result is always true."""
     return True
 

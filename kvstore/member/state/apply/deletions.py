@@ -1,9 +1,9 @@
-"""Deletes many keys in one revision, those of a range or of a lease, without holding up other writes.
+"""Deletes all keys of a large range or lease in one revision, without blocking other writes.
 
-    prepare() ─► turn(): keys are read, some in each turn, and again when they are written ─► apply(): placed at once
+    prepare() ─► turn(): reads keys in steps, and rereads those that change ─► apply(): assigns the revision
 
-A member prepares a deletion before it is in the log (replication/large_deletions.py). That changes no state, and no
-result: apply() does in steps whatever is not done yet, while other writes wait. Pure.
+A member prepares a deletion before it is in the log (replication/large_deletions.py). Preparation affects neither the
+state nor the result: apply() does any remaining work in steps, while other writes wait. Pure.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvstore.shared.scheduler import Container, Job
 
 PREPARED_MAX: Final = 256
 KEPT_S: Final = 30.0
-"""How long a prepared deletion waits for its log entry, which may never come."""
+"""The number of seconds for which a prepared deletion waits for its log entry, which may never arrive."""
 
 
 class Selection(NamedTuple):
@@ -37,18 +37,21 @@ def selected_by(request: DeleteRangeRequest) -> Selection:
 
 
 class Preparation:
+    """Collects the tombstones for one selection of keys, and keeps them current as those keys are written."""
+
     def __init__(self, selection: Selection, keyspace: Keyspace, lessor: Lessor) -> None:
         self.selection = selection
         self._keyspace = keyspace
         self._lessor = lessor
-        self.expected = 0  # log entries
+        self.expected = 0  # the number of log entries expected for this selection
         self.kept_until = 0.0
         self.restart()
 
     def restart(self, *, is_empty: bool = False) -> None:
-        """is_empty: no key is selected at present."""
+        """Discards the collected keys and starts over. `is_empty` means that no key matches now, so no scan is
+        needed."""
         self.tombstones = Tombstones(self._keyspace.budget.bulk_items)
-        self._written: dict[bytes, None] = {}  # keys to look at again
+        self._written: dict[bytes, None] = {}  # keys to check again
         self._scan: Iterator[None] | None = None
         if not is_empty:
             self._scan = self._scan_lease() if self.selection.lease else self._scan_range()
@@ -64,13 +67,13 @@ class Preparation:
         lease = self._lessor.get(self.selection.lease)
         if lease is not None:
             budget = self._keyspace.budget
-            for some in budget.batches((yield from keys_in_order(lease, budget))):
-                left = some
-                while left:
-                    keys = [key for key in left if key not in self._written]
+            for batch in budget.batches((yield from keys_in_order(lease, budget))):
+                remaining = batch
+                while remaining:
+                    keys = [key for key in remaining if key not in self._written]
                     records = self._keyspace.newest(keys)
                     self.tombstones.append(keys[: len(records)], records)
-                    left = keys[len(records) :]
+                    remaining = keys[len(records) :]
                     yield
 
     def written(self, key: bytes) -> None:
@@ -102,23 +105,26 @@ class Preparation:
                 return
 
     def shares_keys_with(self, placed: Tombstones) -> bool:
-        """May be true where it does not."""
+        """Returns whether the selection may overlap the given tombstones. False positives are possible."""
         start, end, lease = self.selection
         return lease in placed.lease_counts if lease else overlap((start, end), placed.key_range)
 
 
 class Deletions:
+    """Prepares large deletions in the background, and applies them when their log entries arrive."""
+
     def __init__(
         self, keyspace: Keyspace, lessor: Lessor, on_deleted: Callable[[Deleted], None], bytes_max: int
     ) -> None:
-        """on_deleted: called instead of the key space's listener. bytes_max: of memory, for all that are prepared."""
+        """`on_deleted` is called instead of the key space's listener. `bytes_max` limits the total memory of all
+        prepared deletions."""
         self._keyspace = keyspace
         self._lessor = lessor
         self._on_deleted = on_deleted
         self._bytes_max = bytes_max
         self._prepared: dict[Selection, Preparation] = {}
         self.is_idle = True
-        """turn() has nothing to do."""
+        """True if turn() has nothing to do."""
 
     def is_large(self, selection: Selection) -> bool:
         """Whether a deletion takes more than about eight steps, and so is worth preparing."""
@@ -145,29 +151,34 @@ class Deletions:
         self.is_idle = False
 
     def is_ready(self, selection: Selection) -> bool:
-        """Whether there is nothing to wait for: it is prepared, or will not be."""
+        """Returns whether there is nothing to wait for: the deletion is either prepared or not being prepared."""
         return selection not in self._prepared or self._prepared[selection].is_ready
 
     def turn(self, now: float) -> bool:
-        """Does one step. True: there is more to do. Not to be called while a command has written in part."""
+        """Runs one step, and returns whether work remains. Must not be called while a command is partially applied."""
         self._keyspace.budget.renew()
-        for selection, each in list(self._prepared.items()):
-            if not each.is_ready:
-                each.kept_until = now + KEPT_S
-            elif now > each.kept_until:
+        for selection, preparation in list(self._prepared.items()):
+            if not preparation.is_ready:
+                preparation.kept_until = now + KEPT_S
+            elif now > preparation.kept_until:
                 self._drop(selection)
-        unfinished = [each for each in self._prepared.values() if not each.is_done]
+        unfinished = [preparation for preparation in self._prepared.values() if not preparation.is_done]
         if unfinished:
-            # One that is ready gets a few keys in every turn, and would leave no step to the others.
-            next((each for each in unfinished if not each.is_ready), unfinished[0]).step()
-            if sum([each.tombstones.memory_bytes for each in self._prepared.values()]) > self._bytes_max:
+            # A ready preparation gets a few newly written keys in every turn, and would starve the others.
+            next(
+                (preparation for preparation in unfinished if not preparation.is_ready), unfinished[0]
+            ).step()
+            if (
+                sum([preparation.tombstones.memory_bytes for preparation in self._prepared.values()])
+                > self._bytes_max
+            ):
                 self._drop(next(reversed(self._prepared)))
         self.is_idle = not self._prepared
         return bool(unfinished)
 
     def _written(self, key: bytes) -> None:
-        for each in self._prepared.values():
-            each.written(key)
+        for preparation in self._prepared.values():
+            preparation.written(key)
 
     def _drop(self, selection: Selection) -> None:
         self._keyspace.scheduler.free(self._prepared.pop(selection).tombstones.containers())
@@ -177,37 +188,38 @@ class Deletions:
     # The log entry
 
     def apply(self, selection: Selection) -> Job[Deleted | None]:
-        """Deletes the selected keys, and detaches them from their leases. None: there are none."""
-        taken = self._prepared.pop(selection, None) or Preparation(selection, self._keyspace, self._lessor)
-        while not taken.is_done:
-            taken.step()
-            if not taken.is_done:
+        """Deletes the selected keys, and detaches them from their leases. Returns None if no key matches."""
+        preparation = self._prepared.pop(selection, None) or Preparation(
+            selection, self._keyspace, self._lessor
+        )
+        while not preparation.is_done:
+            preparation.step()
+            if not preparation.is_done:
                 yield
-        tombstones = taken.tombstones
+        tombstones = preparation.tombstones
         deleted = self._keyspace.delete_many(tombstones) if tombstones.count else None
         if deleted is not None:
             self._on_deleted(deleted)
-            for each in self._prepared.values():
-                if each.shares_keys_with(tombstones):
-                    self._keyspace.scheduler.free(each.tombstones.containers())
-                    each.restart()
-        taken.expected -= 1
-        if taken.expected > 0:  # a client has asked again, for example
-            taken.restart(is_empty=True)
-            self._prepared[selection] = taken
+            for other in self._prepared.values():
+                if other.shares_keys_with(tombstones):
+                    self._keyspace.scheduler.free(other.tombstones.containers())
+                    other.restart()
+        preparation.expected -= 1
+        if preparation.expected > 0:  # for example, because a client has retried
+            preparation.restart(is_empty=True)
+            self._prepared[selection] = preparation
             self.is_idle = False
         self._keyspace.on_write = self._written if self._prepared else None
         yield from self._detach(tombstones)
         return deleted
 
     def _detach(self, tombstones: Tombstones) -> Job[None]:
-        """Visits no key of a lease that loses all."""
+        """Detaches the deleted keys from their leases. A lease that loses all keys is emptied without visiting them."""
         some_stay = False
         emptied: list[Container] = []
         for lease_id, count in tombstones.lease_counts.items():
-            if (
-                self._keyspace.budget.should_yield()
-            ):  # not afterwards: a revoked lease must not be seen without keys
+            # Yield before emptying a lease, not after: a revoked lease must not be visible without its keys.
+            if self._keyspace.budget.should_yield():
                 yield
             lease = self._lessor.get(lease_id)
             if lease is not None and len(lease.keys) == count:

@@ -30,7 +30,7 @@ from kvstore.pb.etcdserverpb_pb2 import (
 from kvstore.shared.scheduler import Job
 
 Body = bytes | LateReply
-"""Of a reply, without its header."""
+"""The body of a response, without its header."""
 _PREV_KV: Final = b"\x12"  # the tag of PutResponse.prev_kv
 
 
@@ -86,8 +86,8 @@ class KeyCommands:
         return self.write_put(request)
 
     def write_put(self, request: PutRequest) -> bytes:
-        """Writes the pair. The caller has checked that the lease exists, and the key for ignore_value and
-        ignore_lease."""
+        """Writes the key. The caller has checked that the lease exists and, with ignore_value or ignore_lease, that the
+        key exists."""
         before = self.keyspace.current(request.key)
         value, lease = request.value, request.lease
         if request.ignore_value:
@@ -100,7 +100,7 @@ class KeyCommands:
         return b""
 
     def write_pair(self, key: bytes, value: bytes, lease: int, before: Latest | None) -> None:
-        """before: keyspace.current(key). The caller has checked that the lease exists."""
+        """Writes a key. `before` must be keyspace.current(key). The caller has checked that the lease exists."""
         meter = self._meter
         meter.puts += 1
         meter.put_bytes += len(key) + len(value)
@@ -138,11 +138,12 @@ class KeyCommands:
         return txn.delete_response(1, [before.record[KV_AT:]] if prev_kv else ())
 
     def write_range_delete(self, request: DeleteRangeRequest) -> Job[bytes | Deleted]:
-        """Returns the body of the reply, or what was deleted if the reply has the values of many keys."""
+        """Deletes a range. Returns the response body, or a Deleted if the response needs the previous values of many
+        keys."""
         self._meter.deletes += 1
         selection = selected_by(request)
-        keys, records, rest = self.keyspace.existing(selection.start, selection.end)
-        if rest is not None:
+        keys, records, next_key = self.keyspace.existing(selection.start, selection.end)
+        if next_key is not None:
             deleted = yield from self.deletions.apply(selection)
             if deleted is None:
                 return b""
@@ -163,16 +164,16 @@ class KeyCommands:
             operations[LEASE_KEYS, attachment(old_lease, key)[0]] = None
         if lease:
             self._lessor.attach(lease, key)
-            place, content = attachment(lease, key)
-            operations[LEASE_KEYS, place] = content
+            db_key, content = attachment(lease, key)
+            operations[LEASE_KEYS, db_key] = content
 
     def _txn(self, payload: bytes) -> bytes | Job[bytes | txn.LateReply]:
         self._meter.txns += 1
         return txn.run(self, payload)
 
     def _compact(self, payload: bytes) -> bytes:
-        """Moves the compaction point. As compactions are log entries, all members' reads and transactions see them at
-        the same point in history (etcd 18667)."""
+        """Advances the compaction revision. Because compactions are log entries, reads and transactions on all members
+        see them at the same point in history (etcd 18667)."""
         revision, keyspace = CompactionRequest.FromString(payload).revision, self.keyspace
         if revision <= keyspace.compact_revision:
             raise errors.Compacted(keyspace.compact_revision)
@@ -183,7 +184,7 @@ class KeyCommands:
         return b""
 
     def txn_without_space(self, payload: bytes) -> bytes | Job[bytes | txn.LateReply]:
-        """The effect of a transaction while the alarm NOSPACE is on: only those that put nothing are run."""
+        """Handles a transaction while the NOSPACE alarm is active: it runs only if it contains no puts."""
         if checks.put_cost(TxnRequest.FromString(payload)):
             raise errors.NoSpace
         return self._txn(payload)

@@ -1,6 +1,6 @@
-"""Applies the commands on leases, and those that announce instances: each has a lease that a stream keeps alive.
+"""Applies the commands on leases and announced instances. Each instance has a lease that a stream keeps alive.
 
-As in apply.py a command either raises a StoreError before it changes anything, or takes effect completely.
+As in applier.py, a command either raises a StoreError before it changes anything, or takes effect completely.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 
 class LeaseCommands:
+    """Applies lease and announcement commands to the Lessor, and adds the changed records to the write buffer."""
+
     def __init__(self, keys: KeyCommands, lessor: Lessor, write_buffer: WriteBuffer) -> None:
         self.index = 0
         """The log index of the entry that is being applied."""
@@ -58,7 +60,7 @@ class LeaseCommands:
         return pb.LeaseGrantResponse(ID=lease.id, TTL=request.TTL).SerializeToString()
 
     def _store_lease(self, lease: Lease) -> None:
-        record = self._record  # one for all, because creating it costs more than encoding it
+        record = self._record  # reused, because creating a record costs more than encoding it
         record.ID = lease.id
         record.ttl_ms = lease.ttl_ms
         record.session = lease.session
@@ -82,14 +84,14 @@ class LeaseCommands:
                 lease = self._lessor.get(lease_id)
                 if lease is not None and lease.session == session and grant in (0, lease.grant_index):
                     yield from self._end_lease(lease_id)
-                    self._keyspace.end()  # the next lease gets a revision of its own
+                    self._keyspace.end()  # each lease gets a separate revision
                 if self._keyspace.budget.should_yield():
                     yield
         return b""
 
     def _checkpoint(self, payload: bytes) -> bytes:
-        """Records the remaining time of leases. Ignored if the proposing leader's term has ended: it may have promised
-        more since."""
+        """Records the remaining time of leases. Raises NotLeader if the proposing leader's term has ended, because that
+        leader may have acknowledged renewals since."""
         request = LeaseCheckpoint.FromString(payload)
         if request.term != self.term:
             raise errors.NotLeader
@@ -106,16 +108,16 @@ class LeaseCommands:
         lease = self._lessor.get(lease_id)
         if lease is None:
             raise errors.LeaseNotFound
-        place = lease_place(lease_id)
+        db_key = lease_place(lease_id)
         keys = sorted(lease.keys) if len(lease.keys) <= self._keyspace.budget.items else []
         records = self._keyspace.newest(keys) if keys else []
         if len(records) < len(lease.keys):
             yield from self._keys.deletions.apply(Selection(lease=lease_id))
         elif keys:
             self._keyspace.delete(keys, records)
-            attached = [(LEASE_KEYS, place_of_name(place, key, SHORT_MAX)) for key in keys]
+            attached = [(LEASE_KEYS, place_of_name(db_key, key, SHORT_MAX)) for key in keys]
             self._write_buffer.filling.operations.update(dict.fromkeys(attached))
-        self._write_buffer.filling.operations[LEASES, place] = None
+        self._write_buffer.filling.operations[LEASES, db_key] = None
         self._lessor.revoke(lease_id)
         self._meter.leases_revoked += 1
         return reply
@@ -123,8 +125,8 @@ class LeaseCommands:
     # Instances
 
     def _announce(self, payload: bytes) -> bytes | Job[bytes]:
-        """Creates the instance's lease and key in one revision, or gives an existing lease to the new stream. Writes no
-        revision if the same instance returns within its grace period: routers need not hear of it."""
+        """Creates the instance's lease and key in one revision, or assigns an existing lease to the new stream. Writes
+        no revision if the same instance reconnects within its grace period, because routers need not be notified."""
         request, lessor = Announce.FromString(payload), self._lessor
         before = self._keyspace.current(request.key)
         old_lease_id = before.lease if before is not None else 0
@@ -133,7 +135,7 @@ class LeaseCommands:
             raise errors.InstanceTaken  # the stream of another process holds it
         lease = lessor.get(request.lease_id)
         if lease is not None and (not lease.session or not self._belongs_to(lease, request)):
-            raise errors.LeaseExists  # it is a client's own, or another instance's
+            raise errors.LeaseExists  # the lease belongs to a client or to another instance
         if self._keyspace.quotas is not None:
             self._keyspace.quotas.admit_put(request.key, len(request.value), before)
         if lease is None:
@@ -155,7 +157,7 @@ class LeaseCommands:
         return not lease.keys or request.key in lease.keys or lease.session == request.session
 
     def _announce_end(self, payload: bytes) -> bytes | Job[bytes]:
-        """Ignored unless the ended stream still holds the lease."""
+        """Revokes the lease or starts its grace period. Ignored unless the closed stream still holds the lease."""
         request = AnnounceEnd.FromString(payload)
         lease = self._lessor.get(request.lease_id)
         if lease is None or lease.session != request.session:
@@ -166,7 +168,7 @@ class LeaseCommands:
         return b""
 
     def announce_without_space(self, payload: bytes) -> bytes | Job[bytes]:
-        """The effect of an announcement while the alarm NOSPACE is on: only known instances are accepted."""
+        """Handles an announcement while the NOSPACE alarm is active: only existing instances are accepted."""
         if self._lessor.get(Announce.FromString(payload).lease_id) is None:
             raise errors.NoSpace
         return self._announce(payload)

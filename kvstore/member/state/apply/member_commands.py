@@ -1,5 +1,5 @@
-"""Applies the commands that change what the cluster knows of its members: names, URLs, versions. Who is a member is
-decided by configuration entries instead (StateMachine.apply_config)."""
+"""Applies the commands that change the names, URLs and versions of members. Membership itself is changed by
+configuration entries (StateMachine.apply_config)."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ class MemberCommands:
         return {Kind.MEMBER_PUBLISH: self._publish, Kind.MEMBER_UPDATE: self._update}
 
     def _publish(self, payload: bytes) -> bytes:
-        """Records a member's name, client URLs, data directory id and command level. Its peer URLs are changed by
-        MemberUpdate only. Ignored if the member was removed meanwhile."""
+        """Records a member's name, client URLs, data directory ID and feature version. Only MemberUpdate changes its
+        peer URLs. Ignored if the member has been removed."""
         published = MemberRecord.FromString(payload)
         record = self._members.get(published.member.ID)
         if record is not None:
@@ -42,7 +42,7 @@ class MemberCommands:
         if record is None:
             raise errors.MemberNotFound
         others = {
-            url for each in self._members.values() if each is not record for url in each.member.peerURLs
+            url for other in self._members.values() if other is not record for url in other.member.peerURLs
         }
         if others & set(request.peerURLs):
             raise errors.PeerUrlExists

@@ -1,7 +1,7 @@
 """Applies the commands that set and remove quotas. Pure.
 
-The member that is asked for a new quota counts the existing keys, and then proposes it. At the same log entry all
-members add what has changed since. Changing a quota's limits does not count again.
+The member that receives a request for a new quota counts the existing keys before it proposes the quota. When the entry
+is applied, every member adds the changes made since. Changing the limits of a quota does not recount its keys.
 """
 
 from __future__ import annotations
@@ -38,15 +38,17 @@ class QuotaCommands:
     def _set(self, payload: bytes) -> bytes | Job[bytes]:
         request, quotas = QuotaSetRequest.FromString(payload), self._quotas
         check_prefix(request.prefix)
-        known = quotas.get(request.prefix)
-        quota = known or Quota(request.prefix)
+        existing = quotas.get(request.prefix)
+        quota = existing or Quota(request.prefix)
         limits = [
             getattr(request, name) if request.HasField(name) else getattr(quota, name)
             for name in ("bytes_max", "keys_max", "qps_max")
         ]
         if not any(limits):
-            raise errors.InvalidQuota("a quota limits bytes, keys or qps; removing it lifts it altogether")
-        if known is None:
+            raise errors.InvalidQuota(
+                "a quota must limit bytes, keys or qps; to lift all limits, remove the quota"
+            )
+        if existing is None:
             if len(quotas) >= QUOTAS_MAX:
                 raise errors.InvalidQuota(f"there are {QUOTAS_MAX} quotas already")
             return self._count_and_set(quota, limits, QuotaCount.FromString(payload))
@@ -56,7 +58,7 @@ class QuotaCommands:
         keyspace, prefix = self._keyspace, quota.prefix
         if counted.revision and counted.revision >= keyspace.compact_revision:
             yield from _add_changes(keyspace, prefix, counted)
-        else:  # proposed by an earlier version, or long ago
+        else:  # proposed by an older version, or the counted revision is compacted
             counted = yield from count(keyspace, prefix)
         quota.used_keys, quota.used_bytes = counted.keys, counted.bytes
         return self._set_limits(quota, limits)
@@ -80,17 +82,17 @@ class QuotaCommands:
 
 
 def check_prefix(prefix: bytes) -> None:
-    """Raises InvalidQuota."""
+    """Raises InvalidQuota if the prefix is empty or too long."""
     if not prefix:
         raise errors.InvalidQuota(
-            "a quota is on a prefix of at least one byte; --quota-backend-bytes is on all"
+            "a quota needs a prefix of at least one byte; use --quota-backend-bytes to limit the whole store"
         )
     if len(prefix) > PREFIX_BYTES_MAX:
         raise errors.InvalidQuota(f"a quota's prefix has at most {PREFIX_BYTES_MAX} bytes, not {len(prefix)}")
 
 
 def count(keyspace: Keyspace, prefix: bytes) -> Job[QuotaCount]:
-    """Visits each key under a prefix."""
+    """Counts the keys and bytes under a prefix by visiting every key."""
     counted = QuotaCount(revision=keyspace.revision)
     with ReadView(keyspace, keyspace.revision) as view:
         for page in view.pages(*prefix_range(prefix)):
@@ -102,7 +104,7 @@ def count(keyspace: Keyspace, prefix: bytes) -> Job[QuotaCount]:
 
 
 def _add_changes(keyspace: Keyspace, prefix: bytes, counted: QuotaCount) -> Job[None]:
-    """Brings what was counted at an earlier revision up to date."""
+    """Updates counts that were taken at an earlier revision to the current revision."""
     changed: dict[bytes, None] = {}
     revision = counted.revision
     for records, _ in keyspace.changes(bound(revision), keyspace.revision):

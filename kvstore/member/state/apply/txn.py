@@ -1,4 +1,4 @@
-"""Transactions: first decides all branches, then checks all operations, then runs them in order.
+"""Runs transactions: first chooses all branches, then checks all operations, then runs them in order.
 
 All compares, including those of nested transactions, see the state before the transaction. Checks run before the first
 write, so a failing operation aborts the whole transaction without any effect. Ranges see the puts before them, at
@@ -46,17 +46,17 @@ _SUCCEEDED, _RESPONSES = b"\x10\x01", b"\x1a"
 _RANGE, _PUT, _DELETE, _TXN = b"\x0a", b"\x12", b"\x1a", b"\x22"
 _DELETED, _PREV_KVS = b"\x10", b"\x1a"
 JOINED_BYTES_MAX: Final = 2 << 20
-"""A larger response stays in parts, because only the member that answers needs a copy of it."""
+"""A larger response stays in parts, because only the member that responds to the client needs a contiguous copy."""
 FEW: Final = 4
 """The number of operations that may each read a large value within one step."""
 
 
 class LateRange(NamedTuple):
-    """A range of a transaction that is read when the transaction has been applied, by the member that answers."""
+    """A range in a transaction that the responding member reads after the transaction has been applied."""
 
     request: RangeRequest
     now: int | None
-    """The revision that counts as the newest; None: that of the transaction."""
+    """The revision to treat as the newest, or None for the transaction's own revision."""
     header_revision: int
 
     def read(self, keyspace: Keyspace, revision: int) -> Job[Parts]:
@@ -66,10 +66,10 @@ class LateRange(NamedTuple):
 
 
 class LateDelete(NamedTuple):
-    """The response of a large deletion with prev_kv, which the member that answers reads from the history."""
+    """The response to a large deletion with prev_kv, which the responding member reads from the history."""
 
     deleted: Deleted
-    is_operation: bool  # of a transaction
+    is_operation: bool  # the deletion is part of a transaction
 
     def read(self, keyspace: Keyspace, revision: int) -> Job[Parts]:
         body = [delete_response(self.deleted.size)]
@@ -85,14 +85,14 @@ class LateDelete(NamedTuple):
 
 
 def delete_response(count: int, previous: Sequence[bytes] = ()) -> bytes:
-    """An encoded DeleteRangeResponse without its header. previous: encoded KeyValues."""
+    """Encodes a DeleteRangeResponse without its header. `previous` holds encoded KeyValues."""
     counted = _DELETED + varint(count) if count else b""
     return counted + b"".join([field(_PREV_KVS, kv) for kv in previous]) if previous else counted
 
 
 class LateReply:
-    """A response without its header that is too large to be joined, or whose ranges are still to be read. Only the
-    member that answers does that, and others go on meanwhile."""
+    """A response body that is too large to concatenate, or whose ranges have not been read yet. Only the responding
+    member completes it, and other requests continue in the meantime."""
 
     __slots__ = ("parts",)
 
@@ -100,13 +100,13 @@ class LateReply:
         self.parts: list[bytes | LateRange | LateDelete | LateReply] = []
 
     def body(self, bytes_max: int) -> bytes | LateReply:
-        """The encoded response if it is complete and at most this large, else itself."""
+        """Returns the encoded response if it is complete and at most `bytes_max` long, and otherwise this object."""
         done = [part for part in self.parts if isinstance(part, bytes)]
         is_small = len(done) == len(self.parts) and sum(map(len, done)) <= bytes_max
         return b"".join(done) if is_small else self
 
     def oldest(self, revision: int) -> int:
-        """The oldest revision that it reads. revision: that of the transaction."""
+        """Returns the oldest revision that read() needs. `revision` is the transaction's revision."""
         oldest = revision
         for part in self.parts:
             if isinstance(part, LateReply):
@@ -114,12 +114,14 @@ class LateReply:
             elif isinstance(part, LateDelete):
                 oldest = min(oldest, part.deleted.revision - 1)
             elif isinstance(part, LateRange):
-                asked = part.request.revision
-                oldest = min(oldest, asked if asked > 0 else revision if part.now is None else part.now)
+                requested = part.request.revision
+                oldest = min(
+                    oldest, requested if requested > 0 else revision if part.now is None else part.now
+                )
         return oldest
 
     def read(self, keyspace: Keyspace, revision: int) -> Job[Parts]:
-        """The encoded response. revision: that of the transaction. The oldest that is read must be pinned."""
+        """Returns the encoded response. `revision` is the transaction's revision. The caller must pin oldest()."""
         reply: Parts = []
         for part in self.parts:
             if isinstance(part, bytes):
@@ -142,7 +144,7 @@ class Path:
 
     succeeded: bool
     steps: list[tuple[str, Any]]
-    """(name of the operation, its request); for a nested transaction its Path."""
+    """The operation names and their requests. A nested transaction has its Path in place of a request."""
 
     def operations(self) -> Iterator[tuple[str, Any]]:
         """All steps that will run, in order, without the nested transactions themselves."""
@@ -163,19 +165,19 @@ def run(writer: KeyCommands, payload: bytes) -> bytes | Job[bytes | LateReply]:
 
 
 def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
-    """run() without protobuf. Raises NotPlain before anything is written."""
+    """The fast path of run(), without protobuf. If it raises NotPlain, nothing was written."""
     keyspace = writer.keyspace
     at, size = 0, len(payload)
     if size > PLAIN_BYTES_MAX or keyspace.quotas is not None:
         raise NotPlain
     succeeded, compared, latest = True, b"", None
     while at < size and payload[at] == COMPARE:
-        key, target, result, wanted, at = plain_compare(payload, at)
+        key, target, result, operand, at = plain_compare(payload, at)
         if succeeded:
             if compared and keyspace.budget.bytes_left <= 0:
                 raise NotPlain
             compared, latest = key, keyspace.current(key)
-            succeeded = is_plain_true(latest, target, result, wanted)
+            succeeded = is_plain_true(latest, target, result, operand)
     branch = SUCCESS
     if not succeeded:
         branch = FAILURE
@@ -223,7 +225,7 @@ def _run_general(writer: KeyCommands, request: TxnRequest) -> Job[bytes | LateRe
 
 
 def decide(keyspace: Keyspace, request: TxnRequest, now: int, *, marks: bool = False) -> Job[Path]:
-    """What runs at a revision. marks: see compares.py."""
+    """Evaluates the comparisons at revision `now`, and returns the chosen branches. See compares.py for `marks`."""
     succeeded = yield from all_true(keyspace, request.compare, now, marks=marks)
     steps: list[tuple[str, Any]] = []
     for op in request.success if succeeded else request.failure:
@@ -277,7 +279,7 @@ def _check_ranges(keyspace: Keyspace, revisions: Iterable[int]) -> None:
 
 
 class _PathRunner:
-    """Runs the operations of a path. Ranges are left for later, except those that see only a part of the writes."""
+    """Runs the operations of a path. Ranges are deferred, unless they see some of the writes but not all."""
 
     def __init__(self, writer: KeyCommands, path: Path) -> None:
         self._writer = writer
@@ -287,10 +289,10 @@ class _PathRunner:
             for kind, step in path.operations()
             if kind != "request_range"
         ]
-        self._written = 0  # how many of them
+        self._written = 0  # how many of the writes have run
         gets = [kind for kind, _ in path.operations()].count("request_range")
         self._gets_later = gets > FEW and writer.keyspace.store.has_large_values()
-        """Whether single keys are left to the member that answers, as ranges are."""
+        """Whether reads of single keys are also deferred to the responding member."""
 
     def run(self, path: Path) -> Job[LateReply]:
         keyspace, reply = self._writer.keyspace, LateReply()
@@ -352,7 +354,7 @@ def _response_in_parts(kind: bytes, revision: int, body: Parts) -> Parts:
 
 
 def nested(tag: bytes, parts: Parts) -> Parts:
-    """field() for a message in parts."""
+    """Like field(), for a message that is held in parts."""
     return [tag + varint(sum(map(len, parts))), *parts]
 
 
@@ -362,4 +364,4 @@ _WITHOUT_BODY: Final = {
     ]
     for kind in (_RANGE, _PUT, _DELETE)
 }
-"""All but the revision, which is at the end, by the size of that."""
+"""The encoded ResponseOp without its trailing revision, by kind and by the encoded length of the revision."""

@@ -1,8 +1,8 @@
 """Checks whether a user may make a request. All such checks are here.
 
-Writes are checked twice: by the member that receives them, to refuse early, and by every member when they are applied,
-which is binding. Requests without a rule are for root only, so that a forgotten rule opens no hole. Transactions are
-checked in both branches and at every depth (CVE-2026-33343), whichever branch will run.
+Writes are checked twice: by the member that receives them, to reject them early, and authoritatively by every member
+when they are applied. Requests without a rule are for root only, so that a missing rule cannot open a security hole.
+Transactions are checked in both branches and at every depth (CVE-2026-33343), whichever branch will run.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ BY_KEYS: Final[dict[int, type[Message]]] = {
 
 
 def authorize(access: Access, lessor: Lessor, request: Message) -> None:
-    """Raises PermissionDenied."""
+    """Raises PermissionDenied unless the user may make the request."""
     if not _may(access, lessor, request):
         raise errors.PermissionDenied
 
@@ -50,7 +50,7 @@ def _may(access: Access, lessor: Lessor, request: Message) -> bool:
 
 
 def authorize_command(auth: AuthStore, lessor: Lessor, command: AuthorizedCommand) -> None:
-    """Called when the command is applied. Raises AuthStoreOld if the identity is not valid any more, or
+    """Checks a command when it is applied. Raises AuthStoreOld if the identity is no longer valid, or
     PermissionDenied."""
     if command.member:
         return
@@ -67,8 +67,8 @@ def authorize_command(auth: AuthStore, lessor: Lessor, command: AuthorizedComman
 
 
 def authorize_as_etcd(auth: AuthStore, lessor: Lessor, command: AuthorizedCommand) -> None:
-    """The same for a request from etcd's log, by the rules by which etcd applied it: its clients know what came of it.
-    Operations of a transaction need fewer permissions there than the same requests alone."""
+    """Like authorize_command(), for a request from etcd's log. Uses etcd's rules, because etcd's clients have already
+    seen the result. Under those rules, operations in a transaction need fewer permissions than standalone requests."""
     kind, access = command.kind, auth.access(command.user)
     if kind in (Kind.COMPACT, Kind.ALARM):
         return
@@ -107,8 +107,8 @@ def may_read_keys_of(access: Access, lease: Lease) -> bool:
 
 
 def _covers(permitted: KeyRanges, lease: Lease) -> bool:
-    """A lease may have 100,000 keys, usually with a prefix that is permitted as a whole: then none of them is
-    visited."""
+    """Returns whether the permitted ranges contain all keys of the lease. A lease may have 100,000 keys, but they
+    usually share a permitted prefix, in which case no key is visited."""
     return (
         not lease.keys
         or permitted.cover(lease.lowest, lease.highest + b"\0")
@@ -149,7 +149,7 @@ def _lease_time(access: Access, lessor: Lessor, request: pb.LeaseTimeToLiveReque
 
 
 def _join_queue(access: Access, lessor: Lessor, request: LockRequest | CampaignRequest) -> bool:
-    """Locks and campaigns write one key below the name, and read all others there."""
+    """Locks and campaigns write one key under the name, and read all other keys under it."""
     queue = prefix_range(request.name + b"/")
     return (
         access.reads.cover(*queue)
@@ -203,4 +203,4 @@ _RULES: Final[dict[type[Message], Callable[[Access, Lessor, Any], bool]]] = {
     ResignRequest: _use_leader_key,
     QuotaGetRequest: lambda access, lessor, request: access.reads.cover(*prefix_range(request.prefix)),
 }
-"""Whether a user other than root may make a request of this type."""
+"""The permission rule for each request type that users other than root may send."""

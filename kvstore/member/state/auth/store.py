@@ -1,8 +1,8 @@
-"""Users, roles, permissions, and whether authentication is on: the replicated part of authentication. Pure.
+"""The replicated part of authentication: users, roles, permissions, and whether authentication is enabled. Pure.
 
-Every change increases the auth revision. An identity was proven, by password or token, at some auth revision. It stays
-valid until that user is created again or gets another password, or until authentication is turned off. No token expires
-because of a change of another user.
+Every change increases the auth revision. An identity is authenticated, by password or token, at some auth revision. It
+stays valid until that user is recreated or gets a new password, or until authentication is disabled. A change to one
+user never invalidates the tokens of another.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _SHORT_MAX = 480
 
 
 class Identity(NamedTuple):
-    """A user, and the auth revision at which the identity was proven."""
+    """A user, and the auth revision at which the user was authenticated."""
 
     user: str
     revision: int
@@ -61,31 +61,33 @@ class Access:
 
 
 class AuthStore:
+    """Holds the users, roles and simple tokens, and caches each user's merged permissions."""
+
     def __init__(self) -> None:
         self.enabled = False
         self.revision = 1
         self.ended_revision = 0
-        """Identities proven before this revision are invalid."""
+        """Identities that were authenticated before this auth revision are invalid."""
         self.users: dict[str, UserRecord] = {}
         self.roles: dict[str, Role] = {}
         self.tokens: dict[str, Identity] = {}
         """Simple tokens, granted through the log. In memory only. Their expiry is not replicated
         (kvstore/member/api/tokens.py)."""
         self.changed = False
-        """Set by every change, for those who cache decisions. They reset it."""
+        """Set by every change, so that cached authorization decisions can be dropped. The reader resets it."""
         self._accesses: dict[str, Access] = {}
 
     def load(self, store: Tables) -> None:
         """Reads the stored state, at start and after a snapshot was installed."""
-        found = store.get(AUTH, STATE_KEY)
-        enabled, self.revision, self.ended_revision = (0, 1, 0) if found is None else STATE.unpack(found)
+        state = store.get(AUTH, STATE_KEY)
+        enabled, self.revision, self.ended_revision = (0, 1, 0) if state is None else STATE.unpack(state)
         self.users.clear()
         self.roles.clear()
-        for place, value in store.table(AUTH):
-            if place.startswith(_USER):
+        for db_key, value in store.table(AUTH):
+            if db_key.startswith(_USER):
                 record = UserRecord.FromString(value)
                 self.users[record.user.name.decode()] = record
-            elif place.startswith(_ROLE):
+            elif db_key.startswith(_ROLE):
                 role = Role.FromString(value)
                 self.roles[role.name.decode()] = role
         self.enabled = bool(enabled)

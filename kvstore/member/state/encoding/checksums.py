@@ -1,20 +1,21 @@
-"""Checksums of what is in LMDB, so that damage is found before it is served. The storage process imports this too, so
-it needs only the standard library and lmdb.
+"""Checksums of the data in LMDB, which detect corruption before it reaches clients. The storage process also imports
+this module, so it depends only on the standard library and lmdb.
 
 Each record in the table `keys` ends with a check of CHECK_SIZE bytes, chosen so that the CRC-32 of record and check is
-0. That of any number of them in a row is 0 as well, so a whole range is checked at once. The check has the form of a
-protobuf field that KeyValue does not have: versions of kvstore without checks can read and replace such records.
+0. The CRC-32 of any concatenation of such records is 0 as well, so one computation verifies an entire range. The check
+is encoded as a protobuf field that KeyValue does not have, so kvstore versions without checks can still read and
+replace the records.
 
-The table `checks` has the CRC-32 of every version in the history, so that older ones are checked, too. It has the same
-positions, so it also shows whether one is missing.
+The table `checks` holds the CRC-32 of every version in the history, so that older versions are verified too. It uses
+the same positions as the history, so it also reveals a missing version.
 
-The meta table has the sum of the checksums of all entries, for each table but `checks`. It also shows if an entry is
-missing, or is an older one, because a page of LMDB's own structure is damaged. That of `keys` covers what clients see
-of existing keys, so it is equal on all members with the same state.
+For each table except `checks`, the meta table holds the sum of the checksums of all entries. The sum also reveals an
+entry that is missing or stale because a page of LMDB's own structure is corrupt. The sum for `keys` covers only what
+clients can see of existing keys, so it is equal on all members with the same state.
 
     check := 0x7D (field 15, fixed32) | u32 (little-endian)
-    b"sums" -> number of tables u8 | for each the sum of the Adler-32 of its entries but this one, u64 |
-               b"applied" as of then
+    b"sums" -> number of tables u8 | per table, the sum of the Adler-32 of its entries (except this one) u64 |
+               the value of b"applied" when the sums were written
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     Progress = Callable[[str, int], object]
-    """Called about once a second with what is done, and how much of it, in percent."""
+    """A callback that receives the current activity and its progress in percent, about once per second."""
 
 CHECK_SIZE = 5
 SUMS_KEY, APPLIED_KEY = b"sums", b"applied"
@@ -62,14 +63,14 @@ PROGRESS_EVERY_S = 1.0
 
 
 class Damaged(lmdb.CorruptedError):
-    """The database is not as it was written."""
+    """The database is corrupt: its contents differ from what was written."""
 
     def __init__(self, what: str) -> None:
         super().__init__(f"MDB_CORRUPTED: {what}")
 
 
 def checks_of(versions: Iterable[tuple[Buffer, Buffer]]) -> Iterator[bytes]:
-    """For entries of the history: positions, and the rest of their records."""
+    """Returns the checks of history entries, each given as its position and the remainder of its record."""
     owns, rests = zip(*versions)
     crcs = map(crc32, repeat(_TAG), map(crc32, rests, map(crc32, owns)))
     return map(_CHECK.pack, repeat(_TAG[0]), map(_TO_ZERO.__xor__, crcs))
@@ -84,31 +85,34 @@ def has_check(stored: Buffer) -> bool:
 
 
 def sum_of(items: Iterable[tuple[Buffer, Buffer]]) -> int:
-    """items: keys and values of LMDB."""
+    """Returns the sum of the checksums of LMDB (key, value) pairs."""
     return sum([adler32(value, adler32(key)) for key, value in items])
 
 
 def sum_of_newest(items: Iterable[tuple[Buffer, Buffer]], end: int | None = -CHECK_SIZE) -> int:
-    """For entries of the table `keys` that are no buckets: what clients see. end: None if they have no checks."""
-    return sum([adler32(each[KV_AT:end], adler32(place)) for place, each in items if not each[FLAGS_AT]])
+    """Returns the checksum sum of what clients see of non-bucket entries in the table `keys`. Pass None as `end` if the
+    records have no checks."""
+    return sum(
+        [adler32(record[KV_AT:end], adler32(db_key)) for db_key, record in items if not record[FLAGS_AT]]
+    )
 
 
 def sum_of_keys(items: Sequence[tuple[Buffer, Buffer]]) -> tuple[int, int]:
-    """For entries of the table `keys`. Returns also how many records have no check."""
-    has_buckets = any(map(is_bucket, [place for place, _ in items]))
+    """Returns the checksum sum of entries in the table `keys`, and the number of records that have no check."""
+    has_buckets = any(map(is_bucket, [db_key for db_key, _ in items]))
     if not has_buckets and not crc32(b"".join([stored for _, stored in items])):
         return sum_of_newest(items), 0
     total = unchecked = 0
-    for place, each in items:
-        for record in records_in(each) if is_bucket(place) else (each,):
+    for db_key, value in items:
+        for record in records_in(value) if is_bucket(db_key) else (value,):
             is_checked = has_check(record)
-            total += sum_of_newest([(place, record)], -CHECK_SIZE if is_checked else None)
+            total += sum_of_newest([(db_key, record)], -CHECK_SIZE if is_checked else None)
             unchecked += not is_checked
     return total, unchecked
 
 
 def load_sums(txn: Any, tables: list[Any]) -> list[int]:
-    """0 for tables that are new."""
+    """Returns the stored sum of each table, or 0 for a table that has none yet."""
     stored = txn.get(SUMS_KEY, db=tables[META])
     sums = [] if stored is None else _decode(stored)[0]
     return sums + [0] * (len(tables) - len(sums))
@@ -121,7 +125,7 @@ def store_sums(txn: Any, tables: list[Any], sums: list[int]) -> None:
 
 
 def _decode(stored: Buffer) -> tuple[list[int], Buffer]:
-    """The sums, and the position that they are for."""
+    """Returns the sums, and the applied position at which they were computed."""
     end = 1 + 8 * stored[0]
     if end > len(stored):
         raise Damaged("the sums of the tables are cut off")
@@ -129,122 +133,123 @@ def _decode(stored: Buffer) -> tuple[list[int], Buffer]:
 
 
 def is_vouched_for(txn: Any, tables: list[Any]) -> bool:
-    """Whether the database was last written by a version that adds checks: every record has one."""
+    """Returns whether the database was last written by a version that adds checks, so that every record has one."""
     stored = txn.get(SUMS_KEY, db=tables[META])
     position = txn.get(APPLIED_KEY, default=b"", db=tables[META])
     return stored is not None and _decode(stored)[1] == position
 
 
 def check_database(env: Any, tables: list[Any], progress: Progress) -> None:
-    """Reads everything, and compares it with the stored sums. Adds checks where a version without them has written.
-    Raises Damaged."""
-    with open(os.devnull, "wb") as nowhere:  # LMDB's list of free pages is in no sum: only a copy reads it
+    """Reads the entire database and compares it with the stored sums. Adds the checks that are missing because an older
+    version wrote the records. Raises Damaged."""
+    with open(os.devnull, "wb") as nowhere:  # no sum covers LMDB's free list; only a copy reads it
         try:
             env.copyfd(nowhere.fileno(), compact=True)
         except lmdb.Error as error:
             raise Damaged(f"it cannot be copied: {error}") from None
     with env.begin() as txn:
         try:
-            found, unchecked, has_all = _sums_of_all(txn, tables, env.info()["last_pgno"], progress)
+            computed, unchecked, has_all = _sums_of_all(txn, tables, env.info()["last_pgno"], progress)
         except (lmdb.BadValsizeError, IndexError, ValueError, struct.error) as error:
             raise Damaged(f"an entry has an impossible size: {error}") from None
         stored = txn.get(SUMS_KEY, db=tables[META])
         position = txn.get(APPLIED_KEY, default=b"", db=tables[META])
     if stored is not None:
-        found[META] -= sum_of([(SUMS_KEY, stored)])
-        wanted, before = _decode(stored)
-        damaged = _different(found, wanted)
+        computed[META] -= sum_of([(SUMS_KEY, stored)])
+        expected, before = _decode(stored)
+        damaged = _different(computed, expected)
         if not damaged and not unchecked:
-            if len(wanted) < len(tables):  # by an earlier version, or _add_checks() was interrupted
+            if len(expected) < len(tables):  # written by an older version, or _add_checks() was interrupted
                 with env.begin(write=True) as txn:
-                    store_sums(txn, tables, found)
+                    store_sums(txn, tables, computed)
             if not has_all:
                 _list_checks(env, tables, progress)
             return
         if position == before:
             raise Damaged("what is stored differs from what was written")
         moved = sum_of([(APPLIED_KEY, position)]) - sum_of([(APPLIED_KEY, before)])
-        as_before = [*found[:META], found[META] - moved, *found[META + 1 :]]
-        if wanted and not _different(as_before, wanted):
-            # Only the position is damaged, or a version without checks has applied entries that changed nothing else.
-            # The log has what follows the position before.
-            found = as_before
+        as_before = [*computed[:META], computed[META] - moved, *computed[META + 1 :]]
+        if expected and not _different(as_before, expected):
+            # Either only the position is corrupt, or a version without checks has applied entries that changed nothing
+            # else. Restore the earlier position: the log still has the entries after it.
+            computed = as_before
             with env.begin(write=True) as txn:
                 txn.put(APPLIED_KEY, before, db=tables[META])
-    if any(found):
-        _add_checks(env, tables, found, progress, some_have=stored is not None)
+    if any(computed):
+        _add_checks(env, tables, computed, progress, some_have=stored is not None)
         _list_checks(env, tables, progress)
 
 
-def _different(found: list[int], wanted: list[int]) -> list[int]:
+def _different(computed: list[int], expected: list[int]) -> list[int]:
     """The numbers of the tables whose sums differ. An earlier version knows fewer tables."""
-    return [number for number, (one, other) in enumerate(zip(found, wanted)) if (one - other) & _MASK]
+    return [number for number, (one, other) in enumerate(zip(computed, expected)) if (one - other) & _MASK]
 
 
 def _sums_of_all(
     txn: Any, tables: list[Any], last_page: int, progress: Progress
 ) -> tuple[list[int], int, bool]:
-    """Also finds each entry by its key, because damaged branches of the tree may lead elsewhere. Returns the sums, how
-    many records have no check, and whether `checks` has what it should."""
+    """Computes the sums of all tables. Also looks up each entry by its key, because a corrupt branch page may misdirect
+    lookups. Returns the sums, the number of records without a check, and whether the table `checks` is complete."""
     sums, unchecked, done = [0] * len(tables), 0, 0
     checks = txn.cursor(tables[CHECKS]).iternext()
     has_all = True
     stats = [txn.stat(table) for table in tables]
     pages = sum(each["branch_pages"] + each["leaf_pages"] + each["overflow_pages"] for each in stats)
-    if pages > last_page:  # LMDB's counters are part of no sum, and the quota is compared with them
+    if pages > last_page:  # no sum covers LMDB's page counters, but the quota depends on them
         raise Damaged(f"the tables have {pages} pages, and the file {last_page}")
-    whole = sum(each["entries"] for each in stats)
+    total_entries = sum(each["entries"] for each in stats)
     due = monotonic() + PROGRESS_EVERY_S
     for number, (table, stat) in enumerate(zip(tables, stats)):
-        seek, left = txn.cursor(table), stat["entries"]
+        seek, remaining = txn.cursor(table), stat["entries"]
         items = txn.cursor(table).iternext()
-        # Large values have pages of their own. Then fewer are read at once, as each takes memory.
+        # Large values are in overflow pages. Read them in smaller batches, to limit memory use.
         batch_size = 8 if stat["overflow_pages"] else BATCH_RECORDS
-        while some := list(islice(items, batch_size)):
+        while batch := list(islice(items, batch_size)):
             if number == KEYS:
-                total, without = sum_of_keys(some)
+                total, without = sum_of_keys(batch)
                 sums[number] += total
                 unchecked += without
             elif number != CHECKS:
-                sums[number] += sum_of(some)
+                sums[number] += sum_of(batch)
             if number == HISTORY and has_all:
-                places = [place for place, _ in some]
-                has_all = list(zip(places, checks_of(some))) == list(islice(checks, len(some)))
-            left -= len(some)
-            done += len(some)
-            if left < 0 or not all(map(seek.set_key, [place for place, _ in some])):
+                positions = [db_key for db_key, _ in batch]
+                has_all = list(zip(positions, checks_of(batch))) == list(islice(checks, len(batch)))
+            remaining -= len(batch)
+            done += len(batch)
+            if remaining < 0 or not all(map(seek.set_key, [db_key for db_key, _ in batch])):
                 raise Damaged("entries cannot be found by their keys")
             if monotonic() > due:
                 due = monotonic() + PROGRESS_EVERY_S
-                progress("checking the database", 100 * done // whole)
-        if left:
-            raise Damaged(f"{left} entries are missing")
+                progress("checking the database", 100 * done // total_entries)
+        if remaining:
+            raise Damaged(f"{remaining} entries are missing")
     return sums, unchecked, has_all and next(checks, None) is None
 
 
 def _list_checks(env: Any, tables: list[Any], progress: Progress) -> None:
-    """Writes the table `checks` anew, in transactions that take little memory."""
+    """Rebuilds the table `checks`, in small transactions to limit memory use."""
     with env.begin(write=True) as txn:
         txn.drop(tables[CHECKS], delete=False)
-    place, done = b"", 0
+    next_position, done = b"", 0
     while True:
         with env.begin(write=True) as txn:
             history, checks = txn.cursor(tables[HISTORY]), txn.cursor(tables[CHECKS])
-            if not history.set_range(place):
+            if not history.set_range(next_position):
                 return
             items = history.iternext()
             for _ in range(_BATCHES_PER_COMMIT):
-                if some := list(islice(items, BATCH_RECORDS)):
-                    places = [each for each, _ in some]
-                    checks.putmulti(zip(places, checks_of(some)), append=True)
-                    place = places[-1] + b"\0"
-                    done += len(some)
+                if batch := list(islice(items, BATCH_RECORDS)):
+                    positions = [position for position, _ in batch]
+                    checks.putmulti(zip(positions, checks_of(batch)), append=True)
+                    next_position = positions[-1] + b"\0"
+                    done += len(batch)
             progress("adding checksums to the database", 100 * done // txn.stat(tables[HISTORY])["entries"])
 
 
 def _add_checks(env: Any, tables: list[Any], sums: list[int], progress: Progress, *, some_have: bool) -> None:
-    """In many small transactions, which take little memory. If the process is killed, the next start goes on.
-    some_have: a version without checks has written to a database with checks, or an earlier call was interrupted."""
+    """Adds the missing checks to the table `keys`, in small transactions to limit memory use. If the process is killed,
+    the work resumes at the next start. `some_have` means that some records may already have a check, because a version
+    without checks has written to a database with checks, or an earlier call was interrupted."""
 
     def checked(record: Buffer) -> Buffer:
         if not has_check(record):
@@ -253,27 +258,27 @@ def _add_checks(env: Any, tables: list[Any], sums: list[int], progress: Progress
             raise Damaged("the sums of the tables are missing")
         return record
 
-    done, due, place = 0, monotonic() + PROGRESS_EVERY_S, b""
+    done, due, db_key = 0, monotonic() + PROGRESS_EVERY_S, b""
     while True:
         with env.begin(write=True) as txn:
-            txn.put(SUMS_KEY, b"\0", db=tables[META])  # no sums: not vouched for
+            txn.put(SUMS_KEY, b"\0", db=tables[META])  # no sums, so is_vouched_for() is false
             cursor = txn.cursor(tables[KEYS])
-            some, size = [], 0
-            if cursor.set_range(place):
-                for place, stored in cursor.iternext():
-                    is_many = is_bucket(place)
-                    some.append(
-                        (place, joined(map(checked, records_in(stored))) if is_many else checked(stored))
+            batch, size = [], 0
+            if cursor.set_range(db_key):
+                for db_key, stored in cursor.iternext():
+                    is_many = is_bucket(db_key)
+                    batch.append(
+                        (db_key, joined(map(checked, records_in(stored))) if is_many else checked(stored))
                     )
                     size += len(stored)
                     if size > _COMMIT_BYTES_MAX:
                         break
-            if not some:
+            if not batch:
                 store_sums(txn, tables, sums)
                 return
-            cursor.putmulti(some)
-            place += b"\0"
-            done += len(some)
+            cursor.putmulti(batch)
+            db_key += b"\0"
+            done += len(batch)
             if monotonic() > due:
                 due = monotonic() + PROGRESS_EVERY_S
                 progress("adding checksums to the database", 100 * done // txn.stat(tables[KEYS])["entries"])

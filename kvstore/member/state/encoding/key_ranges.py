@@ -1,7 +1,7 @@
 """Sets of keys as unions of ranges, for the permissions of a user. Pure.
 
-Ranges are [start, end); end None: no end. Overlapping and adjacent ranges are merged, so that several permissions
-together can allow a request.
+A range is [start, end), and is unbounded if `end` is None. Overlapping and adjacent ranges are merged, so that several
+permissions together can allow a request.
 """
 
 from __future__ import annotations
@@ -69,13 +69,13 @@ class KeyRanges:
 
     def within(self, start: bytes, end: bytes | None) -> list[KeyRange]:
         """Returns the parts of a range that the set contains, in key order."""
-        found: list[KeyRange] = []
+        overlaps: list[KeyRange] = []
         for low, high in zip(self._starts, self._ends):
             first = max(low, start)
             stop = end if high is None else high if end is None else min(high, end)
             if stop is None or first < stop:
-                found.append((first, stop))
-        return found
+                overlaps.append((first, stop))
+        return overlaps
 
     def __bool__(self) -> bool:
         return bool(self._starts)

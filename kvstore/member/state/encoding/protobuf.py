@@ -1,8 +1,9 @@
-"""Protobuf by hand, where its Python objects would take longer than the rest of a call: the usual requests are decoded
-here, and replies and events are assembled from stored bytes.
+"""Handwritten protobuf encoding and decoding, for cases where creating protobuf's Python objects would dominate a
+request. Common requests are decoded here, and responses and events are assembled from stored bytes.
 
-A function for requests returns None, or raises NotPlain, for all that is unusual, malformed or oddly encoded. Protobuf
-decides then. The member that receives a request decodes it, and so does each that applies it.
+The decoders return None, or raise NotPlain, for any request that is unusual, malformed or not canonically encoded. The
+caller then falls back to the protobuf library. A request is decoded by the member that receives it, and again by each
+member that applies it.
 """
 
 from __future__ import annotations
@@ -11,12 +12,13 @@ from typing import Final
 
 _SMALL_END: Final = 0x1000
 _SMALL: Final[list[bytes | None]] = [None] * _SMALL_END
-"""The varints of small numbers, from their first use on."""
+"""A cache of the varints of small numbers, filled on first use."""
 # Fields 1 to 3 of PutRequest. A RangeRequest begins with its key, too.
 _KEY, _VALUE, _LEASE = 0x0A, 0x12, 0x18
 _SERIALIZABLE: Final = b"\x38\x01"  # of a RangeRequest
 PLAIN_BYTES_MAX: Final = 0x3FFF
-"""Of a request. A length then has at most two bytes, because one that goes on is larger than any request."""
+"""The largest request that the fast path decodes. A length then has at most two bytes, because a longer varint would
+exceed the size of the request."""
 COMPARE: Final = 0x0A
 SUCCESS: Final = 0x12
 FAILURE: Final = 0x1A
@@ -26,17 +28,17 @@ PUT: Final = 0x12
 DELETE: Final = 0x1A
 """Kinds of operations: the tags of RequestOp's fields 1 to 3."""
 _RESULT, _TARGET, _COMPARED = 0x08, 0x10, 0x1A  # Compare's fields 1 to 3
-_WANTED: Final = b"\x20\x28\x30\x3a\x40"  # its fields 4 to 8, by target
-_TARGET_VALUE: Final = 3  # the target that is no number
+_WANTED: Final = b"\x20\x28\x30\x3a\x40"  # the tags of Compare's fields 4 to 8, by target
+_TARGET_VALUE: Final = 3  # the only target that is not a number
 
 
 def varint(value: int) -> bytes:
-    """Negative numbers take ten bytes, as int64 does."""
+    """Encodes a varint. Negative numbers take ten bytes, as in protobuf's int64."""
     if 0 <= value < _SMALL_END:
-        known = _SMALL[value]
-        if known is None:
-            known = _SMALL[value] = _encoded(value)
-        return known
+        cached = _SMALL[value]
+        if cached is None:
+            cached = _SMALL[value] = _encoded(value)
+        return cached
     if 1 << 14 <= value < 1 << 21:  # three bytes, as most revisions
         return bytes((value & 0x7F | 0x80, value >> 7 & 0x7F | 0x80, value >> 14))
     return _encoded(value if value >= 0 else value + (1 << 64))
@@ -52,7 +54,8 @@ def _encoded(value: int) -> bytes:
 
 
 def last_varint(encoded: bytes, at: int) -> int:
-    """The number whose varint begins here and ends where `encoded` ends. -1 if it is malformed or negative."""
+    """Decodes the varint that starts at `at` and ends where `encoded` ends. Returns -1 if it is malformed or
+    negative."""
     number = shift = 0
     for byte in encoded[at : at + 9]:
         number |= (byte & 0x7F) << shift
@@ -70,20 +73,20 @@ def field(tag: bytes, content: bytes) -> bytes:
 
 class _PairHeads(dict[int, bytes]):
     def __missing__(self, size: int) -> bytes:
-        made = b"\x12" + varint(size)
+        prefix = b"\x12" + varint(size)
         if size < _SMALL_END:
-            self[size] = made
-        return made
+            self[size] = prefix
+        return prefix
 
 
 PAIR_HEADS: Final[dict[int, bytes]] = _PairHeads()
-"""Size of an encoded KeyValue -> what is before it as field `kvs` of a RangeResponse."""
+"""Maps the size of an encoded KeyValue to the tag and length that precede it in RangeResponse.kvs."""
 
 
 def plain_put(payload: bytes) -> tuple[bytes, bytes, int] | None:
-    """(key, value, lease) of an encoded PutRequest with a key of 1 to 127 bytes, a value of 1 byte to 2 MiB, and no
-    other field but a lease. Without one, the lease is 0. Takes half the time of protobuf, and a tenth if nobody has
-    used that for a while: its code is not in the processor's caches then."""
+    """Decodes (key, value, lease) from a PutRequest that has a key of 1 to 127 bytes, a value of 1 byte to 2 MiB, and
+    no other field except an optional lease, which defaults to 0. Takes half as long as protobuf, or a tenth as long
+    when protobuf's code is not in the CPU caches."""
     try:
         at = payload[1] + 2
         length, start = payload[at + 1], at + 2
@@ -107,7 +110,7 @@ def plain_put(payload: bytes) -> tuple[bytes, bytes, int] | None:
 
 
 def plain_get(payload: bytes) -> tuple[bytes, bool] | None:
-    """(key, whether it is serializable) of an encoded RangeRequest with a key of 1 to 127 bytes and nothing else."""
+    """Decodes (key, serializable) from a RangeRequest that has a key of 1 to 127 bytes and no other options."""
     size = len(payload)
     if size < 3 or payload[0] != _KEY:
         return None
@@ -118,12 +121,12 @@ def plain_get(payload: bytes) -> tuple[bytes, bool] | None:
 
 
 class NotPlain(Exception):
-    """The request is left to protobuf."""
+    """The fast path cannot handle the request, which must be decoded with protobuf."""
 
 
 def plain_compare(payload: bytes, at: int) -> tuple[bytes, int, int, int | bytes, int]:
-    """Of a TxnRequest: (key, target, result, wanted, end) of the compare that begins here. `wanted` is bytes if the
-    target is the value. Raises NotPlain."""
+    """Decodes the comparison that starts at offset `at` of a TxnRequest. Returns (key, target, result, operand, end
+    offset). The operand is bytes if the target is the value. Raises NotPlain."""
     try:
         length = payload[at + 1]
         at += 2
@@ -156,19 +159,19 @@ def plain_compare(payload: bytes, at: int) -> tuple[bytes, int, int, int | bytes
             if start + length != end:
                 raise NotPlain
             return key, target, result, payload[start:end], end
-        wanted = payload[stop + 1]
+        operand = payload[stop + 1]
     except IndexError:
         raise NotPlain from None
-    if wanted > 0x7F or stop + 2 != end:
-        wanted = last_varint(payload[:end], stop + 1)
-        if wanted < 0:
+    if operand > 0x7F or stop + 2 != end:
+        operand = last_varint(payload[:end], stop + 1)
+        if operand < 0:
             raise NotPlain
-    return key, target, result, wanted, end
+    return key, target, result, operand, end
 
 
 def plain_operation(payload: bytes, at: int) -> tuple[int, bytes, bytes, int, int]:
-    """Of a TxnRequest: (kind, key, value, lease, end) of the operation that begins here. A get or a delete has no
-    value and no lease. Raises NotPlain."""
+    """Decodes the operation that starts at offset `at` of a TxnRequest. Returns (kind, key, value, lease, end offset).
+    A get or a delete has an empty value and lease 0. Raises NotPlain."""
     try:
         length = payload[at + 1]
         at += 2
@@ -191,14 +194,15 @@ def plain_operation(payload: bytes, at: int) -> tuple[int, bytes, bytes, int, in
             raise NotPlain
         key, value, lease = put
         return kind, key, value, lease, end
-    found = plain_get(payload[at:end])  # a DeleteRangeRequest begins with its key, too, and has no field 7
-    if found is None or kind not in (GET, DELETE):
+    get = plain_get(payload[at:end])  # a DeleteRangeRequest begins with its key, too, and has no field 7
+    if get is None or kind not in (GET, DELETE):
         raise NotPlain
-    return kind, found[0], b"", 0, end
+    return kind, get[0], b"", 0, end
 
 
 def end_of_branch(payload: bytes, at: int, branch: int) -> int:
-    """Where the operations end that begin here, if there are any of this branch. Raises NotPlain."""
+    """Skips the operations of `branch` that start at offset `at`, if any, and returns the next offset. Raises
+    NotPlain."""
     size = len(payload)
     try:
         while at < size and payload[at] == branch:

@@ -35,7 +35,7 @@ TABLES = (
     *(b"history", b"keys", b"meta", b"leases", b"lease_keys", b"members", b"alarms", b"auth", b"quotas"),
     *(b"changes", b"checks"),
 )
-"""The names in LMDB. What they have: tables.py."""
+"""The names of the tables in LMDB. storage/tables.py describes their contents."""
 
 REVISION = struct.Struct(">QI")
 NO_REVISION = bytes(REVISION.size)
@@ -44,7 +44,7 @@ PREVIOUS_AT, ANCHOR_AT, DEPTH_AT, FLAGS_AT, KV_AT = 12, 24, 36, 37, 38
 TOMBSTONE = 1
 ANCHOR_EVERY = 64
 BATCH_RECORDS = 500
-"""Records that a child process stores or checks with one call of LMDB. More would only take more memory."""
+"""The number of records that a child process stores or checks per LMDB call. Larger batches only use more memory."""
 DEPTH_AND_FLAGS = [[bytes((depth, flags)) for flags in (0, TOMBSTONE)] for depth in range(ANCHOR_EVERY)]
 _KEY_TAG = 0x0A
 
@@ -62,11 +62,11 @@ def main_of(record: Buffer) -> int:
 
 
 def key_of(record: Buffer) -> bytes:
-    """The key, which is the first field of KeyValue. Raises ValueError for bytes that are no record."""
+    """Returns the key, which is the first field of KeyValue. Raises ValueError if the bytes are not a record."""
     if len(record) < KV_AT + 2 or record[KV_AT] != _KEY_TAG:
         raise ValueError(f"{len(record)} bytes are no record: no key after its header")
     size, at, shift = record[KV_AT + 1], KV_AT + 2, 7
-    while size >> shift:  # its highest bit says that another byte follows
+    while size >> shift:  # the continuation bit is set
         size += (record[at] - 1) << shift
         at, shift = at + 1, shift + 7
     if at + size > len(record):
@@ -80,15 +80,15 @@ def version_at(record: Buffer, highest: bytes, fetch: Callable[[bytes], Buffer |
     fetch(position) returns a complete record, or None if compaction has removed it. The caller has checked that
     `highest` is not below the compaction point.
     """
-    found: Buffer | None = record
-    while found is not None and bytes(found[:12]) > highest:
-        step = bytes(found[ANCHOR_AT:DEPTH_AT])
+    version: Buffer | None = record
+    while version is not None and bytes(version[:12]) > highest:
+        step = bytes(version[ANCHOR_AT:DEPTH_AT])
         if step <= highest:
-            step = bytes(found[PREVIOUS_AT:ANCHOR_AT])
+            step = bytes(version[PREVIOUS_AT:ANCHOR_AT])
             if step == NO_REVISION:
                 return None
-        found = fetch(step)
-    return found
+        version = fetch(step)
+    return version
 
 
 class LongKeys(Exception):
@@ -100,11 +100,11 @@ def place_of(key: bytes) -> bytes:
 
 
 def place_of_name(kind: bytes, name: bytes, short_max: int) -> bytes:
-    """The LMDB key for something with a name. The end of a long name is replaced by its hash, which gives a longer key
-    than any short name, so that the two cannot collide. The value has to have the whole name."""
+    """Returns the LMDB key for a named object. The end of a long name is replaced by the name's hash. That key is
+    longer than the key of any short name, so the two cannot collide. The stored value must contain the full name."""
     if len(name) <= short_max:
         return kind + name
-    import hashlib  # late, because it loads OpenSSL
+    import hashlib  # imported lazily, because it loads OpenSSL
 
     return kind + name[: short_max - 31] + hashlib.sha256(name).digest()
 

@@ -5,9 +5,9 @@ through the committed history up to the target. For each record it drops the ver
 drops tombstones below the target together with their keys. A tombstone exactly at the target stays, so that a watch
 from there still gets the delete (etcd 18089, 19179). The current revision does not change (etcd 17780).
 
-Progress is stored in the same transaction as the removals. Removals are idempotent, so after a restart the removal
-continues at the start of the revision it had reached. CompactionRate limits its speed, so that it slows
-down writes less. Pure.
+Progress is stored in the same transaction as the removals. Removals are idempotent, so after a restart the compaction
+resumes at the start of the revision that it had reached. CompactionRate limits its speed, to reduce the impact on
+writes. Pure.
 """
 
 from __future__ import annotations
@@ -29,19 +29,21 @@ from kvstore.member.state.storage.reader import Reader
 from kvstore.member.state.storage.write_buffer import MemTable
 
 RECORD_BYTES: Final = 2 << 10
-"""A slice has at most so many bytes for each record that it may have, since all of them are checked."""
+"""The bytes that a slice may read per allowed record. Bytes are limited because each one is checksummed."""
 SLICE_EVERY_S: Final = 0.005
 RATE_FACTOR_MAX: Final = 4
 """A compaction that is falling behind runs at most this many times as fast."""
 DONE_WITHIN_S: Final = 10.0
-IDLE_S: Final = 1.0  # without a slice, after which the next one is the first of a compaction
+IDLE_S: Final = 1.0  # after this long without a slice, the next slice counts as the start of a compaction
 DROPS_PER_MEMTABLE: Final = 20_000
-"""More would make a transaction of the storage process too long."""
+"""The maximum number of removals per memtable. More would make the storage process's transaction too long."""
 
 
 class Compaction:
+    """Tracks the progress of physical compaction, and finds the versions to remove."""
+
     def __init__(self, *, target: int, progress: int) -> None:
-        """target: the compaction revision; progress: the revision up to which the removal is stored."""
+        """`target` is the compaction revision, and `progress` the revision up to which the removals are stored."""
         self.target = target
         self._position = REVISION.pack(progress, 0)  # of the next record to visit
         self.progress = progress
@@ -68,16 +70,16 @@ class Compaction:
         if not self.ready(committed_revision, into):
             return
         reachable = min(self.target, committed_revision)
-        some = store.history_slice(self._position, most + 1, most * RECORD_BYTES)
-        count = bisect_left(some, (REVISION.pack(reachable + 1, 0), b""))
-        is_cut = count == len(some) and (
-            count > most or sum([len(rest) for _, rest in some]) >= most * RECORD_BYTES
+        versions = store.history_slice(self._position, most + 1, most * RECORD_BYTES)
+        count = bisect_left(versions, (REVISION.pack(reachable + 1, 0), b""))
+        has_more = count == len(versions) and (
+            count > most or sum([len(rest) for _, rest in versions]) >= most * RECORD_BYTES
         )
-        del some[min(count, most) :]
-        self.hashes.visited(some)
-        self._remove(some, into)
-        if is_cut:
-            main, sub = REVISION.unpack(some[-1][0])
+        del versions[min(count, most) :]
+        self.hashes.visited(versions)
+        self._remove(versions, into)
+        if has_more:
+            main, sub = REVISION.unpack(versions[-1][0])
             self._position = REVISION.pack(main, sub + 1)
             self.progress = max(self.progress, main - 1)
         else:
@@ -86,7 +88,7 @@ class Compaction:
             self.done = reachable >= self.target
 
     def _remove(self, some: list[tuple[bytes, bytes]], into: MemTable) -> None:
-        """some: (position, the record without it), as stored in the history table."""
+        """Adds the removals for history entries, each given as its position and the remainder of its record."""
         for own, rest in some:
             previous = rest[PREVIOUS_AT - 12 : ANCHOR_AT - 12]
             if previous != NO_REVISION:
@@ -98,10 +100,12 @@ class Compaction:
 
 
 class CompactionRate:
-    """Limits how fast a compaction removes records. Without a limit every member's loop and storage process would be
-    busy with it at the same time. A slice has one step's records and one more for each put since the last, or what is
-    needed to finish within DONE_WITHIN_S, and at most RATE_FACTOR_MAX times as many. Only that deadline makes a late
-    slice larger, because on a busy machine the next one is then later still."""
+    """Limits how fast a compaction removes records. Without a limit, it would occupy the event loop and the storage
+    process of every member at the same time.
+
+    A slice has one step's worth of records plus one for each put since the last slice, or as many as are needed to
+    finish within DONE_WITHIN_S, up to RATE_FACTOR_MAX steps' worth. Only that deadline makes a late slice larger,
+    because on a busy host a larger slice would delay the next one even more."""
 
     def __init__(self, step_records: int) -> None:
         self._step_records = step_records
@@ -109,13 +113,14 @@ class CompactionRate:
         self._puts = 0
 
     def due(self, now: float, left: int, puts: int) -> int:
-        """How many records the next slice may visit now, 0 for none yet. now: monotonic seconds; left: remaining
-        revisions; puts: how many the member has applied so far, and one more for each RECORD_BYTES of them."""
+        """Returns how many records the next slice may visit, or 0 if it is not due yet. `now` is in monotonic seconds,
+        and `left` is the number of remaining revisions. `puts` is the number of puts that the member has applied, plus
+        one for each RECORD_BYTES of their data."""
         elapsed = now - self._last_slice_at
         if elapsed < 0.9 * SLICE_EVERY_S:  # timers have a resolution of 1 ms
             return 0
-        wanted = self._step_records
+        records = self._step_records
         if elapsed <= IDLE_S:
-            wanted = max(wanted + puts - self._puts, int(left * elapsed / DONE_WITHIN_S))
+            records = max(records + puts - self._puts, int(left * elapsed / DONE_WITHIN_S))
         self._last_slice_at, self._puts = now, puts
-        return min(wanted, self._step_records * RATE_FACTOR_MAX)
+        return min(records, self._step_records * RATE_FACTOR_MAX)

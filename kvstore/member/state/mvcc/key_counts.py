@@ -1,4 +1,4 @@
-"""Counts the keys in a range without visiting each: every page of a listing includes the total count.
+"""Counts the keys in a range without visiting each key, because every page of a listing includes the total count.
 
 The key space is divided by fence keys into segments. The count of a segment is either known or not. count() visits keys
 only in segments that are unknown or partly covered, and adds fences so that the next count need not. Writes update
@@ -22,10 +22,12 @@ FENCES_MAX: Final = 1 << 16
 PAST_COUNTS_MAX: Final = 4
 
 Look = Callable[[bytes, bytes | None], Iterable[tuple[bytes, bool]]]
-"""All keys in the range, including those that do not exist at the counted revision, and whether each does."""
+"""Yields every key in a range, with whether that key exists at the counted revision."""
 
 
 class KeyCounts:
+    """The cached key counts of the segments of the key space, at one revision."""
+
     def __init__(self, segment_keys: int = SEGMENT_KEYS, fences_max: int = FENCES_MAX) -> None:
         self._segment_keys = segment_keys
         self._fences_max = fences_max
@@ -38,7 +40,7 @@ class KeyCounts:
             self._counts[fence] += 1
 
     def removed(self, keys: list[bytes]) -> None:
-        """keys: in order."""
+        """Updates the counts for deleted keys, which must be sorted."""
         fences, at = self._fences, 0
         while at < len(keys):
             following = bisect_right(fences, keys[at])
@@ -48,9 +50,9 @@ class KeyCounts:
             at = end
 
     def copy(self) -> KeyCounts:
-        made = KeyCounts(self._segment_keys, self._fences_max)
-        made._fences, made._counts = self._fences.copy(), self._counts.copy()
-        return made
+        clone = KeyCounts(self._segment_keys, self._fences_max)
+        clone._fences, clone._counts = self._fences.copy(), self._counts.copy()
+        return clone
 
     def learn(self, start: bytes, end: bytes | None, look: Look, keys_max: int) -> bytes | None:
         """Visits the next keys_max keys outside of known segments. Returns where to continue, None at the end."""
@@ -97,8 +99,8 @@ class KeyCounts:
             at = upto
 
     def _count_unknown(self, start: bytes, end: bytes | None, keys: Iterable[bytes], known_above: int) -> int:
-        """Counts the keys from start to end within one unknown segment. If there are more than known_above, they become
-        known segments. Fewer are quickly counted again."""
+        """Counts the keys from `start` to `end` within one unknown segment. If there are more than `known_above`, they
+        become known segments. Smaller ranges are not cached, because recounting them is fast."""
         fences, count = [start], 0
         for key in keys:
             if count and count % self._segment_keys == 0:

@@ -3,10 +3,9 @@
 Committed versions are read through a Reader, newer ones are in the WriteBuffer. Invariants:
   1. `revision` never decreases. It grows by one for each command that changed something, and never otherwise. The
      changes of one command share a revision and have sub-revisions in their order.
-  2. A key has at most one version per revision (kvstore/member/state/apply/checks.py refuses requests that would create
-     two).
+  2. A key has at most one version per revision (apply/checks.py rejects requests that would create two).
   3. compact_revision <= revision. Revisions below compact_revision cannot be read.
-  4. Which revisions can be asked for depends on these two only, never on the progress of physical compaction, which
+  4. Only these two values decide which revisions can be read, never the progress of physical compaction, which
      differs between members. A ReadView pins its revision, which then outlasts a compaction.
   5. While a command is suspended, reads see nothing of its changes: they are above `revision`.
 """
@@ -42,8 +41,8 @@ from kvstore.member.state.storage.tombstones import Tombstones, links_after, tom
 from kvstore.member.state.storage.write_buffer import Latest, WriteBuffer
 from kvstore.shared.scheduler import Scheduler, blocking_scheduler
 
-# Called with revision, key, KeyValue bytes, those of the previous version (None for a creation), and whether it is a
-# delete.
+# Receives the revision, the key, the encoded KeyValue, the previous encoded KeyValue (None for a new key), and whether
+# the change is a delete.
 Listener = Callable[[int, bytes, bytes, bytes | None, bool], None]
 SAMPLED_KEYS: Final = 4
 _pack: Final = REVISION.pack
@@ -51,7 +50,7 @@ _NEVER: Final = 3 * NO_REVISION + DEPTH_AND_FLAGS[0][TOMBSTONE]
 
 
 class Deleted(NamedTuple):
-    """Where the tombstones of a large deletion are in the history, and a range that has all their keys."""
+    """The position of a large deletion's tombstones in the history, and a range that contains all their keys."""
 
     revision: int
     first: int  # sub-revision
@@ -79,7 +78,7 @@ class Keyspace:
         self.write_buffer = write_buffer
         self.revision = revision
         self.compact_revision = compact_revision
-        self.committed_revision = revision  # up to which the store has everything
+        self.committed_revision = revision  # the newest revision that is in LMDB
         self.key_count = key_count  # number of existing keys
         self.meter = meter or StateMeter()
         self.scheduler = scheduler or blocking_scheduler()
@@ -99,7 +98,7 @@ class Keyspace:
     # Writing: any number of put() and delete(), then end()
 
     def put(self, key: bytes, value: bytes, lease: int, before: Latest | None) -> None:
-        """before: current(key), which the caller has looked up anyway."""
+        """Writes a new version of a key. `before` must be current(key), which the caller has already looked up."""
         if self.quotas is not None:
             self.quotas.put(key, len(value), before)
         main, sub = self.revision + 1, self._sub
@@ -117,7 +116,8 @@ class Keyspace:
             self.listener(main, key, latest.record[KV_AT:], previous, False)
 
     def delete(self, keys: list[bytes], records: Sequence[bytes]) -> None:
-        """Writes a tombstone for each key. keys: in order. records: the newest of each, which are no tombstones."""
+        """Writes a tombstone for each of the sorted `keys`. `records` has the newest record of each key, which must not
+        be a tombstone."""
         main = self.revision + 1
         tombstones = tombstones_of(keys, [links_after(old) for old in records], main, self._sub)
         self.write_buffer.filling.add_tombstones(keys, tombstones)
@@ -131,7 +131,7 @@ class Keyspace:
                 self.listener(main, key, tombstone[KV_AT:], old[KV_AT:], True)
 
     def delete_many(self, tombstones: Tombstones) -> Deleted:
-        """As delete(), without a step for each key. So it calls neither on_write nor the listener."""
+        """Like delete(), but without per-key work. It therefore calls neither on_write nor the listener."""
         tombstones.place(self.revision + 1, self._sub)
         self.write_buffer.add(tombstones)
         for block in tombstones.blocks:
@@ -156,7 +156,7 @@ class Keyspace:
         return self.revision + 1 if self._sub and not self._hides else self.revision
 
     def suspend(self) -> None:
-        """Others may read until resume(), and see the state before the current command."""
+        """Hides the current command's changes until resume(), so that other readers see the state before it."""
         self._hides = self._sub > 0
 
     def resume(self) -> None:
@@ -173,33 +173,34 @@ class Keyspace:
 
     @property
     def removable_revision(self) -> int:
-        """Superseded versions may be removed up to here."""
+        """The revision up to which superseded versions may be removed."""
         return min(self.committed_revision, *self.pins) if self.pins else self.committed_revision
 
     def newest(self, keys: list[bytes]) -> list[bytes]:
-        """The newest records of keys that exist. Only of the first ones if they are large."""
-        found = self.write_buffer.latest_of(keys)
+        """Returns the newest records of existing keys. If the values are large, it may return only the first few."""
+        by_key = self.write_buffer.latest_of(keys)
         if self.store.has_large_values():
             # Not a generator expression, which mypyc would turn into a list.
-            each = map(lambda key: found.get(key) or self.store.latest_of([key])[key], keys)  # noqa: C417
-            records = take(each, len(keys), self.budget.bytes_max)[0]
+            lazy_records = map(lambda key: by_key.get(key) or self.store.latest_of([key])[key], keys)  # noqa: C417
+            records = take(lazy_records, len(keys), self.budget.bytes_max)[0]
         else:
-            found |= self.store.latest_of([key for key in keys if key not in found])
-            records = [found[key] for key in keys]
+            by_key |= self.store.latest_of([key for key in keys if key not in by_key])
+            records = [by_key[key] for key in keys]
         self.budget.bytes_left -= sum(map(len, records))
         return records
 
     def estimated_bytes(self, keys: Collection[bytes]) -> int:
-        """Of their stored records, from a sample. 0 if they are few, or no values are large."""
+        """Estimates the total size of the keys' stored records from a sample. Returns 0 if there are few keys, or if
+        the store has no large values."""
         if len(keys) <= SAMPLED_KEYS or not self.store.has_large_values():
             return 0
         return sum(map(self.store.size_of, islice(keys, SAMPLED_KEYS))) * len(keys) // SAMPLED_KEYS
 
     def current(self, key: bytes) -> Latest | None:
         """The newest version, which may be a tombstone (version 0)."""
-        found = self.write_buffer.latest(key)
-        if found is not None:
-            return found
+        buffered = self.write_buffer.latest(key)
+        if buffered is not None:
+            return buffered
         record = self.store.latest(key)
         if record is None:
             return None
@@ -210,8 +211,8 @@ class Keyspace:
         """The KeyValue bytes of a key at a revision (None: newest). None if it does not exist."""
         if self._hides and revision is None:
             revision = self.revision
-        found = self.write_buffer.latest(key)
-        record: Buffer | None = self.store.latest(key) if found is None else found.record
+        buffered = self.write_buffer.latest(key)
+        record: Buffer | None = self.store.latest(key) if buffered is None else buffered.record
         if record is not None and revision is not None:
             record = version_at(record, bound(revision), self.version)
         if record is None or record[FLAGS_AT]:
@@ -220,13 +221,14 @@ class Keyspace:
         return record[KV_AT:]
 
     def as_of(self, record: Buffer, highest: bytes) -> Buffer:
-        """The version at or below a position, from the key's newest record; a tombstone if there was none."""
+        """Returns the version at or below position `highest`, starting from the key's newest record. Returns a
+        tombstone if the key did not exist then."""
         if bytes(record[:12]) <= highest:
             return record
         return version_at(record, highest, self.version) or _NEVER
 
     def counts_at(self, revision: int) -> KeyCounts:
-        """Returns the key counts of a revision. Those of a recent one are derived from the current counts."""
+        """Returns the key counts at a revision. The counts of a recent revision are derived from the current counts."""
         if self._counts is None:
             self._counts = KeyCounts()
         if self.is_newest(revision):
@@ -266,7 +268,7 @@ class Keyspace:
         return keys, records, None
 
     def has_more_than(self, bounds: Bounds, start: bytes, end: bytes | None) -> bool:
-        """Whether a range has more to visit. Deleted keys count until they are compacted."""
+        """Returns whether a range exceeds the bounds. Deleted keys count until they are compacted."""
         newest = self.newest_in(start, end, to_count=True)
         sizes = accumulate(map(len, map(itemgetter(1), islice(newest, bounds.keys_max))))
         return any(size > bounds.bytes_max for size in sizes) or next(newest, None) is not None
@@ -287,8 +289,8 @@ class Keyspace:
         yield from self.write_buffer.history(position)
 
     def changes(self, after: bytes, now: int) -> Iterator[tuple[list[bytes], bool]]:
-        """The records after a position, up to a pinned revision: one step's worth at a time, and whether
-        more may follow. Others may write in between."""
+        """Yields the records after position `after`, up to the pinned revision `now`. Each item is one step's worth of
+        records, and whether more may follow. Writes may happen between items."""
         highest, has_more = bound(now), True
         while has_more:
             following = (int.from_bytes(after, "big") + 1).to_bytes(REVISION.size, "big")
@@ -303,25 +305,26 @@ class Keyspace:
                 after = records[-1][:12]
 
     def tombstones(self, deleted: Deleted) -> Iterator[bytes]:
-        """Their records. The revision before must be pinned. Others may write in between."""
+        """Yields the tombstones of a large deletion. The preceding revision must be pinned. Writes may happen between
+        items."""
         end = deleted.first + deleted.size
         for sub in range(deleted.first, end, self.budget.items):
             yield from list(islice(self.history(deleted.revision, sub), min(self.budget.items, end - sub)))
 
     def replaced_by(self, tombstone: bytes) -> bytes:
-        """KeyValue bytes of the version before one of tombstones()."""
-        found = self.version(tombstone[PREVIOUS_AT:ANCHOR_AT])
-        assert found is not None, "a version that is pinned has been removed"
-        return found[KV_AT:]
+        """Returns the encoded KeyValue that a record from tombstones() deleted."""
+        previous = self.version(tombstone[PREVIOUS_AT:ANCHOR_AT])
+        assert previous is not None, "a version that is pinned has been removed"
+        return previous[KV_AT:]
 
     def before(self, record: bytes) -> bytes | None:
-        """KeyValue bytes of the version that `record` replaced (etcd's prev_kv). None for a creation, or if the
-        revision before is compacted."""
+        """Returns the encoded KeyValue that `record` replaced (etcd's prev_kv). Returns None if the record created the
+        key, or if the preceding revision is compacted."""
         position = record[PREVIOUS_AT:ANCHOR_AT]
         if position == NO_REVISION or int.from_bytes(record[:8], "big") <= self.compact_revision:
             return None
-        found = self.version(position)
-        return None if found is None or found[FLAGS_AT] else found[KV_AT:]
+        previous = self.version(position)
+        return None if previous is None or previous[FLAGS_AT] else previous[KV_AT:]
 
     def newest_in(
         self, start: bytes, end: bytes | None, *, to_count: bool = False
@@ -334,14 +337,15 @@ class Keyspace:
 
 
 def take(records: Iterable[bytes], count_max: int, bytes_max: int) -> tuple[list[bytes], bool]:
-    """The first ones, up to the one that reaches a limit, and whether one does."""
-    found: list[bytes] = []
+    """Returns the leading records, up to and including the one that reaches a limit, and whether a limit was
+    reached."""
+    taken: list[bytes] = []
     for record in records:
-        found.append(record)
+        taken.append(record)
         bytes_max -= len(record)
-        if bytes_max <= 0 or len(found) >= count_max:
-            return found, True
-    return found, False
+        if bytes_max <= 0 or len(taken) >= count_max:
+            return taken, True
+    return taken, False
 
 
 def _merged(
@@ -349,7 +353,8 @@ def _merged(
     upper: Iterator[tuple[bytes, Buffer]],
     stored: Iterator[tuple[bytes, Buffer]],
 ) -> Iterator[tuple[bytes, Buffer]]:
-    """above: the first of the write buffer; upper: the rest of it."""
+    """Merges write buffer items over stored items. `above` is the first buffered item, and `upper` yields the
+    others."""
     for key, record in stored:
         while above is not None and above[0] < key:
             yield above

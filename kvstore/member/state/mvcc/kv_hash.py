@@ -31,7 +31,7 @@ class KvHash(NamedTuple):
 
 @dataclass(slots=True)
 class Begun:
-    """A hash up to a compaction point, as far as the versions were visited. last: the position of the last one."""
+    """A running hash of the versions up to a compaction revision. `last` is the position of the last hashed version."""
 
     compact_revision: int
     revision: int
@@ -41,32 +41,34 @@ class Begun:
 
 
 class CompactedHashes:
-    """The hashes up to the last compaction points, made of the versions that each compaction visits and removes. So
-    HashKV returns the same before and after a compaction to its revision, as in etcd. In memory only."""
+    """The hashes up to the most recent compaction revisions, computed from the versions that each compaction visits. As
+    in etcd, HashKV therefore returns the same value before and after a compaction to its revision. The hashes are kept
+    only in memory."""
 
     def __init__(self) -> None:
         self._begun: list[Begun] = []
 
     def compacted(self, since: int, to: int) -> None:
-        """since: the compaction point before."""
+        """Starts the hash for a compaction to revision `to`. `since` is the previous compaction revision."""
         self._begun = [*self._begun[1 - KEPT_MAX :], Begun(since, to, bound(to), bound(since))]
 
     def visited(self, versions: list[tuple[bytes, bytes]]) -> None:
-        """Called with the versions up to the last compaction point, in order; with some of them again. Each is its
-        position, and its record without that."""
-        for each in self._begun:
-            first, end = (bisect_right(versions, at, key=itemgetter(0)) for at in (each.last, each.end))
+        """Hashes the versions that compaction has visited. They arrive in order, and some may be repeated. Each is
+        given as its position and the remainder of its record."""
+        for running in self._begun:
+            first, end = (bisect_right(versions, at, key=itemgetter(0)) for at in (running.last, running.end))
             new = versions[first:end]
             if new:
                 hashed = b"".join([part for own, rest in new for part in (own, rest[FLAGS_AT - 12 :])])
-                each.value, each.last = fast_crc32()(hashed, each.value), new[-1][0]
+                running.value, running.last = fast_crc32()(hashed, running.value), new[-1][0]
 
     def get(self, revision: int) -> Begun | None:
         return next((each for each in self._begun if each.revision == revision), None)
 
 
 def hash_versions(keyspace: Keyspace, revision: int = 0, begun: Begun | None = None) -> Job[KvHash]:
-    """revision 0 or less: the current one. begun: goes on with this hash. Raises FutureRevision, Compacted."""
+    """Hashes the versions up to `revision`, or up to the current revision if that is 0 or less. Continues from `begun`
+    if it is given. Raises FutureRevision or Compacted."""
     revision = max(0, revision)
     if revision > keyspace.revision:
         raise errors.FutureRevision

@@ -1,12 +1,12 @@
-"""Quotas on key prefixes: their limits and their current use. Pure.
+"""Quotas on key prefixes: their limits and their current usage. Pure.
 
-Use is the number of existing keys and the bytes of their names and values, without superseded versions. The key space
-reports every write (mvcc.py), so use is exact at every log index. It is stored with the applied index. Prefixes may be
-nested: a key counts for every quota whose prefix it begins with.
+Usage is the number of existing keys and the bytes of their names and values, excluding superseded versions. The key
+space reports every write (keyspace.py), so usage is exact at every log index. It is stored with the applied index.
+Prefixes may be nested: a key counts towards every quota whose prefix it starts with.
 
-Commands call admit_*() before they write. Growth beyond a limit is refused. Writes that do not grow are always
-allowed, even if the prefix is above its limit. Requests per second are limited elsewhere, because that needs a clock
-(kvstore/member/api/rates.py).
+Commands call admit_*() before they write. Growth beyond a limit is rejected. Writes that do not increase usage are
+always allowed, even if the prefix is above its limit. Requests per second are limited elsewhere, because that needs a
+clock (kvstore/member/api/rates.py).
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ if TYPE_CHECKING:
     from kvstore.shared.scheduler import Job
 
 PREFIX_BYTES_MAX: Final = 500
-"""Just below LMDB's limit. Keys themselves may be longer."""
+"""The maximum length of a quota's prefix, just below LMDB's key size limit. Keys themselves may be longer."""
 QUOTAS_MAX: Final = 10_000
 LIMITS: Final = ("bytes", "keys", "qps")
 
 
 @dataclass(slots=True, eq=False)
 class Quota:
-    """Limits of 0 mean none. refused: refusals by limit on this member since it started, including replayed log
-    entries."""
+    """The limits and usage of one prefix. A limit of 0 means unlimited. `refused` counts the rejections per limit since
+    this member started, including those of replayed log entries."""
 
     prefix: bytes
     bytes_max: int = 0
@@ -50,7 +50,7 @@ class Quota:
     refused: dict[str, int] = field(default_factory=lambda: dict.fromkeys(LIMITS, 0))
 
     def exceeded(self, keys: int, size: int) -> tuple[str, str] | None:
-        """(limit, message) if this many more keys and bytes exceed a limit, else None."""
+        """Returns (limit name, message) if adding this many keys and bytes would exceed a limit, and None otherwise."""
         if keys > 0 and self.keys_max and self.used_keys + keys > self.keys_max:
             return "keys", self._reason("keys", self.keys_max, self.used_keys, keys)
         if size > 0 and self.bytes_max and self.used_bytes + size > self.bytes_max:
@@ -75,6 +75,8 @@ class Quota:
 
 
 class Quotas:
+    """All prefix quotas. Tracks their usage, and checks writes against their limits."""
+
     def __init__(self) -> None:
         self.rated = 0
         """The number of quotas that limit requests per second."""
@@ -142,7 +144,7 @@ class Quotas:
             self.rated += each.qps_max > 0
 
     def take_changed(self) -> Iterator[tuple[bytes, bytes]]:
-        """(prefix, encoded record) of each quota whose limits or use changed since the last call."""
+        """Yields (prefix, encoded record) for each quota whose limits or usage changed since the last call."""
         changed, self._changed = self._changed, {}
         for prefix in changed:
             yield prefix, self._by_prefix[prefix].record().SerializeToString()
@@ -155,8 +157,8 @@ class Quotas:
             self._count(quota, *growth(key, value_size, before))
 
     def delete(self, keys: list[bytes], size_between: Callable[[int, int], int]) -> None:
-        """keys: in order. size_between(start, stop): what keys[start:stop] use. Counts together all those that are
-        under the same quotas."""
+        """Subtracts the sorted, deleted `keys` from the usage. `size_between(start, stop)` returns the bytes used by
+        keys[start:stop]. Keys under the same quotas are counted together."""
         at = 0
         while at < len(keys):
             quota, following = self.innermost(keys[at]), bisect_right(self._order, keys[at])
@@ -179,7 +181,7 @@ class Quotas:
     # Called by commands before they write
 
     def admit_put(self, key: bytes, value_size: int, before: Latest | None) -> None:
-        """Raises PrefixQuotaExceeded."""
+        """Raises PrefixQuotaExceeded if the put would exceed a quota."""
         quota = self.innermost(key)
         if quota is None:
             return
@@ -189,9 +191,9 @@ class Quotas:
             quota = quota.outer
 
     def admit_txn(self, keyspace: Keyspace, steps: Sequence[tuple[str, Any]]) -> Job[None]:
-        """steps: (name, request) of each operation. Only the result of the transaction counts, so it may free space
-        for its own puts. No two operations write the same key, except deletes (checks.py). Raises
-        PrefixQuotaExceeded."""
+        """Raises PrefixQuotaExceeded if the transaction would exceed a quota. `steps` has the name and request of each
+        operation. Only the net result counts, so a transaction may free space for its own puts. No two operations write
+        the same key, except deletes (apply/checks.py)."""
         grown: dict[bytes, tuple[int, int]] = {}
         for kind, put in steps:
             if kind == "request_put" and not put.ignore_value and self.innermost(put.key):
@@ -204,7 +206,7 @@ class Quotas:
             for key, record in zip(keys, records, strict=True):
                 self._grow(grown, key, -1, -size_of(record))
             yield
-        for prefix in sorted(grown):  # so that all members report the same
+        for prefix in sorted(grown):  # sorted, so that all members report the same error
             quota = self._by_prefix[prefix]
             _refuse(quota, quota.exceeded(*grown[prefix]))
 
@@ -220,7 +222,7 @@ class Quotas:
 def _doomed(
     keyspace: Keyspace, steps: Iterable[tuple[str, Any]]
 ) -> Iterator[tuple[list[bytes], list[bytes]]]:
-    """The keys that the steps delete, each once, and their newest records; some at a time."""
+    """Yields batches of the keys that the steps delete, with their newest records. Each key appears once."""
     deleted = [key_range(step.key, step.range_end) for kind, step in steps if kind == "request_delete_range"]
     visited_to = b""
     for start, end in sorted(deleted, key=lambda each: each[0]):
@@ -233,27 +235,27 @@ def _doomed(
         visited_to = max(visited_to, end)
 
 
-def _refuse(quota: Quota, problem: tuple[str, str] | None) -> None:
-    if problem is not None:
-        limit, reason = problem
+def _refuse(quota: Quota, violation: tuple[str, str] | None) -> None:
+    if violation is not None:
+        limit, reason = violation
         quota.refused[limit] += 1
         raise errors.PrefixQuotaExceeded(reason)
 
 
 def growth(key: bytes, value_size: int, before: Latest | None) -> tuple[int, int]:
-    """(keys, bytes) that a put adds."""
+    """Returns the number of keys and bytes that a put adds."""
     if before is None or not before.version:
         return 1, len(key) + value_size
     return 0, len(key) + value_size - size_of(before.record)
 
 
 def size_of(record: Buffer) -> int:
-    """What a version uses of a quota."""
+    """Returns the bytes that a version counts towards a quota."""
     return pair_size(record[KV_AT:])
 
 
 def pair_size(kv: Buffer | None) -> int:
-    """The same of an encoded KeyValue; 0 for None."""
+    """Returns the bytes that an encoded KeyValue counts towards a quota, or 0 for None."""
     pair = KeyValue.FromString(bytes(kv or b""))
     return len(pair.key) + len(pair.value)
 

@@ -1,4 +1,4 @@
-"""Answers ranges: selects, sorts and limits the pairs, and assembles the reply from stored bytes.
+"""Serves range requests: selects, sorts and limits the pairs, and assembles the response from stored bytes.
 
 Visible quirks of etcd are kept (server/etcdserver/txn/range.go):
   - count includes all keys in the range, regardless of limit and revision filters;
@@ -36,8 +36,8 @@ _SORT_BY: Final[dict[int, Callable[[KeyValue], Any]]] = {
 
 
 def answer(keyspace: Keyspace, request: RangeRequest, now: int | None = None) -> bytes:
-    """The encoded RangeResponse without its header. now: a revision to use as the newest, which is pinned. Raises
-    Compacted, FutureRevision."""
+    """Returns the encoded RangeResponse without its header. `now` is a pinned revision to treat as the newest. Raises
+    Compacted or FutureRevision."""
     if request.range_end:
         return b"".join(run_to_end(read(keyspace, request, now)))
     kv = keyspace.get(request.key, _revision(keyspace, request, now))
@@ -49,7 +49,7 @@ def answer(keyspace: Keyspace, request: RangeRequest, now: int | None = None) ->
 
 
 def answer_get(keyspace: Keyspace, key: bytes) -> bytes:
-    """answer() for a request with this key and nothing else."""
+    """Like answer(), for a request that has a key and no options."""
     kv = keyspace.get(key)
     return b"" if kv is None else _only(kv)
 
@@ -60,7 +60,7 @@ def _only(kv: Buffer) -> bytes:
 
 
 Parts = list[bytes]
-"""An encoded message in parts that follow one another: to copy a large one as a whole would take long."""
+"""An encoded message as consecutive parts, because concatenating a large message would take too long."""
 
 
 def read(keyspace: Keyspace, request: RangeRequest, now: int | None = None) -> Job[Parts]:
@@ -77,14 +77,14 @@ def read(keyspace: Keyspace, request: RangeRequest, now: int | None = None) -> J
             response = b"".join([*page.fields, _tail(False, page.count)])
             keyspace.meter.response_bytes += len(response)
             return [response]
-        collector, is_cut = Collector(request, keyspace.budget), False
+        collector, has_more = Collector(request, keyspace.budget), False
         try:
             for page in view.pages(start, end, collector.keys_max, bulk=collector.is_bulk):
                 keyspace.meter.response_bytes += collector.add(page)
-                is_cut = page.has_more
-                if is_cut and not 0 < collector.keys_max <= collector.seen:
+                has_more = page.has_more
+                if has_more and not 0 < collector.keys_max <= collector.seen:
                     yield
-            count = (yield from view.count(start, end)) if is_cut else collector.seen
+            count = (yield from view.count(start, end)) if has_more else collector.seen
             return (yield from collector.response(count))
         finally:
             if len(collector.runs) > 1:
@@ -128,12 +128,12 @@ class Collector:
             budget.bulk_items, descending=order == RangeRequest.DESCEND, limit=max(0, limit)
         )
         self.runs = self._chosen.runs
-        self._parts: Parts = []  # of the reply, unless pairs are sorted
+        self._parts: Parts = []  # the parts of the response; filled last if pairs are sorted
         self._passed = 0
         self._read_bytes = self._sorted_bytes = 0
         self.seen = 0
         self.keys_max = 0 if limit <= 0 or all_are_wanted else limit + is_sorted
-        """How many keys to read; 0: all."""
+        """The number of keys to read, or 0 for all."""
         self.is_bulk = not (is_sorted or self._is_filtered or request.keys_only)
 
     def add(self, page: Page) -> int:
@@ -171,7 +171,7 @@ class Collector:
         return pairs(fields, keys_only=self._request.keys_only)
 
     def response(self, count: int) -> Job[Parts]:
-        """The encoded response. count: the number of keys in the range."""
+        """Returns the encoded response. `count` is the number of keys in the range."""
         parts = self._parts
         if self._by is not None:
             chosen, has_more = self._chosen.items(), True
@@ -223,7 +223,7 @@ def _passes(request: RangeRequest, pair: KeyValue) -> bool:
 
 
 def _without_values(encoded: bytes) -> bytes:
-    """encoded: kvs fields of a RangeResponse."""
+    """Removes the values from the encoded `kvs` fields of a RangeResponse."""
     response = RangeResponse.FromString(encoded)
     for pair in response.kvs:
         pair.ClearField("value")

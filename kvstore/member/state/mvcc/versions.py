@@ -21,11 +21,11 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 
 _DEPTH_MASK: Final = ANCHOR_EVERY - 1
 _pack: Final = REVISION.pack
-# Creates a named tuple without the Python call of its class: 0.12 us instead of 0.23.
+# Creates a named tuple without calling its Python constructor: 0.12 us instead of 0.23.
 _new: Final = tuple.__new__
 _FIRST: Final = NO_REVISION + NO_REVISION + DEPTH_AND_FLAGS[0][0]
 _CONTINUED: Final = [bytes((low | 0x80,)) for low in range(0x80)]
-"""The low 7 bits of a varint as a byte that is followed by others."""
+"""Maps the low 7 bits of a varint to a byte with the continuation bit set."""
 _KEY, _CREATE_REVISION, _MOD_REVISION, _VERSION, _VALUE, _LEASE = (
     b"\x0a",
     b"\x10",
@@ -67,7 +67,7 @@ class VersionEncoder:
             head = b"".join((_KEY, varint(len(key)), key, _CREATE_REVISION, mod, _MOD_REVISION))
         else:
             version += 1
-        # One copy of the value, which may be large.
+        # Copy the value only once, because it may be large.
         value_head = _VALUE + varint(len(value)) if value else b""
         tail = _LEASE + varint(lease) if lease else b""
         number = varint(version)
@@ -76,8 +76,8 @@ class VersionEncoder:
 
 
 def lease_of(record: bytes) -> int:
-    """The lease that a version is attached to, or 0. Looks first whether that field may be at the end, because parsing
-    takes three times as long."""
+    """Returns the lease that a version is attached to, or 0. First checks whether the record can end with a lease
+    field, because parsing takes three times as long."""
     if _LEASE_AT_END(record, len(record) - _LEASE_BYTES_MAX) is None:
         return 0
     return KeyValue.FromString(record[KV_AT:]).lease

@@ -1,7 +1,7 @@
 """Two backends that commit frames to LMDB: in a separate process, or synchronously in this one.
 
-Both use storage_process.commit(), so they write the same bytes. submit() takes the frames of one transaction; the
-caller waits for `committed` before the next.
+Both use commit() from process.py, so they write the same bytes. submit() takes the frames of one transaction. The
+caller must wait for `committed` before it submits the next transaction.
 """
 
 from __future__ import annotations
@@ -51,15 +51,15 @@ class StorageFailed(Exception):
 
 
 class DatabaseDamaged(StorageFailed):
-    """What is stored is not what was written. Whatever is not damaged can still be read."""
+    """The database is corrupt. Its intact parts can still be read."""
 
 
 class Backend(Protocol):
     reader: Reader
 
     def submit(self, encode: Encode) -> None:
-        """Starts to encode and commit a frame. `committed(number)` is called later, by poll(), by drain() or on the
-        loop. What is encoded must not change until then."""
+        """Starts encoding and committing a frame. `committed(number)` is called later, by poll(), by drain() or on the
+        event loop. The data to encode must not change until then."""
 
     def poll(self) -> None:
         """Reports finished commits. Does not block."""
@@ -73,8 +73,9 @@ class Backend(Protocol):
 
 @dataclass(frozen=True)
 class BackendOptions:
-    """in_process: commits in this process instead of the storage process. map_bytes: address space for the database.
-    sync: False for tests. inherit_fds: held open by the storage process while it lives."""
+    """The options of a backend. With `in_process`, it commits in this process instead of the storage process.
+    `map_bytes` is the address space to reserve for the database. `sync` is False only in tests. The storage process
+    keeps `inherit_fds` open until it exits."""
 
     in_process: bool
     map_bytes: int
@@ -102,7 +103,7 @@ class SyncBackend:
         """Nothing to do: submit() reports its commit."""
 
     def drain(self) -> None:
-        """Nothing to do: submit() commits at once."""
+        """Does nothing, because submit() commits synchronously."""
 
     def close(self) -> None:
         self.reader.close()
@@ -110,10 +111,10 @@ class SyncBackend:
 
 
 class ProcessBackend:
-    """Commits through the storage process, with which a thread communicates.
+    """Commits through the storage process, using a thread to communicate with it.
 
-    The thread encodes each frame, because a large one takes longer than the loop may stand still, and sends it. It
-    passes the reply to the loop with call_soon. committed and failed are called on the loop's thread only.
+    The thread encodes and sends each frame, because encoding a large frame would block the event loop for too long. It
+    passes the reply to the loop with `call_soon`. `committed` and `failed` are called only on the loop's thread.
     """
 
     def __init__(
@@ -152,7 +153,8 @@ class ProcessBackend:
         self._frames.put(encode)
 
     def poll(self) -> None:
-        """Called in every turn. Checks empty() first, because an exception would cost more than all the rest."""
+        """Reports finished commits. Runs in every turn, so it checks empty() first to avoid the cost of an
+        exception."""
         while not self._closed and not self._replies.empty():  # it may be called after close()
             self._report(self._replies.get_nowait())
 
@@ -197,13 +199,13 @@ class ProcessBackend:
             try:
                 frame = encode()
                 del encode
-                # The process may have ended, as its missing reply tells.
+                # If the process has exited, the missing reply reports that.
                 with contextlib.suppress(ConnectionError):
                     self._channel.sendall(SIZE.pack(len(frame)))
                     self._channel.sendall(frame)
                 del frame
                 reply: int | Exception = self._reply()
-            except Exception as error:  # whatever it is, the member must stop
+            except Exception as error:  # any error must stop the member
                 reply = error
             self._replies.put(reply)
             with contextlib.suppress(RuntimeError):  # the loop is closed; drain() still gets the reply
@@ -212,7 +214,8 @@ class ProcessBackend:
                 return
 
     def _await_open(self) -> None:
-        """Everything that is stored is checked first. A slow disk may take minutes for what was just copied to it."""
+        """Waits until the storage process has checked and opened the database. On a slow disk, this may take minutes
+        for a file that was just copied."""
         reply = select.poll()
         reply.register(self._channel, select.POLLIN)
         while not reply.poll(SLOW_START_MS):
@@ -232,7 +235,7 @@ class ProcessBackend:
 def _start(path: str, options: BackendOptions) -> tuple[socket.socket, ChildProcess]:
     """Starts the storage process. Raises DatabaseDamaged if the file differs from its checksum."""
     try:
-        is_whole = file_checksum.is_unchanged(path)
+        is_intact = file_checksum.is_unchanged(path)
     except Damaged as error:
         raise DatabaseDamaged(f"{path}: {error}") from None
     near, far = socket.socketpair()
@@ -242,7 +245,7 @@ def _start(path: str, options: BackendOptions) -> tuple[socket.socket, ChildProc
             path,
             str(options.map_bytes),
             str(int(options.sync)),
-            str(int(is_whole)),
+            str(int(is_intact)),
         )
         descriptors = (far.fileno(), *options.inherit_fds)
         return near, ChildProcess(
@@ -251,7 +254,8 @@ def _start(path: str, options: BackendOptions) -> tuple[socket.socket, ChildProc
 
 
 def _read_reply(channel: socket.socket, path: str) -> int:
-    """path: the database's, for errors. Raises StorageFailed."""
+    """Returns the number in the next OK reply, and logs progress reports. `path` names the database in messages. Raises
+    StorageFailed."""
     status = OK
     try:
         while True:

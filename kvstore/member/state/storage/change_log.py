@@ -1,13 +1,13 @@
-"""The log of changes: which keys each revision changed, and who did it. It outlives compactions. Pure.
+"""The change log, which records the keys that each revision changed and its author. It outlives compactions. Pure.
 
-    commands of a batch, then Kind.AUTHORS ─► memtable: keys and authors ─► pack() ─► table `changes`, in pieces
+    commands of a batch, then Kind.AUTHORS ─► memtable: keys and authors ─► pack() ─► table `changes`, in segments
 
-There is nothing for each put but a reference to its key. The rest is done when a memtable is stored, outside the event
-loop. What was applied and not stored yet is packed when somebody asks.
+A put costs only a reference to its key. The remaining work is done when a memtable is stored, outside the event loop.
+Changes that are applied but not stored yet are packed on demand.
 
-Limits count from the newest change, by its time and by the bytes logged since the first. So they depend on the log's
-entries alone, never on a member's clock. Whole pieces are removed, so members may differ in what they have beyond the
-limits.
+The limits are measured from the newest change: by its timestamp, and by the total bytes logged so far. They therefore
+depend only on the log entries, never on a member's clock. Only entire segments (class Piece) are removed, so members
+may differ in what they retain beyond the limits.
 """
 
 from __future__ import annotations
@@ -27,17 +27,18 @@ from kvstore.pb.internal_pb2 import Author, Authors, ChangedKeys
 
 PIECE_KEYS: Final = 500
 PIECE_BYTES: Final = 256 << 10
-"""Of keys in one piece, unless it has only one."""
+"""The maximum total size of the keys in one segment, unless the segment has only one key."""
 CHANGE_BYTES: Final = 48
 """Worst-case overhead per change, in bytes: unbatched writes each store their author."""
 EXCLUDED_RUN: Final = 32
-"""Consecutive excluded changes that end a piece. Fewer are stored as empty keys, which is smaller than a new piece."""
+"""The number of consecutive excluded changes that ends a segment. A shorter run is stored as empty keys, which takes
+less space than a new segment."""
 UNKNOWN: Final = Author()
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeLogLimits:
-    """What is kept. excluded: prefixes of keys that are left out."""
+    """The retention limits of the change log. Changes to keys under the `excluded` prefixes are not logged."""
 
     retention_ms: int = 30 * 24 * 3600 * 1000
     bytes_max: int = 256 << 20  # 0: nothing is logged
@@ -45,10 +46,10 @@ class ChangeLogLimits:
 
 
 class Change(NamedTuple):
-    """at_ms: Unix time; 0 if the author is unknown."""
+    """One change of one key. `at_ms` is the Unix time in milliseconds, or 0 if the author is unknown."""
 
     revision: int
-    sub: int  # its place among the changes of this revision
+    sub: int  # the position among the changes of this revision
     key: bytes
     deleted: bool
     at_ms: int
@@ -56,6 +57,8 @@ class Change(NamedTuple):
 
 
 class ChangeLog:
+    """Writes, trims and reads the segments of the change log."""
+
     def __init__(self, reader: Reader, write_buffer: WriteBuffer, limits: ChangeLogLimits) -> None:
         self._reader = reader
         self._write_buffer = write_buffer
@@ -65,7 +68,7 @@ class ChangeLog:
         """Written by pack(), which runs on another thread."""
 
     def pack(self, memtable: MemTable) -> None:
-        """Adds the changes of a memtable to what it stores. Called once for each, in order."""
+        """Adds a memtable's changes to the data that it stores. Must be called once per memtable, in order."""
         if not self._limits.bytes_max:
             return
         for start, end in _logged_runs(memtable.changed, self._limits.excluded):
@@ -86,20 +89,20 @@ class ChangeLog:
         return bool(self._limits.excluded)
 
     def remove_old(self, memtable: MemTable, changes_max: int) -> None:
-        """Removes pieces that are beyond the limits, with about this many changes in total."""
+        """Removes segments that are beyond the limits, up to about `changes_max` changes in total."""
         if not memtable.authors:
             return
         newest = at_ms_of(memtable.authors[-1])
-        left = changes_max
-        for place, stored in self._reader.table(CHANGES):
+        remaining = changes_max
+        for position, stored in self._reader.table(CHANGES):
             piece = ChangedKeys.FromString(stored)
-            if left <= 0:
+            if remaining <= 0:
                 return
-            left -= len(piece.keys) + EXCLUDED_RUN  # the addition bounds the number of pieces
+            remaining -= len(piece.keys) + EXCLUDED_RUN  # the constant also limits the number of segments
             is_old = max(_times(piece), default=0) < newest - self._limits.retention_ms
             if not is_old and self._logged_bytes - piece.logged_bytes < self._limits.bytes_max:
                 return
-            memtable.operations[CHANGES, place] = None
+            memtable.operations[CHANGES, position] = None
 
     def author_of(self, key: bytes, revision: int, sub: int) -> tuple[int, Author]:
         """Returns the Unix time in ms and the author of one change, or (0, UNKNOWN) if it was not logged."""
@@ -121,12 +124,13 @@ class ChangeLog:
             if end:
                 piece = packed(memtable, max(0, end - PIECE_KEYS), end, self._limits.excluded)
                 return Piece(piece, position)
-        found = self._reader.last_below(CHANGES, position)
-        return None if found is None else Piece(ChangedKeys.FromString(found[1]), position)
+        row = self._reader.last_below(CHANGES, position)
+        return None if row is None else Piece(ChangedKeys.FromString(row[1]), position)
 
 
 class Piece:
-    """Consecutive changes and their authors, without those from `end` on. internal.proto explains what is stored."""
+    """A segment of the change log: consecutive changes and their authors, excluding those from position `end` on.
+    internal.proto describes the stored format."""
 
     def __init__(self, stored: ChangedKeys, end: bytes) -> None:
         self._stored = stored
@@ -147,9 +151,9 @@ class Piece:
         """Yields (first revision, last revision, Unix time in ms) of the revisions with a known time, newest first."""
         stored, last = self._stored, self.last_revision
         times = [at_ms_of(authors) for authors in stored.authors]
-        for first, place in zip(reversed(stored.revisions), reversed(stored.author_places)):
-            if times[place] and max(first, stored.revision) <= last:
-                yield max(first, stored.revision), last, times[place]
+        for first, author_index in zip(reversed(stored.revisions), reversed(stored.author_places)):
+            if times[author_index] and max(first, stored.revision) <= last:
+                yield max(first, stored.revision), last, times[author_index]
             last = min(last, first - 1)
 
     @property
@@ -159,42 +163,42 @@ class Piece:
         return (min(times), max(times)) if times else (0, 0)
 
     def changes(self, key_range: KeyRange) -> Iterator[Change]:
-        """Those of the keys in a range, the newest first."""
+        """Yields the changes of the keys in a range, newest first."""
         start, end = key_range
         stored, keys = self._stored, list(self._stored.keys)
         if end == start + b"\0":
-            places = [place for place, key in enumerate(keys) if key == start] if start in keys else []
+            indexes = [index for index, key in enumerate(keys) if key == start] if start in keys else []
         else:
-            places = [
-                place for place, key in enumerate(keys) if key and key >= start and (end is None or key < end)
+            indexes = [
+                index for index, key in enumerate(keys) if key and key >= start and (end is None or key < end)
             ]
-        if not places:
+        if not indexes:
             return
         joined, deleted = list(stored.joined), set(stored.deleted)
-        subs = [stored.sub, *repeat(0, len(keys) - 1)]  # of each key among those of its revision
-        for place in joined:
-            subs[place] = subs[place - 1] + 1
-        for place in reversed(places):
-            revision = stored.revision + place - bisect_right(joined, place)
-            if (revision, subs[place]) >= self._end:
+        subs = [stored.sub, *repeat(0, len(keys) - 1)]  # the sub-revision of each key
+        for index in joined:
+            subs[index] = subs[index - 1] + 1
+        for index in reversed(indexes):
+            revision = stored.revision + index - bisect_right(joined, index)
+            if (revision, subs[index]) >= self._end:
                 continue
             at_ms, author = self.author(revision)
-            yield Change(revision, subs[place], keys[place], place in deleted, at_ms, author)
+            yield Change(revision, subs[index], keys[index], index in deleted, at_ms, author)
 
     def author(self, revision: int) -> tuple[int, Author]:
-        """(Unix time in ms, who made this revision); (0, UNKNOWN) if that was not logged."""
+        """Returns the Unix time in ms and the author of a revision, or (0, UNKNOWN) if they were not logged."""
         stored = self._stored
         entry = bisect_right(stored.revisions, revision) - 1
         if entry < 0:
             return 0, UNKNOWN
-        place = stored.author_places[entry]
-        if place not in self._known:
-            self._known[place] = Authors.FromString(stored.authors[place])
-        authors, left = self._known[place], revision - stored.revisions[entry]
-        for author, count in zip(authors.authors, authors.counts or (left + 1,)):
-            if left < count:
+        author_index = stored.author_places[entry]
+        if author_index not in self._known:
+            self._known[author_index] = Authors.FromString(stored.authors[author_index])
+        authors, offset = self._known[author_index], revision - stored.revisions[entry]
+        for author, count in zip(authors.authors, authors.counts or (offset + 1,)):
+            if offset < count:
                 return authors.at_ms, author
-            left -= count
+            offset -= count
         return 0, UNKNOWN
 
 
@@ -203,10 +207,10 @@ def _logged_runs(keys: list[bytes], excluded: tuple[bytes, ...]) -> list[tuple[i
     if not excluded:
         return [(0, len(keys))]
     runs: list[tuple[int, int]] = []
-    for place, key in enumerate(keys):
+    for index, key in enumerate(keys):
         if not key.startswith(excluded):
-            start = runs.pop()[0] if runs and place - runs[-1][1] < EXCLUDED_RUN else place
-            runs.append((start, place + 1))
+            start = runs.pop()[0] if runs and index - runs[-1][1] < EXCLUDED_RUN else index
+            runs.append((start, index + 1))
     return runs
 
 
@@ -216,8 +220,8 @@ def _without_excluded(
     """Returns the first revisions and authors of log entries, without the authors who changed only excluded keys."""
     joined = list(piece.joined)
     needed = {
-        bisect_right(revisions, piece.revision + place - bisect_right(joined, place)) - 1
-        for place, key in enumerate(piece.keys)
+        bisect_right(revisions, piece.revision + index - bisect_right(joined, index)) - 1
+        for index, key in enumerate(piece.keys)
         if key
     }
     # One entry without authors replaces each run, so that the previous author does not extend over it.
@@ -235,17 +239,17 @@ def at_ms_of(payload: bytes) -> int:
 
 
 def packed(memtable: MemTable, start: int, stop: int, excluded: tuple[bytes, ...]) -> ChangedKeys:
-    """The changes [start, stop) of a memtable."""
+    """Packs the changes [start, stop) of a memtable into a segment."""
     records, keys = memtable.records, memtable.changed[start:stop]
     revision, sub = REVISION.unpack_from(records[start])
     last = main_of(records[stop - 1])
     piece = ChangedKeys(revision=revision, sub=sub)
     if last - revision + 1 < len(keys):
         heads = [record[:8] for record in records[start:stop]]
-        piece.joined.extend([place for place in range(1, len(heads)) if heads[place] == heads[place - 1]])
+        piece.joined.extend([index for index in range(1, len(heads)) if heads[index] == heads[index - 1]])
     if memtable.deleted:
         first, end = bisect_left(memtable.deleted, start), bisect_left(memtable.deleted, stop)
-        piece.deleted.extend([place - start for place in memtable.deleted[first:end]])
+        piece.deleted.extend([index - start for index in memtable.deleted[first:end]])
     piece.keys.extend([b"" if key.startswith(excluded) else key for key in keys] if excluded else keys)
     first = max(0, bisect_right(memtable.author_revisions, revision) - 1)
     end = bisect_right(memtable.author_revisions, last)
@@ -256,7 +260,7 @@ def packed(memtable: MemTable, start: int, stop: int, excluded: tuple[bytes, ...
     if excluded:
         revisions, authors = _without_excluded(piece, revisions, authors)
     piece.revisions.extend(revisions)
-    places = {entry: place for place, entry in enumerate(dict.fromkeys(authors))}
-    piece.authors.extend(places)
-    piece.author_places.extend(map(places.__getitem__, authors))
+    author_indexes = {entry: index for index, entry in enumerate(dict.fromkeys(authors))}
+    piece.authors.extend(author_indexes)
+    piece.author_places.extend(map(author_indexes.__getitem__, authors))
     return piece

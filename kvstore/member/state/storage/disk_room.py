@@ -1,5 +1,5 @@
-"""Tells a full disk from a failing one. A full disk takes only a part of what is written, and LMDB calls that an
-input/output error."""
+"""Distinguishes a full disk from a failing one. A full disk causes a short write, which LMDB reports as an I/O
+error."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from collections.abc import Iterator
 
 import lmdb
 
-ROOM_BYTES = 16 << 20  # as much as the next segment of the write-ahead log takes
+ROOM_BYTES = 16 << 20  # the size of one segment of the write-ahead log
 
 
 def is_full(folder: str) -> int:
-    """Asks for ROOM_BYTES in this folder. Returns ENOSPC or EDQUOT if the disk or a quota is full, else 0."""
+    """Tries to allocate ROOM_BYTES in a directory. Returns ENOSPC or EDQUOT if the disk or a disk quota is full, and 0
+    otherwise."""
     path = os.path.join(folder, f".room-{os.getpid()}")
     try:
         handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -31,7 +32,7 @@ def is_full(folder: str) -> int:
 
 @contextlib.contextmanager
 def lmdb_errors(folder: str) -> Iterator[None]:
-    """Raises LMDB's errors in this folder as OSError, with their real cause."""
+    """Converts LMDB errors to OSError, and reports a full disk in this directory as their real cause."""
     try:
         yield
     except lmdb.Error as error:

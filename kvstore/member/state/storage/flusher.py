@@ -33,14 +33,14 @@ from kvstore.shared.scheduler import Scheduler
 
 @dataclass(frozen=True, slots=True)
 class Replacement:
-    """A database that Storage.replace() has opened. former: a descriptor of the file that it replaced."""
+    """A database that Storage.replace() has opened. `former` is a descriptor of the file that it replaced."""
 
     backend: Backend
     former: int
 
 
 class Storage:
-    """open() must be called first."""
+    """Owns the write buffer, the backend and the reader, and flushes memtables to LMDB. Call open() first."""
 
     def __init__(
         self,
@@ -57,8 +57,8 @@ class Storage:
         flush_bytes: int,
         change_log: ChangeLogLimits,
     ) -> None:
-        """on_seal: adds what belongs to a memtable as a whole, before it is closed. on_committed: this memtable is
-        read from LMDB from now on."""
+        """`on_seal` adds the memtable's position and counters before it is sealed. `on_committed` is called once a
+        memtable's records are read from LMDB."""
         self._directory = directory
         self._options = options
         self._opener = opener
@@ -74,12 +74,12 @@ class Storage:
         """Held while another thread reads the database, whose file must stay open and mapped."""
 
     def open(self) -> None:
-        """Opens or creates the database. Blocks for the start of the storage process."""
+        """Opens or creates the database. Blocks until the storage process has started."""
         self._begin(self._open())
 
     def replace(self, path: str) -> Replacement:
-        """Durably replaces the database's file by a snapshot, and opens that. The former one goes on being used until
-        switch_to() is called. Blocking, but may be called in a thread. Raises BadSnapshot, UnknownState."""
+        """Durably replaces the database file with a snapshot, and opens it. The former database stays in use until
+        switch_to() is called. Blocks, but may be called in a thread. Raises BadSnapshot or UnknownState."""
         former = os.open(os.path.join(self._directory, DATABASE), os.O_WRONLY | os.O_CLOEXEC)
         try:
             snapshot.install(self._directory, path)
@@ -89,8 +89,8 @@ class Storage:
             raise
 
     def switch_to(self, new: Replacement) -> Callable[[], None]:
-        """Drops what is in the write buffer. Returns a function that closes the former database, and frees its space.
-        It blocks, and may be called in a thread."""
+        """Switches to the new database and discards the write buffer. Returns a function that closes the former
+        database and frees its space. That function blocks, and may be called in a thread."""
         former = self.backend
         readers = former.reader.env.readers()
         former.reader.close()
@@ -110,7 +110,7 @@ class Storage:
         opened: list[Backend] = []
 
         def committed(number: int) -> None:
-            if opened[0] is self.backend:  # else it was replaced
+            if opened[0] is self.backend:  # ignore the commits of a replaced backend
                 self._committed(number)
 
         backend = self._opener(
@@ -132,7 +132,7 @@ class Storage:
         self._committing_since = 0.0
 
     def close(self) -> None:
-        """Drops what is in the write buffer. A commit that has begun is finished."""
+        """Closes the database and discards the write buffer. A commit that has begun is finished."""
         with self.map_lock:
             self.backend.close()
 
@@ -171,7 +171,7 @@ class Storage:
         self._scheduler.free([container for memtable in spent for container in memtable.containers()])
 
     def _renew_reader(self, number: int) -> None:
-        """Now and then releases the memory of the pages that were read."""
+        """Renews the read transaction, and periodically releases the memory of the pages that were read."""
         if number % COMMITS_A_MAP or not self.map_lock.acquire(blocking=False):
             self.reader.renew()
         elif mapped_pages.are_many():
@@ -191,9 +191,9 @@ class Storage:
         finally:
             self.map_lock.release()
 
-    def _failed(self, problem: Exception) -> None:
+    def _failed(self, error: Exception) -> None:
         self.is_committing = False
-        self._on_failure(problem)
+        self._on_failure(error)
 
     def snapshot_to(self, path: str) -> tuple[int, int, int]:
         """Writes a snapshot, as StateMachine.snapshot_to() describes."""
@@ -205,16 +205,20 @@ class Storage:
 
 
 def _encoded(memtables: list[MemTable], change_log: ChangeLog) -> bytes:
-    """Runs on another thread than the event loop's."""
+    """Encodes memtables as frames. Runs outside the event loop's thread."""
     frames = []
-    for each in _expanded(memtables):
-        change_log.pack(each)
-        frames.append(encode_frame(each.number, each.records, each.drops, each.forgets, each.operations))
+    for memtable in _expanded(memtables):
+        change_log.pack(memtable)
+        frames.append(
+            encode_frame(
+                memtable.number, memtable.records, memtable.drops, memtable.forgets, memtable.operations
+            )
+        )
     return b"".join(frames)
 
 
 def _expanded(memtables: list[MemTable]) -> Iterator[MemTable]:
-    """The same, with the tombstones of large deletions as small memtables."""
+    """Yields the memtables, with the tombstones of large deletions expanded into small memtables."""
     for memtable in memtables:
         for start in range(0, memtable.tombstones.count if memtable.tombstones else 0, PIECE_KEYS):
             part, leases = memtable.expanded(start, start + PIECE_KEYS)
@@ -224,6 +228,7 @@ def _expanded(memtables: list[MemTable]) -> Iterator[MemTable]:
 
 
 def _is_read_by_others(readers: str) -> bool:
-    """readers: LMDB's table of read transactions, with a process in each line but the first. Another process may still
-    make a snapshot for a client, and would be killed if the file became shorter."""
+    """Returns whether another process has a read transaction. Such a process may still be writing a snapshot for a
+    client, and would be killed if the file were truncated. `readers` is LMDB's reader table: a header, then one line
+    per reader."""
     return any(line.split()[0] != str(os.getpid()) for line in readers.splitlines()[1:])

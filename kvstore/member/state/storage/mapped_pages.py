@@ -1,5 +1,5 @@
-"""Unmaps the pages of the database that were read, in a thread. They stay in the page cache, and do not count as the
-member's memory. Mapping the file again does the same on the event loop, in 2 ms for each 100 MiB."""
+"""Unmaps the database pages that were read, in a thread. The pages stay in the page cache, but no longer count as the
+member's memory. Remapping the file has the same effect, but blocks the event loop for 2 ms per 100 MiB."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Final
 
 MANY_BYTES: Final = 96 << 20
 STEP_BYTES: Final = 64 << 20
-"""The event loop may have to wait for one step, when it takes memory from the system."""
+"""The bytes to unmap per system call. If the event loop allocates memory, it may have to wait for one such call."""
 _MADV_DONTNEED: Final = 4
 
 
 def are_many() -> bool:
-    """Pages of all files that this process has mapped. False where the system does not tell."""
+    """Returns whether this process has more than MANY_BYTES of file pages mapped, or False if that is unknown."""
     try:
         with open("/proc/self/statm", "rb", buffering=0) as file:
             pages = int(file.read(200).split()[2])
@@ -23,8 +23,9 @@ def are_many() -> bool:
 
 
 def unmap(path: str) -> None:
-    """Blocking. The file must stay mapped meanwhile: other memory at its address would be lost."""
-    import ctypes  # late, because an idle member does not need it
+    """Releases the mapped pages of a file. Blocks. The file must stay mapped until this returns; otherwise, other
+    memory at the same address would be discarded."""
+    import ctypes  # imported lazily, because an idle member does not need it
 
     advise = ctypes.CDLL(None).madvise
     advise.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int

@@ -1,13 +1,13 @@
 """The storage process: the only writer of LMDB. Receives batches of packed bytes, and commits each in one transaction.
 
-It is a process and not a thread, because py-lmdb releases and reacquires the GIL for every put: beside a busy event
-loop a thread stored nothing until the loop stopped (docs/explanation/decisions/0003). It imports very little (no
-typing, no socket, no signal), which saves 2 MiB for each member. Its signals are blocked, so only SIGKILL ends it; else
-it exits when its socket is closed, after the current batch. It keeps the inherited descriptors open, including the data
-directory's lock, so no second member can open the directory meanwhile.
+It is a process and not a thread, because py-lmdb releases and reacquires the GIL for every put, so a busy event loop
+would starve a thread (docs/explanation/decisions/0003). It imports very little (no typing, socket or signal), which
+saves 2 MiB per member. Its signals are blocked, so only SIGKILL terminates it. Normally it exits when its socket is
+closed, after the current batch. It keeps the inherited descriptors open, including the data directory's lock, so no
+second member can open the directory before it has exited.
 
     frame := number u64 | counts 4 x u32 | lengths u32 * | records | drops 12 * | forgets | operations
-    forget    := key length u32 | own 12 | key                     the key's record, if it still is that one
+    forget    := key length u32 | own 12 | key                     removes the key if its record is still at `own`
     operation := table u8 | key length u32 | value length u32 (ABSENT: delete) | key | value
     reply := status u8 | number u64 | text length u32 | text
              OK: frame `number` is committed, 0: the database is open; WORKING: it is being checked, `number` percent
@@ -61,7 +61,7 @@ OPERATION = struct.Struct(">BII")
 ABSENT = 0xFFFF_FFFF
 REPLY = struct.Struct(">BQI")
 SIZE = struct.Struct(">Q")
-META_BYTES = 2 * 4096  # at least: LMDB's first two pages, which hold no data
+META_BYTES = 2 * 4096  # the minimum size of LMDB's two meta pages, which hold no data
 COMMITS_A_MAP = 8
 """After this many commits the database file is mapped again, which takes 0.1 ms. Otherwise all pages that were ever
 read stay mapped and count as memory of this process and of the member."""
@@ -70,7 +70,7 @@ DAMAGE = (
     *(lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.BadTxnError, lmdb.PanicError),
     *(lmdb.InvalidError, lmdb.VersionMismatchError, lmdb.CursorFullError, lmdb.IncompatibleError),
 )
-"""What LMDB raises when it reads damaged pages. The errors do not name the file."""
+"""The errors that LMDB raises when it reads corrupt pages. They do not include the filename."""
 
 
 class BadFrame(ValueError):
@@ -80,19 +80,20 @@ class BadFrame(ValueError):
 def open_environment(path: str, *, map_bytes: int, sync: bool, read_only: bool = False) -> Any:
     """Opens the database with LMDB's safe defaults: two meta pages, and data synced before them."""
     if not read_only and os.path.isfile(path) and os.path.getsize(path) < META_BYTES:
-        os.unlink(path)  # the disk was full when it was created, and LMDB would call it damaged
-    folder = lock_folder(os.path.dirname(path) or ".", exclusive=False) if read_only else None
+        os.unlink(path)  # the disk was full when the file was created, and LMDB would report it as corrupt
+    directory_lock = lock_folder(os.path.dirname(path) or ".", exclusive=False) if read_only else None
     try:
         return _environment(path, map_bytes, sync, read_only)
     finally:
-        if folder is not None:
-            os.close(folder)
+        if directory_lock is not None:
+            os.close(directory_lock)
 
 
 def lock_folder(path: str, *, exclusive: bool) -> int:
-    """Returns a descriptor, which holds the lock until it is closed. LMDB opens a database and its lock file one after
-    the other, and a snapshot must not replace them in between: the writer would take up the old file's last commit."""
-    import fcntl  # the storage process does without
+    """Locks a directory, and returns a descriptor that holds the lock until it is closed. LMDB opens a database and its
+    lock file in two steps, and a snapshot must not replace them in between, or the writer would continue from the old
+    file's last commit."""
+    import fcntl  # imported lazily, because the storage process does not need it
 
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     fcntl.flock(descriptor, fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH)
@@ -117,8 +118,9 @@ def _environment(path: str, map_bytes: int, sync: bool, read_only: bool) -> Any:
 def open_tables(
     env: Any, *, create: bool, is_whole: bool = False, progress: Progress = lambda what, percent: None
 ) -> list[Any]:
-    """The tables in the order of their numbers. create: creates missing ones, and checks everything that is stored,
-    which takes some seconds for each GiB, unless it is known to be whole. Raises Damaged."""
+    """Returns the tables in the order of their numbers. With `create`, it creates missing tables and checks all stored
+    data, which takes a few seconds per GiB. `is_whole` skips the check for a database that is known to be intact.
+    Raises Damaged."""
     tables = [env.open_db(name, create=create) for name in TABLES]
     if create and not is_whole:
         check_database(env, tables, progress)
@@ -132,7 +134,8 @@ def encode_frame(
     forgets: list[tuple[bytes, bytes]],
     operations: dict[tuple[int, bytes], bytes | None],
 ) -> bytes:
-    """forgets: (key, own) pairs; operations: (table, key) -> value, None to delete."""
+    """Encodes one frame. `forgets` has (key, position) pairs. `operations` maps (table, key) to a value, or to None for
+    a deletion."""
     parts = [HEAD.pack(number, len(records), len(drops), len(forgets), len(operations))]
     parts.append(struct.pack(f">{len(records)}I", *map(len, records)))
     parts += records
@@ -146,7 +149,7 @@ def encode_frame(
 
 
 def commit(env: Any, tables: list[Any], frames: memoryview) -> int:
-    """Stores frames in one transaction and returns their number. After an error nothing of them is stored."""
+    """Stores frames in one transaction, and returns the frame number that they share. An error stores nothing."""
     number = HEAD.unpack_from(frames)[0]
     with env.begin(write=True) as txn:
         sums = load_sums(txn, tables)
@@ -209,8 +212,8 @@ def sync_directory(path: str) -> None:
 
 
 def serve(channel: int, path: str, *, map_bytes: int, sync: bool, is_whole: bool) -> None:
-    """Commits frames until the socket is closed. channel: its descriptor. is_whole: the database need not be checked.
-    The first reply, for number 0, says that it is open."""
+    """Commits frames until the socket with descriptor `channel` is closed. `is_whole` skips the initial check. An OK
+    reply with number 0 reports that the database is open."""
     env = open_environment(path, map_bytes=map_bytes, sync=sync)
     env.reader_check()  # else the reader entries of a killed member would prevent reuse of pages
 
@@ -219,7 +222,7 @@ def serve(channel: int, path: str, *, map_bytes: int, sync: bool, is_whole: bool
         _send(channel, REPLY.pack(WORKING, percent, len(text)) + text)
 
     tables = open_tables(env, create=True, is_whole=is_whole, progress=progress)
-    env.set_mapsize(map_bytes)  # as every COMMITS_A_MAP: all pages were read
+    env.set_mapsize(map_bytes)  # releases the pages that the check has read (see COMMITS_A_MAP)
     sync_directory(os.path.dirname(path))
     _send(channel, REPLY.pack(OK, 0, 0))
     commits = 0
@@ -240,7 +243,7 @@ def serve(channel: int, path: str, *, map_bytes: int, sync: bool, is_whole: bool
 
 
 def main() -> None:
-    """argv: the socket's descriptor, database path, map size in bytes, 1 to sync, 1 if the database is whole."""
+    """argv: the socket's descriptor, database path, map size in bytes, 1 to sync, 1 to skip the initial check."""
     channel, path, map_bytes, sync, is_whole = sys.argv[1:6]
     _lower_priority()
     try:
@@ -269,23 +272,23 @@ def _lower_priority() -> None:
 def _store_history(
     txn: Any, tables: list[Any], frame: memoryview, count: int
 ) -> tuple[int, dict[bytes, bytes], int]:
-    """Appends the records, which are in ascending order. Returns the offset of their end, the last record of each key
-    with its check, and what the sum of the table has grown by. Raises BadFrame."""
+    """Appends the records, which are in ascending order. Returns their end offset in the frame, the last record of each
+    key with its check, and the increase of the table's checksum sum. Raises BadFrame."""
     latest: dict[bytes, bytes] = {}
     at, total = HEAD.size + 4 * count, 0
     history, checks = txn.cursor(tables[HISTORY]), txn.cursor(tables[CHECKS])
     sizes = struct.unpack_from(f">{count}I", frame, HEAD.size)
     for first in range(0, count, BATCH_RECORDS):
-        some = sizes[first : first + BATCH_RECORDS]
-        # One call for all of them takes a fraction of the time of slices.
-        parts = struct.Struct("".join([f"12s{size - 12}s" for size in some])).unpack_from(frame, at)
-        at += sum(some)
+        batch_sizes = sizes[first : first + BATCH_RECORDS]
+        # One unpack call for the batch is several times faster than slicing each record.
+        parts = struct.Struct("".join([f"12s{size - 12}s" for size in batch_sizes])).unpack_from(frame, at)
+        at += sum(batch_sizes)
         items = list(zip(parts[::2], parts[1::2]))
-        found = list(checks_of(items))
-        records = list(map(b"".join, zip(parts[::2], parts[1::2], found)))
+        batch_checks = list(checks_of(items))
+        records = list(map(b"".join, zip(parts[::2], parts[1::2], batch_checks)))
         latest.update(zip(map(key_of, records), records))
         if history.putmulti(items, append=True)[1]:
-            checks.putmulti(zip(parts[::2], found), append=True)
+            checks.putmulti(zip(parts[::2], batch_checks), append=True)
             total += sum_of(items)
             continue
         for own, rest in items:  # not above the highest revision: this frame was stored before
@@ -295,7 +298,8 @@ def _store_history(
 
 
 def store_latest(txn: Any, table: Any, latest: dict[bytes, bytes], gone: dict[bytes, bytes]) -> int:
-    """latest: records with their checks. Returns what the sum of the table has grown by."""
+    """Stores the newest records, which include their checks, and removes the compacted tombstones in `gone`. Returns
+    the increase of the table's checksum sum."""
     buckets: dict[bytes, dict[bytes, Buffer | None]] = {}
     short: list[bytes] = []
     total = 0
@@ -311,29 +315,29 @@ def store_latest(txn: Any, table: Any, latest: dict[bytes, bytes], gone: dict[by
         items = [(key, latest[key]) for key in keys]
         total += sum_of_newest(items) - sum_of_newest(cursor.getmulti(keys))
         cursor.putmulti(items)
-    for key, own in gone.items():  # tombstones, which are in no sum
+    for key, own in gone.items():  # tombstones do not count towards the sum
         if key in latest:
             continue
-        place = place_of(key)
-        stored: Buffer | None = txn.get(place, db=table)
-        if stored is not None and is_bucket(place):
+        db_key = place_of(key)
+        stored: Buffer | None = txn.get(db_key, db=table)
+        if stored is not None and is_bucket(db_key):
             stored = find(stored, key)
         if stored is None or stored[:12] != own:
             continue
-        if is_bucket(place):
-            buckets.setdefault(place, {})[key] = None
+        if is_bucket(db_key):
+            buckets.setdefault(db_key, {})[key] = None
         else:
             txn.delete(key, db=table)
-    for place, changes in sorted(buckets.items()):
-        before = txn.get(place, default=b"", db=table)
+    for db_key, changes in sorted(buckets.items()):
+        before = txn.get(db_key, default=b"", db=table)
         for record in records_in(before):
             if key_of(record) in changes:
-                total -= sum_of_newest([(place, record)])
+                total -= sum_of_newest([(db_key, record)])
         after = changed(before, changes)
         if after:
-            txn.put(place, after, db=table)
+            txn.put(db_key, after, db=table)
         elif before:
-            txn.delete(place, db=table)
+            txn.delete(db_key, db=table)
     return total
 
 

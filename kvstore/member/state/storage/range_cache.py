@@ -1,7 +1,7 @@
-"""Keeps ranges that are read again and again in memory, so that only their first readers wait for LMDB. Pure.
+"""Caches frequently read ranges in memory, so that only their first readers wait for LMDB. Pure.
 
-Many clients list the same keys: every router of a fleet, or every node of Kubernetes. A range is kept when it is read
-for the second time, so a pass through a large store does not displace those in use. It also answers ranges inside it.
+Many clients list the same keys, such as every router of a fleet or every Kubernetes node. A range is cached on its
+second read, so a scan of a large store does not evict ranges that are in use. A cached range also serves its subranges.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ class _Kept:
         self.kept_bytes = self.kv_bytes + PAIR_OVERHEAD_BYTES * len(self.keys)
 
     def find(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Pairs | None:
-        """start is in this range. None if more is needed than is here, or more than the bounds allow."""
+        """Returns the requested pairs, or None if they are not all cached or exceed the bounds. `start` must be inside
+        this range."""
         is_complete = self.end is None or (end is not None and end <= self.end)
         low = bisect_left(self.keys, start)
         high = len(self.keys) if end is None or not is_complete else bisect_left(self.keys, end, low)
@@ -53,25 +54,27 @@ class _Kept:
 
 
 class RangeCache:
+    """A least-recently-used cache of ranges that were read from LMDB."""
+
     def __init__(self) -> None:
         self._kept: list[_Kept] = []  # the most recently used last
         self._recent: deque[bytes] = deque(maxlen=RECENT_MAX)
-        """The starts of ranges that were read and not kept."""
+        """The start keys of ranges that were read recently, used to recognize a second read."""
 
     def find(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Pairs | None:
         """As Reader.first(), but None if the range is not in the cache. The caller may change the result."""
         for kept in reversed(self._kept):
             if kept.start <= start and (kept.end is None or start < kept.end):
-                found = kept.find(start, end, limit, bounds)
-                if found is not None:
+                pairs = kept.find(start, end, limit, bounds)
+                if pairs is not None:
                     if kept is not self._kept[-1]:
                         self._kept.remove(kept)
                         self._kept.append(kept)
-                    return found
+                    return pairs
         return None
 
     def offer(self, start: bytes, end: bytes | None, pairs: Pairs) -> None:
-        """Tells what was read from LMDB for a range: all of it, or up to pairs.rest."""
+        """Offers a range that was read from LMDB for caching. `pairs` covers the entire range, or up to pairs.rest."""
         if len(pairs.keys) < RANGE_KEYS_MIN:
             return
         if start not in self._recent:
@@ -86,24 +89,23 @@ class RangeCache:
             del self._kept[0]
 
     def clear(self) -> None:
-        """Called when LMDB has newer data. What was read recently stays known, and is kept at once when it is read
-        again."""
+        """Empties the cache, because LMDB has newer data. Recently read ranges are cached again on their next read."""
         self._kept.clear()
 
 
 @dataclass(slots=True, eq=False)
 class Pairs:
-    """Consecutive pairs of the key space, as a RangeResponse has them.
+    """Consecutive key-value pairs, encoded as in a RangeResponse.
 
-    keys: in order. fields: two items for each key, which together are a field `kvs` of a RangeResponse: its head,
-    and the encoded KeyValue. rest: the key where the range continues, None if there are no more."""
+    `keys` is sorted. `fields` has two items per key, which together are a `kvs` field of a RangeResponse: the tag with
+    the length, and the encoded KeyValue. `rest` is the key at which the range continues, or None at its end."""
 
     keys: list[bytes]
     fields: list[Buffer]
     rest: bytes | None
 
     def extend(self, keys: list[bytes], kvs: list[Buffer]) -> None:
-        """Adds pairs that follow. kvs: encoded KeyValues."""
+        """Appends pairs that sort after the existing ones. `kvs` holds encoded KeyValues."""
         fields: list[Buffer] = [b""] * (2 * len(kvs))
         fields[::2] = map(PAIR_HEADS.__getitem__, map(len, kvs))
         fields[1::2] = kvs
@@ -111,8 +113,8 @@ class Pairs:
         self.fields += fields
 
     def update(self, newer: list[tuple[bytes, Buffer]], limit: int) -> None:
-        """Takes in newer versions of keys in this range: (key, record) in order. They may be tombstones, so that less
-        than `limit` pairs may be left although the range continues."""
+        """Merges in newer versions of keys in this range, given as sorted (key, record) pairs. They may be tombstones,
+        so fewer than `limit` pairs may remain although the range continues."""
         for key, record in newer:
             if self.rest is not None and key >= self.rest:
                 break
@@ -130,6 +132,6 @@ class Pairs:
             self.cut(limit)
 
     def cut(self, count: int) -> None:
-        """Leaves the first `count` pairs, at least one. The range continues behind them."""
+        """Keeps the first `count` pairs, which must be at least one. The range continues after them."""
         self.rest = self.keys[count - 1] + b"\0"
         del self.keys[count:], self.fields[2 * count :]

@@ -1,9 +1,10 @@
 """Reads committed data from LMDB, with a read transaction that is renewed after each commit.
 
-Returned views point into the memory map and are valid until renew(), so callers must copy what they keep. The machine
-renews the transaction after every commit, because an old one would prevent LMDB from reusing pages.
+Returned views point into the memory map and are valid until renew(), so callers must copy what they keep. The
+transaction is renewed after every commit, because an old one would prevent LMDB from reusing pages.
 
-Keys and their versions are checked when they are read (checksums.py). Reads of damaged ones raise Damaged.
+Keys and their versions are verified when they are read (encoding/checksums.py). Reading a corrupt record raises
+Damaged.
 """
 
 from __future__ import annotations
@@ -51,14 +52,16 @@ Item = TypeVar("Item", bound=tuple[Buffer, Buffer])
 
 
 class Sizes(NamedTuple):
-    """In bytes. used: what the data would take in etcd, whose index of the keys is in memory. stored: what it takes in
-    the file."""
+    """The size of the database in bytes. `used` is what the data would take in etcd, which keeps its key index in
+    memory. `stored` is what it takes in the file."""
 
     used: int
     stored: int
 
 
 class Reader:
+    """Reads and verifies the keys, versions and tables of the last commit."""
+
     def __init__(self, env: Any, tables: list[Any]) -> None:
         self.env = env
         self._tables = tables
@@ -69,12 +72,12 @@ class Reader:
         self._keys = tables[KEYS]
         self._history, self._checks = tables[HISTORY], tables[CHECKS]
         self._key_stat: dict[str, int] | None = None
-        self._cache = RangeCache()  # of what _copying sees
+        self._cache = RangeCache()  # caches reads of _copying
         self._gap = b"", b""  # there is no key between these two
 
     def renew(self, *, map_anew: bool = False) -> None:
-        """Makes everything committed so far visible, and invalidates all views. map_anew: maps the file again, which
-        releases the memory of pages that were read; nobody else may use this environment meanwhile."""
+        """Makes everything committed so far visible, and invalidates all views. `map_anew` also remaps the file, which
+        releases the memory of pages that were read; no other thread may use the environment during that call."""
         self._txn.abort()
         self._copying.abort()
         if map_anew:
@@ -102,31 +105,31 @@ class Reader:
                 raise Damaged(f"{key!r} leads to another key")
             return record
         bucket = self._txn.get(place_of(key), db=self._keys)
-        found = None if bucket is None else self._records(bucket).get(key)
-        return None if found is None else bytes(found)
+        in_bucket = None if bucket is None else self._records(bucket).get(key)
+        return None if in_bucket is None else bytes(in_bucket)
 
     def size_of(self, key: bytes) -> int:
-        """The bytes that are stored at its place, without a copy or a check."""
+        """Returns the size of the LMDB value that holds the key, without copying or verifying it."""
         return len(self._txn.get(place_of(key), b"", self._keys))
 
     def latest_of(self, keys: list[bytes]) -> dict[bytes, bytes]:
-        """latest() of keys that exist."""
-        found: list[tuple[bytes, bytes]] = self._copying.cursor(self._keys).getmulti(
+        """Returns latest() for each of the keys, which must all exist."""
+        rows: list[tuple[bytes, bytes]] = self._copying.cursor(self._keys).getmulti(
             [key for key in keys if len(key) <= SHORT_MAX]
         )
-        if not crc32(b"".join(map(_RECORD_OF, found))):
-            records = {key: stored[:-CHECK_SIZE] for key, stored in found}
+        if not crc32(b"".join(map(_RECORD_OF, rows))):
+            records = {key: stored[:-CHECK_SIZE] for key, stored in rows}
         else:
             records = {}
         for key in keys:
-            if key not in records:  # a long one, or damaged
+            if key not in records:  # a long key, or a corrupt record
                 record = self.latest(key)
                 assert record is not None, f"{key!r} does not exist"
                 records[key] = record
         return records
 
     def _check_gap(self, key: bytes) -> None:
-        """There is nothing at this key. If a damaged page says so, then its neighbours are seldom right."""
+        """Verifies that a key is really absent. If a corrupt page hides it, the neighboring keys are rarely correct."""
         cursor = self._copying.cursor(self._keys)
         before, after = b"", b"\xff" * SHORT_MAX
         has_next = cursor.set_range(key)
@@ -139,22 +142,22 @@ class Reader:
         self._gap = before, after
 
     def _whole(self, stored: Buffer) -> Buffer:
-        """The record without its check. Raises Damaged."""
+        """Verifies a stored record, and returns it without its check. Raises Damaged."""
         if stored and not _crc32_of(stored):
             return stored[:-CHECK_SIZE]
         if is_vouched_for(self._txn, self._tables):
             raise Damaged(f"the newest version of {_name(stored)} is not as it was written")
-        return stored  # by a version without checks
+        return stored  # written by a version without checks
 
     def _records(self, bucket: Buffer) -> dict[bytes, Buffer]:
         """The records by key, without their checks. Raises Damaged."""
         try:
-            found = {key_of(record): self._whole(record) for record in records_in(bucket)}
+            records = {key_of(record): self._whole(record) for record in records_in(bucket)}
         except (IndexError, ValueError, struct.error):
-            found = {}
-        if not found:
+            records = {}
+        if not records:
             raise Damaged("long keys are not as they were written")
-        return found
+        return records
 
     def version(self, position: bytes) -> bytes | None:
         """The complete record at this revision and sub-revision. Raises Damaged."""
@@ -169,44 +172,45 @@ class Reader:
     def keys(
         self, start: bytes, end: bytes | None, *, to_count: bool = False
     ) -> Iterator[tuple[bytes, Buffer]]:
-        """(key, newest record) for start <= key < end in order, including tombstones; end None: no end. to_count: large
-        records are not checked, and so not read."""
+        """Yields (key, newest record) for start <= key < end in order, including tombstones. An `end` of None means no
+        upper bound. With `to_count`, large records are not verified, so their pages are not read."""
         cursor = (self._txn if to_count else self._copying).cursor(self._keys)
         if not cursor.set_range(place_of(start)):
             return
         stored, batch = cursor.iternext(), 1
-        # Most is done for a batch at once, because a range may have a million keys.
+        # Work in batches, because a range may have a million keys.
         while items := self._batch(stored, batch, _CHECKED_TOGETHER_BYTES):
             size = sum(map(len, map(_RECORD_OF, items)))
-            found = self._whole_items(items, size, to_count)
-            if is_bucket(items[0][0]):  # the first may have keys before the start
-                found = [item for item in found if item[0] >= start]
-            if end is not None and found and found[-1][0] >= end:
-                count = bisect_left(found, end, key=_KEY_OF)
-                yield from found[:count]
-                following = place_of(found[count][0])
+            verified = self._whole_items(items, size, to_count)
+            if is_bucket(items[0][0]):  # the first bucket may have keys before the start
+                verified = [item for item in verified if item[0] >= start]
+            if end is not None and verified and verified[-1][0] >= end:
+                count = bisect_left(verified, end, key=_KEY_OF)
+                yield from verified[:count]
+                following = place_of(verified[count][0])
                 _checked_place(*next(item for item in items if item[0] == following))
                 return
-            yield from found
+            yield from verified
             batch = max(1, min(2 * batch, _BATCH_MAX, _CHECKED_TOGETHER_BYTES * len(items) // (size + 1)))
 
     def _whole_items(
         self, items: list[tuple[Buffer, Buffer]], size: int, to_count: bool
     ) -> list[tuple[bytes, Buffer]]:
-        """(key, record without its check) of what is stored. size: of the records, in bytes."""
+        """Verifies stored entries, and returns (key, record without its check) for each. `size` is the total size of
+        the records in bytes."""
         records = list(map(_RECORD_OF, items))
         is_small = size < _CHECKED_TOGETHER_BYTES and max(map(len, map(_KEY_OF, items))) <= SHORT_MAX
         if is_small and all(records) and not crc32(b"".join(records)):
-            return [(bytes(place), record[:-CHECK_SIZE]) for place, record in items]
-        found: list[tuple[bytes, Buffer]] = []
-        for place, record in items:
-            if is_bucket(place):
-                found += self._records(record).items()
+            return [(bytes(db_key), record[:-CHECK_SIZE]) for db_key, record in items]
+        verified: list[tuple[bytes, Buffer]] = []
+        for db_key, record in items:
+            if is_bucket(db_key):
+                verified += self._records(record).items()
             elif to_count and len(record) > _LARGE_BYTES:
-                found.append((bytes(place), record[:-CHECK_SIZE]))
+                verified.append((bytes(db_key), record[:-CHECK_SIZE]))
             else:
-                found.append((bytes(place), self._whole(record)))
-        return found
+                verified.append((bytes(db_key), self._whole(record)))
+        return verified
 
     def first(
         self,
@@ -217,16 +221,17 @@ class Reader:
         highest: bytes | None,
         as_of: Callable[[Buffer, bytes], Buffer],
     ) -> Pairs:
-        """The first `limit` existing pairs (0: all) with start <= key < end (None: no end), fewer if the bounds are
-        reached. Raises LongKeys if the range has a bucket. start has at most SHORT_MAX bytes. highest: the position at
-        which to read; None: the newest. as_of: finds a key's version there, from its newest record."""
+        """Returns the first `limit` existing pairs (0 for all) with start <= key < end, or fewer if the bounds are
+        reached. `start` has at most SHORT_MAX bytes, and an `end` of None means no upper bound. `highest` is the
+        position at which to read, or None for the newest; `as_of` finds a key's version at that position from its
+        newest record. Raises LongKeys if the range contains a bucket."""
         if highest is not None:
             return self._read(start, end, limit, bounds, highest, as_of)
-        found = self._cache.find(start, end, limit, bounds)
-        if found is None:
-            found = self._read(start, end, limit, bounds, None, as_of)
-            self._cache.offer(start, end, found)
-        return found
+        pairs = self._cache.find(start, end, limit, bounds)
+        if pairs is None:
+            pairs = self._read(start, end, limit, bounds, None, as_of)
+            self._cache.offer(start, end, pairs)
+        return pairs
 
     def _read(
         self,
@@ -244,9 +249,9 @@ class Reader:
         visits, bytes_left = bounds.keys_max, bounds.bytes_max
         stored, batch = cursor.iternext(), _FIRST_BATCH
         while visits and (not limit or len(pairs.keys) < limit):
-            wanted = min(batch, visits, limit - len(pairs.keys) if limit else batch)
-            # Each step is done for all of them at once, which takes less time than a loop over them.
-            items: list[tuple[bytes, bytes]] = self._batch(stored, wanted, bytes_left)
+            batch_size = min(batch, visits, limit - len(pairs.keys) if limit else batch)
+            # Each operation below processes the entire batch, which is faster than a loop over its records.
+            items: list[tuple[bytes, bytes]] = self._batch(stored, batch_size, bytes_left)
             if not items:
                 return pairs
             visits -= len(items)
@@ -259,10 +264,10 @@ class Reader:
             if keys and max(map(len, keys)) > SHORT_MAX:
                 raise LongKeys
             records: list[Buffer] = list(map(_RECORD_OF, items))
-            kv_of, whole = _STORED_KV_OF, b"".join(records)
+            kv_of, concatenated = _STORED_KV_OF, b"".join(records)
             # A record begins with its position. Most keys have not changed since the revision that is read.
             is_changed = highest is not None and max(map(_RECORD_OF, items), default=b"")[:12] > highest
-            if is_changed or not all(records) or _crc32_of(whole):
+            if is_changed or not all(records) or _crc32_of(concatenated):
                 records, kv_of = list(map(self._whole, records)), _KV_OF
                 if highest is not None:
                     records = [as_of(record, highest) for record in records]
@@ -271,15 +276,15 @@ class Reader:
                 records = [record for record in records if not record[FLAGS_AT]]
             kvs = list(map(kv_of, records))
             pairs.extend(keys, kvs)
-            if len(whole) >= bytes_left and keys:
+            if len(concatenated) >= bytes_left and keys:
                 fitting = bisect_left(list(accumulate(map(len, kvs))), bytes_left) + 1
                 pairs.cut(len(pairs.keys) - max(0, len(keys) - fitting))
                 return pairs
             if is_last:
                 return pairs
-            bytes_left -= len(whole)
-            # As many as fit, if they are as large as these. Few at first, because most ranges are short.
-            batch = max(1, min(4 * batch, _BATCH_MAX, 1 + bytes_left * len(items) // (len(whole) + 1)))
+            bytes_left -= len(concatenated)
+            # Read as many more as would fit at this record size. Start small, because most ranges are short.
+            batch = max(1, min(4 * batch, _BATCH_MAX, 1 + bytes_left * len(items) // (len(concatenated) + 1)))
         if limit and len(pairs.keys) == limit:
             pairs.cut(limit)
         else:
@@ -291,41 +296,41 @@ class Reader:
         """(position, rest of the record) from this position on, ascending. Raises Damaged."""
         versions, checks = self._from(self._history, position), self._from(self._checks, position)
         batch = _FIRST_BATCH
-        while some := self._versions(versions, checks, batch, _CHECKED_TOGETHER_BYTES):
-            yield from some
+        while entries := self._versions(versions, checks, batch, _CHECKED_TOGETHER_BYTES):
+            yield from entries
             batch = min(2 * batch, _BATCH_MAX)
 
     def history_slice(self, position: bytes, count_max: int, bytes_max: int) -> list[tuple[bytes, bytes]]:
-        """The first of history(), up to the one that reaches a limit."""
+        """Returns the leading entries of history(), up to and including the one that reaches a limit."""
         versions, checks = self._from(self._history, position), self._from(self._checks, position)
         return self._versions(versions, checks, count_max, bytes_max)
 
     def _versions(
         self, versions: Entries, checks: Entries, count_max: int, bytes_max: int
     ) -> list[tuple[bytes, bytes]]:
-        some = _batch(versions, count_max, bytes_max)
-        listed = list(islice(checks, len(some) or 1))
-        parts = [part for (own, rest), (_, check) in zip(some, listed) for part in (own, rest, check)]
-        if list(map(_KEY_OF, some)) != list(map(_KEY_OF, listed)) or _crc32_of(b"".join(parts)):
-            raise Damaged(f"the history from {(some or listed)[0][0].hex()} on is not as it was written")
-        return some
+        entries = _batch(versions, count_max, bytes_max)
+        listed = list(islice(checks, len(entries) or 1))
+        parts = [part for (own, rest), (_, check) in zip(entries, listed) for part in (own, rest, check)]
+        if list(map(_KEY_OF, entries)) != list(map(_KEY_OF, listed)) or _crc32_of(b"".join(parts)):
+            raise Damaged(f"the history from {(entries or listed)[0][0].hex()} on is not as it was written")
+        return entries
 
-    def _from(self, table: Any, place: bytes) -> Entries:
+    def _from(self, table: Any, start: bytes) -> Entries:
         """The entries of a table from a key on."""
         cursor = self._copying.cursor(table)
-        found: Entries = cursor.iternext() if cursor.set_range(place) else iter(())
-        return found
+        entries: Entries = cursor.iternext() if cursor.set_range(start) else iter(())
+        return entries
 
     def history_records(
         self, position: bytes = b"", *, views: bool = False
     ) -> Iterator[tuple[Buffer, Buffer]]:
-        """The history as in history(), but without a step in Python for each record. Call see_one_commit() first.
-        views: into the map, which is cheaper for records above 1 KiB; otherwise bytes."""
+        """Like history(), but runs no Python code per record. Call see_one_commit() first. With `views`, it returns
+        views into the map instead of bytes, which is cheaper for records above 1 KiB."""
         cursor = (self._txn if views else self._copying).cursor(self._history)
         if not cursor.set_range(position):
             return iter(())
-        found: Iterator[tuple[Buffer, Buffer]] = cursor.iternext()
-        return found
+        records: Iterator[tuple[Buffer, Buffer]] = cursor.iternext()
+        return records
 
     def history_sizes(self) -> Iterator[int]:
         """The sizes of what history_records() yields, without their positions. Does not read large records."""
@@ -357,7 +362,7 @@ class Reader:
         return self._stat_of_keys()["entries"]
 
     def has_large_values(self) -> bool:
-        """Whether the records with pages of their own are too many to be read at once."""
+        """Returns whether the key table has too many overflow pages to read in one step."""
         return self._stat_of_keys()["overflow_pages"] > _FEW_PAGES
 
     def _stat_of_keys(self) -> dict[str, int]:
@@ -372,14 +377,14 @@ class Reader:
         return list(islice(stored, count_max))
 
     def count_keys(self) -> int:
-        """The number of existing keys. Visits each: 0.3 s for a million."""
+        """Counts the existing keys by visiting all of them, which takes 0.3 s per million."""
         return sum(not record[FLAGS_AT] for _, record in self.keys(b"", None, to_count=True))
 
     def sizes(self) -> Sizes:
-        """The log of changes and the checks do not count as used, since etcd has none.
+        """Returns the database's sizes. The change log and the checks do not count as used, because etcd has neither.
 
-        LMDB gives each value above 2 KiB pages of its own, and wastes half a page on average. bbolt stores two or
-        more together. So half a page for each value is left out, and at most a quarter of these pages."""
+        LMDB stores each value above 2 KiB in dedicated pages and wastes half a page on average, whereas bbolt stores
+        two or more values together. Half a page per value is therefore subtracted, up to a quarter of these pages."""
         page = self.env.stat()["psize"]
         used, stored = 2.0, 2  # the meta pages
         for number, table in enumerate(self._tables):
@@ -392,7 +397,7 @@ class Reader:
 
 
 def _batch(stored: Iterator[Item], count_max: int, bytes_max: int) -> list[Item]:
-    """The next entries, up to the one with which their records reach bytes_max."""
+    """Returns the next entries, up to and including the one that brings their size to `bytes_max`."""
     items: list[Item] = []
     for item in islice(stored, count_max):
         items.append(item)
@@ -402,13 +407,14 @@ def _batch(stored: Iterator[Item], count_max: int, bytes_max: int) -> list[Item]
     return items
 
 
-def _crc32_of(whole: Buffer) -> int:
-    return crc32(whole) if len(whole) < _LARGE_BYTES else fast_crc32()(whole)
+def _crc32_of(data: Buffer) -> int:
+    return crc32(data) if len(data) < _LARGE_BYTES else fast_crc32()(data)
 
 
 @cache
 def fast_crc32() -> Callable[..., int]:
-    """Takes a fourth of the time of zlib's. Imported when it is first needed, because idle members do not need it."""
+    """Returns zlib-ng's CRC-32 if available, which is four times as fast as zlib's. It is imported lazily, because idle
+    members do not need it."""
     try:
         from zlib_ng.zlib_ng import crc32 as fast
     except ImportError:
@@ -416,13 +422,13 @@ def fast_crc32() -> Callable[..., int]:
     return fast
 
 
-def _checked_place(place: Buffer, stored: Buffer) -> bytes:
-    """The key of an entry of the table `keys`. Raises Damaged if its record has another one."""
-    place = bytes(place)
-    start = KV_AT + 2 + (len(place) > 0x7F)
-    if bytes(stored[start : start + len(place)]) != place and len(place) != SHORT_MAX + 1:
-        raise Damaged(f"{place!r} leads to another key")
-    return place
+def _checked_place(db_key: Buffer, stored: Buffer) -> bytes:
+    """Returns the LMDB key of an entry in the table `keys`. Raises Damaged if its record holds a different key."""
+    db_key = bytes(db_key)
+    start = KV_AT + 2 + (len(db_key) > 0x7F)
+    if bytes(stored[start : start + len(db_key)]) != db_key and len(db_key) != SHORT_MAX + 1:
+        raise Damaged(f"{db_key!r} leads to another key")
+    return db_key
 
 
 def _name(stored: Buffer) -> str:

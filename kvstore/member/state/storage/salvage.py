@@ -1,7 +1,7 @@
-"""Writes a whole database from a damaged one, in a process of its own, because damage may crash LMDB.
+"""Rebuilds an intact database from a corrupt one. Runs in a separate process, because corruption may crash LMDB.
 
-The newest version of each key is stored twice, in the tables `history` and `keys`, so either can be made from the
-other. The sums of the tables prove that the result is what was written.
+The newest version of each key is stored twice, in the tables `history` and `keys`, so either table can be rebuilt from
+the other. The table checksums prove that the result matches what was originally written.
 """
 
 from __future__ import annotations
@@ -48,19 +48,20 @@ MADE_AGAIN: Final = {HISTORY, KEYS, LEASE_KEYS}
 
 
 def salvage(damaged: str, target: str, *, may_lose: bool) -> bool:
-    """Writes the database to a new file `target`. may_lose: if the history is damaged, or the log of who changed what,
-    leaves it out; for the history that is a compaction. Returns whether it had to. Raises Damaged if more is lost."""
+    """Rebuilds the database in a new file `target`. With `may_lose`, a corrupt history or change log is dropped;
+    dropping the history is equivalent to a compaction. Returns whether anything was dropped. Raises Damaged if other
+    data is lost."""
     source = open_environment(damaged, map_bytes=MAP_BYTES, sync=False, read_only=True)
     new = open_environment(target, map_bytes=MAP_BYTES, sync=False)
     tables = open_tables(new, create=True)
     damaged_tables = [_opened(source, name) for name in TABLES]
     with source.begin() as txn:
-        wanted = load_sums(txn, damaged_tables)
+        expected = load_sums(txn, damaged_tables)
         sums = [
-            0 if number == CHECKS else _copied(txn, table, new, tables, number)  # made when it is opened
+            0 if number == CHECKS else _copied(txn, table, new, tables, number)  # CHECKS is rebuilt on open
             for number, table in enumerate(damaged_tables)
         ]
-    lost = {number for number, each in enumerate(sums) if each != wanted[number]}
+    lost = {number for number, total in enumerate(sums) if total != expected[number]}
     if not lost <= (MADE_AGAIN | {CHANGES} if may_lose else MADE_AGAIN) or {HISTORY, KEYS} <= lost:
         raise Damaged(f"lost: {', '.join(TABLES[number].decode() for number in sorted(lost))}")
     left_out = {CHANGES} & lost if may_lose else set()
@@ -68,7 +69,7 @@ def salvage(damaged: str, target: str, *, may_lose: bool) -> bool:
         if HISTORY in lost:
             _add_newest(txn, tables)
             sums[HISTORY] = sum_of(txn.cursor(tables[HISTORY]))
-            if may_lose and sums[HISTORY] != wanted[HISTORY]:
+            if may_lose and sums[HISTORY] != expected[HISTORY]:
                 left_out.add(HISTORY)
         if KEYS in lost:
             txn.drop(tables[KEYS], delete=False)
@@ -81,7 +82,7 @@ def salvage(damaged: str, target: str, *, may_lose: bool) -> bool:
         if CHANGES in left_out:
             txn.drop(tables[CHANGES], delete=False)
             sums[CHANGES] = 0
-        if any(sums[number] != wanted[number] for number in lost - left_out):
+        if any(sums[number] != expected[number] for number in lost - left_out):
             raise Damaged("what is left does not add up to what was written")
         store_sums(txn, tables, sums)
     new.sync(True)
@@ -105,17 +106,17 @@ def _copied(reading: Any, table: Any, new: Any, tables: list[Any], number: int) 
 
     def items() -> Iterator[tuple[bytes, bytes]]:
         nonlocal total
-        for place, stored in reading.cursor(table).iternext():
+        for db_key, stored in reading.cursor(table).iternext():
             if number == KEYS:
-                found, unchecked = sum_of_keys([(place, stored)])
+                checksum, unchecked = sum_of_keys([(db_key, stored)])
                 if unchecked:
                     raise Damaged("a record differs from its check")
-                total += found
-            elif number != META or place != SUMS_KEY:
-                total += sum_of([(place, stored)])
+                total += checksum
+            elif number != META or db_key != SUMS_KEY:
+                total += sum_of([(db_key, stored)])
             else:
                 continue
-            yield place, stored
+            yield db_key, stored
 
     try:
         with new.begin(write=True) as txn:
@@ -126,13 +127,13 @@ def _copied(reading: Any, table: Any, new: Any, tables: list[Any], number: int) 
 
 
 def _add_newest(txn: Any, tables: list[Any]) -> None:
-    """Adds the newest version of each key to the history, in place of a damaged one."""
+    """Adds the newest version of each key to the history, replacing any corrupt copy."""
     for _, record in _newest(txn, tables):
         txn.put(record[:12], record[12:], db=tables[HISTORY])
 
 
 def _compact(txn: Any, tables: list[Any]) -> tuple[int, int]:
-    """Leaves only the newest versions in the history. Returns the sums of that and of the meta table."""
+    """Keeps only the newest versions in the history. Returns the sums of the history and of the meta table."""
     txn.drop(tables[HISTORY], delete=False)
     _add_newest(txn, tables)
     applied = Applied(*APPLIED.unpack(txn.get(APPLIED_KEY, db=tables[META])))
@@ -143,8 +144,8 @@ def _compact(txn: Any, tables: list[Any]) -> tuple[int, int]:
 
 def _newest_of_history(txn: Any, tables: list[Any]) -> int:
     total, items = 0, txn.cursor(tables[HISTORY]).iternext()
-    while some := [own + rest for own, rest in islice(items, BATCH_RECORDS)]:
-        total += store_latest(txn, tables[KEYS], {key_of(record): with_check(record) for record in some}, {})
+    while batch := [own + rest for own, rest in islice(items, BATCH_RECORDS)]:
+        total += store_latest(txn, tables[KEYS], {key_of(record): with_check(record) for record in batch}, {})
     return total
 
 
@@ -153,20 +154,21 @@ def _attached(txn: Any, tables: list[Any]) -> int:
     for key, record in _newest(txn, tables):
         lease = 0 if record[FLAGS_AT] else KeyValue.FromString(record[KV_AT:]).lease
         if lease:
-            place, content = attachment(lease, key)
-            txn.put(place, content, db=tables[LEASE_KEYS])
-            total += sum_of([(place, content)])
+            db_key, content = attachment(lease, key)
+            txn.put(db_key, content, db=tables[LEASE_KEYS])
+            total += sum_of([(db_key, content)])
     return total
 
 
 def _newest(txn: Any, tables: list[Any]) -> Iterator[tuple[bytes, bytes]]:
-    for place, stored in txn.cursor(tables[KEYS]).iternext():
-        for record in records_in(stored) if is_bucket(place) else (stored,):
+    for db_key, stored in txn.cursor(tables[KEYS]).iternext():
+        for record in records_in(stored) if is_bucket(db_key) else (stored,):
             yield key_of(record), bytes(record[:-CHECK_SIZE])
 
 
 def main() -> None:
-    """argv: the damaged file, the new one, and anything if it may lose the history, else "". Fails with one line."""
+    """argv: the corrupt file, the new file, and a nonempty string if the history may be dropped. On failure, prints one
+    line and exits."""
     damaged, target, may_lose = sys.argv[1:4]
     try:
         salvage(damaged, target, may_lose=bool(may_lose))

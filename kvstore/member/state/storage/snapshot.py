@@ -29,7 +29,7 @@ UNCONFIRMED = ".unconfirmed"
 
 
 class BadSnapshot(Exception):
-    """The file is damaged, or no kvstore database."""
+    """The file is corrupt, or is not a kvstore database."""
 
 
 class NoTables(BadSnapshot):
@@ -37,8 +37,8 @@ class NoTables(BadSnapshot):
 
 
 def write(env: Any, path: str) -> tuple[int, int, int]:
-    """Copies the database to a new file, and returns its (index, term, revision). It is there to be sent, and is not
-    synced: that would hold up the syncs of the log."""
+    """Copies the database to a new file, and returns its (index, term, revision). The copy exists only to be sent, and
+    is not synced, because that would delay the syncs of the write-ahead log."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         env.copyfd(descriptor, compact=True)
@@ -81,7 +81,7 @@ def install(directory: str, path: str, *, is_copy: bool = True) -> None:
     """Renames the snapshot to the database's name, so that a crash leaves either the old or the new state complete.
     LMDB's lock file is deleted, and created again when the database is opened. Raises BadSnapshot, UnknownState.
 
-    `is_copy` says that the file comes from another member, which marks the database as UNCONFIRMED."""
+    `is_copy` means that the file comes from another member, in which case the database is marked as UNCONFIRMED."""
     read_applied(path)
     known_feature_version(read_meta(path, FEATURE_VERSION_KEY), "the snapshot")
     descriptor = os.open(path, os.O_RDONLY)
@@ -92,7 +92,7 @@ def install(directory: str, path: str, *, is_copy: bool = True) -> None:
     target = os.path.join(directory, DATABASE)
     if is_copy:
         os.close(os.open(target + UNCONFIRMED, os.O_WRONLY | os.O_CREAT, 0o600))
-    folder = lock_folder(directory, exclusive=True)
+    directory_lock = lock_folder(directory, exclusive=True)
     try:
         if os.path.exists(target + "-lock"):
             os.unlink(target + "-lock")
@@ -100,5 +100,5 @@ def install(directory: str, path: str, *, is_copy: bool = True) -> None:
         with contextlib.suppress(FileNotFoundError):  # Only a copy that has been checked has a checksum.
             os.replace(path + file_checksum.SUFFIX, target + file_checksum.SUFFIX)
     finally:
-        os.close(folder)
+        os.close(directory_lock)
     sync_directory(directory)

@@ -7,23 +7,24 @@ from typing import Final
 
 PUT_COST_BYTES: Final = 256
 LEASE_COST_BYTES: Final = 64
-"""What etcd counts for a put, besides its key and value, and for a lease."""
+"""The bytes that etcd charges for a put, in addition to its key and value, and for a lease."""
 ROOM_SHARE: Final = 0.9
-"""Below this share of the quota there is room again, and the alarm may be disarmed."""
+"""When usage falls below this fraction of the quota, the alarm may be disarmed."""
 
 
 class Space:
-    """How much space there is, in bytes: the quota, what is used of it, and whether the NOSPACE alarm is active.
+    """Tracks the storage quota and its usage in bytes, and whether the NOSPACE alarm is active.
 
         used = what etcd's database would have in use (Reader.sizes) + what is applied and not stored yet
 
-    Every write that takes space asks admit() before it is enqueued. Between two measurements admit() subtracts what
-    each write costs at most (etcd's estimate), so that a burst cannot run far over the quota. Deletes, compactions and
-    revocations do not ask: they may go above the quota.
+    Every write that needs space calls admit() before it is enqueued. Between two measurements, admit() subtracts the
+    maximum cost of each write (etcd's estimate), so that a burst cannot overshoot the quota by much. Deletes,
+    compactions and revocations bypass admit(), and may exceed the quota.
     """
 
     def __init__(self, quota_bytes: int, ceiling_bytes: int, unflushed_bytes: Callable[[], int]) -> None:
-        """quota_bytes: 0 or less for none. ceiling_bytes: of the file, because LMDB's map must never be full."""
+        """A `quota_bytes` of 0 or less means no quota. `ceiling_bytes` limits the file size, because LMDB's map must
+        never fill up."""
         self._ceiling = ceiling_bytes
         self._unflushed_bytes = unflushed_bytes
         self.db_size = self.db_size_in_use = 0
@@ -37,7 +38,7 @@ class Space:
         self._refused = False  # since forget_refusal()
 
     def file_measured(self, in_use: int, stored: int) -> None:
-        """Takes the result of Reader.sizes() after a commit."""
+        """Records the result of Reader.sizes() after a commit."""
         self.db_size, self.db_size_in_use, self.stored_bytes = max(self.db_size, in_use), in_use, stored
         self.measure()
 
@@ -68,8 +69,8 @@ class Space:
 
     @property
     def is_full(self) -> bool:
-        """Whether this member should raise the alarm. One large write that does not fit is refused alone: while there
-        is room for others, it is no reason to refuse theirs."""
+        """Whether this member should raise the alarm. A single large write that does not fit is rejected without an
+        alarm, as long as there is room for other writes."""
         return self.used >= self.quota or (self._refused and not self.has_room)
 
     @property
@@ -77,5 +78,5 @@ class Space:
         return self.used < ROOM_SHARE * self.quota
 
     def forget_refusal(self) -> None:
-        """To be called after is_full was read: the next is_full then counts only newer refusals."""
+        """Call this after reading is_full, so that the next read considers only newer rejections."""
         self._refused = False

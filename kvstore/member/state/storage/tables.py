@@ -1,23 +1,23 @@
 """The replicated state besides the key space, and the format of its tables in LMDB.
 
     meta        b"conf" -> the configuration as of the applied index, in raft's own bytes
-                b"removed" + member id u64 -> b"": removed for good
+                b"removed" + member id u64 -> b"": the member is permanently removed
                 b"applied" -> index, term, revision, compaction point, compaction progress (u64 each)
                 b"batches" + origin u64 -> incarnation u64 | sequence u64
                 b"keys" -> how many keys there are, u64
-                b"level" -> the highest level of a command that changed the state, u64; absent: 0
+                b"level" -> the highest feature version of any command that changed the state, u64; default 0
                 b"sums" -> checksums of all tables                                    (checksums.py)
     leases      id -> kvstore.internal.LeaseRecord
     lease_keys  id | key (or a long key's beginning and its SHA-256) -> b"" (or the long key)
     members     id -> kvstore.internal.MemberRecord
     alarms      type u32 | member id u64 -> b""
-    auth        b"state" -> enabled u8 | auth revision u64 | ended revision u64          (auth.py)
+    auth        b"state" -> enabled u8 | auth revision u64 | ended revision u64          (auth/store.py)
                 b"u" + name -> kvstore.internal.UserRecord
                 b"r" + name -> authpb.Role
-    quotas      prefix -> kvstore.internal.QuotaRecord, use included                     (quotas.py)
+    quotas      prefix -> kvstore.internal.QuotaRecord, including usage                  (mvcc/quotas.py)
     changes     revision u64 | sub u32 of the first -> kvstore.internal.ChangedKeys      (change_log.py)
 
-All of it but the last is also in memory, and read from LMDB only at start.
+All tables except `changes` are also held in memory, and are read from LMDB only at startup.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from kvstore.pb.etcdserverpb_pb2 import AlarmMember
 
 BATCHES_PREFIX: Final = b"batches"
 batch_key = partial(struct.Struct(">7sQ").pack, BATCHES_PREFIX)
-"""Of the last batch from an origin."""
+"""Returns the key under which the last batch from an origin is recorded."""
 CONF_KEY: Final = b"conf"
 KEY_COUNT_KEY: Final = b"keys"
 FEATURE_VERSION_KEY: Final = b"level"
@@ -80,7 +80,7 @@ def load_applied(store: Tables) -> Applied:
 
 
 def load_batches(store: Tables) -> dict[int, tuple[int, int]]:
-    """origin -> (incarnation, sequence) of the last batch applied from it."""
+    """Returns a map from each origin to the (incarnation, sequence) of its last applied batch."""
     marks: dict[int, tuple[int, int]] = {}
     for key, value in store.table(META):
         if key.startswith(BATCHES_PREFIX):
@@ -96,7 +96,7 @@ def load_key_count(store: Tables) -> int:
 
 
 def known_feature_version(stored: bytes | None, where: str) -> int:
-    """The stored level of commands. Raises UnknownState if this version does not know that level."""
+    """Decodes the stored feature version. Raises UnknownState if this release does not support it."""
     level = 0 if stored is None else int(ID.unpack(stored)[0])
     if level > FEATURE_VERSION:
         raise UnknownState(where, level)
@@ -104,7 +104,8 @@ def known_feature_version(stored: bytes | None, where: str) -> int:
 
 
 def comparable_sums(store: Tables) -> bytes:
-    """The sums of the tables that are equal on all members with the same state, whatever compaction has done."""
+    """Returns the checksums of the tables that are equal on all members with the same state, regardless of
+    compaction."""
     stored = store.get(META, SUMS_KEY) or b""
     return b"".join(stored[1 + 8 * number : 9 + 8 * number] for number in (KEYS, LEASES, LEASE_KEYS, QUOTAS))
 
@@ -118,7 +119,7 @@ def lease_place(lease_id: int) -> bytes:
 
 
 def attachment(lease_id: int, key: bytes) -> tuple[bytes, bytes]:
-    """(LMDB key, value) for "this key is attached to this lease"."""
+    """Returns the LMDB key and value that record the attachment of a key to a lease."""
     return place_of_name(lease_place(lease_id), key, SHORT_MAX), key if len(key) > SHORT_MAX else b""
 
 

@@ -1,5 +1,6 @@
-"""The tombstones of a large deletion. They are collected while others write (deletions.py), so their revision is not
-known: place() sets it for all at once, and a record is put together when it is read. Pure."""
+"""The tombstones of a large deletion. They are collected while other writes continue (apply/deletions.py), so their
+revision is not known yet. place() assigns it to all of them in one step, and each record is built when it is read.
+Pure."""
 
 from __future__ import annotations
 
@@ -24,20 +25,20 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.shared.scheduler import Container
 
 KEY_OVERHEAD_BYTES: Final = 160
-"""Memory for a key, besides its own bytes."""
+"""The memory overhead per key, in bytes."""
 _KEY, _MOD_REVISION = b"\x0a", b"\x18"
 _AFTER: Final = [DEPTH_AND_FLAGS[(depth + 1) % ANCHOR_EVERY][TOMBSTONE] for depth in range(ANCHOR_EVERY)]
-"""The depth and flags of a tombstone, by the depth of the version before."""
+"""The depth and flags of a tombstone, indexed by the depth of the previous version."""
 
 
 def links_after(old: bytes) -> bytes:
-    """What a tombstone has between its position and its KeyValue. old: the record that it replaces."""
+    """Returns the bytes between the position and the KeyValue of a tombstone that replaces the record `old`."""
     own, depth = old[:12], old[DEPTH_AT]
     return b"".join((own, old[ANCHOR_AT:DEPTH_AT] if depth else own, _AFTER[depth]))
 
 
 def tombstones_of(keys: list[bytes], links: list[bytes], revision: int, first: int) -> list[bytes]:
-    """Their records. first: the sub-revision of the first."""
+    """Builds the tombstone records of the keys, with sub-revisions starting at `first`."""
     mod, pack = _MOD_REVISION + varint(revision), REVISION.pack
     return [
         b"".join((pack(revision, sub), link, field(_KEY, key), mod))
@@ -46,21 +47,22 @@ def tombstones_of(keys: list[bytes], links: list[bytes], revision: int, first: i
 
 
 class Block:
-    """Consecutive keys."""
+    """A run of consecutive keys, with their links, sizes and leases."""
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
         self.links: list[bytes] = []
-        self.sizes: array[int] = array("I")  # of key and value, which quotas count
-        self.size = 0  # their sum
-        self.leases: dict[bytes, int] = {}  # of the keys that have one
+        self.sizes: array[int] = array("I")  # the size of each key with its value, for quotas
+        self.size = 0  # the sum of `sizes`
+        self.leases: dict[bytes, int] = {}  # key -> lease, for keys that have one
 
     def size_of(self, start: int, stop: int) -> int:
         return self.size if stop - start == len(self.keys) else sum(self.sizes[start:stop])
 
 
 class Tombstones:
-    """append(), add() and discard() come before place(), reading after it. Then another thread may read too."""
+    """The sorted keys of one large deletion. append(), add() and discard() may be called only before place(), and the
+    read methods only after it. After place(), another thread may also read."""
 
     def __init__(self, block_keys: int) -> None:
         """Keys are kept in blocks of about `block_keys`, because a longer list could not grow within one step."""
@@ -75,7 +77,8 @@ class Tombstones:
         self.first = 0  # sub-revision
 
     def append(self, keys: list[bytes], records: list[bytes]) -> None:
-        """keys: in order, and above all others. records: the newest of each, which are no tombstones."""
+        """Appends sorted `keys` that are greater than all existing keys. `records` has the newest record of each key,
+        which must not be a tombstone."""
         if keys and len(self.blocks[-1].keys) >= self._block_keys:
             self.blocks.append(Block())
             self._fences.append(keys[0])
@@ -84,7 +87,7 @@ class Tombstones:
             self._insert(block, len(block.keys), key, record)
 
     def add(self, key: bytes, record: bytes) -> None:
-        """Adds a key that is not here."""
+        """Inserts a key that is not present yet."""
         block = self.blocks[bisect_right(self._fences, key) - 1]
         self._insert(block, bisect_left(block.keys, key), key, record)
 
@@ -117,7 +120,7 @@ class Tombstones:
                 del self.lease_counts[lease]
 
     def place(self, revision: int, first: int) -> None:
-        """Gives them their positions, from this sub-revision on. There must be some."""
+        """Assigns the tombstones their revision, and sub-revisions starting at `first`. There must be at least one."""
         self.revision, self.first = revision, first
         self.blocks = [block for block in self.blocks if block.keys]
         self._fences = [block.keys[0] for block in self.blocks]
@@ -129,7 +132,7 @@ class Tombstones:
 
     @property
     def record_bytes(self) -> int:
-        """Estimated."""
+        """The estimated total size of the records."""
         return self.key_bytes + self.count * (KV_AT + 8)
 
     @property
@@ -157,14 +160,14 @@ class Tombstones:
                 return
 
     def below(self, position: bytes) -> int:
-        """How many are before a position in the history."""
+        """Returns the number of tombstones before a position in the history."""
         revision, sub = REVISION.unpack(position)
         if revision != self.revision:
             return 0 if revision < self.revision else self.count
         return int(min(max(0, sub - self.first), self.count))
 
     def between(self, start: int, stop: int) -> tuple[list[bytes], list[bytes], dict[bytes, int]]:
-        """(keys, records, the lease of those keys that have one) of the tombstones [start, stop)."""
+        """Returns the keys, the records and the leases by key of the tombstones [start, stop)."""
         keys: list[bytes] = []
         links: list[bytes] = []
         leases: dict[bytes, int] = {}
@@ -172,11 +175,11 @@ class Tombstones:
             block, before = self.blocks[number], self._starts[number]
             if before >= stop:
                 break
-            some = block.keys[max(0, start - before) : stop - before]
-            keys += some
+            block_keys = block.keys[max(0, start - before) : stop - before]
+            keys += block_keys
             links += block.links[max(0, start - before) : stop - before]
             if block.leases:
-                leases.update([(key, block.leases[key]) for key in some if key in block.leases])
+                leases.update([(key, block.leases[key]) for key in block_keys if key in block.leases])
         return keys, tombstones_of(keys, links, self.revision, self.first + start), leases
 
     def records(self, start: int) -> Iterator[bytes]:
@@ -189,4 +192,4 @@ class Tombstones:
 
     def containers(self) -> list[Container]:
         """Returns what Scheduler.free() should empty."""
-        return [each for block in self.blocks for each in (block.keys, block.links, block.leases)]
+        return [container for block in self.blocks for container in (block.keys, block.links, block.leases)]

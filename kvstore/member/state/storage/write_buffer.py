@@ -1,11 +1,12 @@
 """Applied changes that are not in LMDB yet, as a queue of memtables, the newest last. Pure.
 
-A memtable (MemTable) has the changes that are stored in one transaction. The first may be being stored, the last is
-being filled, and those in between are full and wait. After the commit, and after the read transaction is renewed, a
-memtable is dropped as a whole, which costs nothing for each key.
+A memtable (MemTable) holds the changes that are stored in one transaction. The first memtable may be in the middle of a
+commit, the last is the active one, and those in between are sealed and waiting. After the commit, once the read
+transaction is renewed, a memtable is dropped as a unit, at no cost per key.
 
-A log entry that changes very many keys fills several memtables, because a large list or dictionary grows in one long
-step. These have the same number, and are stored in one transaction. A large deletion begins one of them, too.
+A log entry that changes very many keys fills several memtables, because resizing a large list or dictionary would block
+for too long. These memtables have the same number, and are stored in one transaction. A large deletion also starts such
+a memtable.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from kvstore.shared.scheduler import Container
 RECORD_OVERHEAD_BYTES: Final = 256  # memory for one record in dictionaries and lists, besides its bytes
 INSERT_ONE_BY_ONE_MAX: Final = 64
 FLUSH_SIZE: Final = 5_000
-"""Changes that are stored without waiting. Encoding them takes 2 ms."""
+"""The number of changes that triggers an immediate flush. Encoding that many takes 2 ms."""
 FLUSH_BYTES: Final = 16 << 20
 FLUSH_AFTER_S: Final = 5.0
-"""The write-ahead log already holds every change, so a few of them may wait. Storing them ten times a second would make
-LMDB's sync delay the log's sync of the next write."""
+"""The maximum delay of a flush, in seconds. The write-ahead log already holds every change, so a few changes may wait.
+Flushing ten times per second would make LMDB's sync delay the log's sync of the next write."""
 URGENT_FLUSH_AFTER_S: Final = 0.1
-"""For what needs the changes in LMDB: a compaction, a snapshot, a range with hundreds of unflushed keys (slower), or a
-change of members. After a restart the member table is consulted before the log is replayed, to refuse a peer that lost
-its data directory."""
+"""The shorter delay that applies when changes are needed in LMDB: for a compaction, a snapshot, a range that is slowed
+by hundreds of unflushed keys, or a membership change. After a restart, the member table is consulted before the log is
+replayed, to reject a peer that has lost its data directory."""
 JITTER_MIN: Final = 0.6
 
 
@@ -42,8 +43,8 @@ NO_AUTHORS: Final = b""
 class Latest(NamedTuple):
     """The newest version of a key. For a tombstone all fields except `record` are zero or empty.
 
-    head: the first bytes of its KeyValue, which the next version has too: key, create_revision, the tag of
-    mod_revision.
+    `head` holds the leading bytes of the KeyValue, which the next version shares: the key, create_revision and the tag
+    of mod_revision.
     """
 
     record: bytes
@@ -55,12 +56,14 @@ class Latest(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class MemTable:
+    """Applied changes that are committed to LMDB in one transaction."""
+
     number: int
     tombstones: Tombstones | None = None
-    """Of a large deletion. They come before `records`, and are in none of the other fields."""
+    """The tombstones of a large deletion. They precede `records`, and appear in no other field."""
     records: list[bytes] = field(default_factory=list)  # ascending, because a record begins with its revision
     latest: dict[bytes, Latest | bytes] = field(default_factory=dict)
-    """By key. A tombstone is only its record, which takes less time and memory."""
+    """The newest version of each key. A tombstone is stored as a bare record, to save time and memory."""
     operations: dict[tuple[int, bytes], bytes | None] = field(default_factory=dict)
     """Changes of the other tables: (table, LMDB key) -> value, None to delete."""
     drops: list[bytes] = field(default_factory=list)
@@ -68,12 +71,12 @@ class MemTable:
     forgets: list[tuple[bytes, bytes]] = field(default_factory=list)
     """(key, position of its tombstone) for each deleted key that compaction removes completely."""
     record_bytes: int = 0
-    # For the log of changes (change_log.py).
+    # For the change log (change_log.py).
     changed: list[bytes] = field(default_factory=list)  # the key of each record
     deleted: array[int] = field(default_factory=lambda: array("I"))  # which records are tombstones
     authors: list[bytes] = field(default_factory=list)
-    """kvstore.internal.Authors of each log entry that has some."""
-    author_revisions: list[int] = field(default_factory=list)  # their first ones
+    """The encoded kvstore.internal.Authors of each log entry that has authors."""
+    author_revisions: list[int] = field(default_factory=list)  # the first revision of each item in `authors`
     named_to: int = 0  # the last revision that has an author
     # What the database contains after the commit. Set when the memtable is sealed.
     applied_index: int = 0
@@ -92,7 +95,7 @@ class MemTable:
         self.record_bytes += len(record)
 
     def add_tombstones(self, keys: list[bytes], records: list[bytes]) -> None:
-        """As add() for each."""
+        """Like add(), for a batch of tombstones."""
         latest, first = self.latest, len(self.records)
         self.records += records
         self.changed += keys
@@ -104,8 +107,8 @@ class MemTable:
         self.record_bytes += sum(map(len, records))
 
     def expanded(self, start: int, stop: int) -> tuple[MemTable, dict[bytes, int]]:
-        """tombstones[start:stop] as a memtable of their own, and the leases that their keys had."""
-        assert self.tombstones is not None, "it begins with no large deletion"
+        """Returns tombstones[start:stop] as a separate memtable, and the leases that their keys had."""
+        assert self.tombstones is not None, "the memtable does not start with a large deletion"
         keys, records, leases = self.tombstones.between(start, stop)
         part = MemTable(self.number, records=records, changed=keys, deleted=array("I", range(len(keys))))
         part.authors, part.author_revisions = self.authors, self.author_revisions
@@ -113,8 +116,8 @@ class MemTable:
         return part, leases
 
     def add_authors(self, before: int, revision: int, authors: bytes) -> None:
-        """Who made the revisions after `before`, up to this one."""
-        if self.named_to not in (0, before):  # some in between have no author
+        """Records the authors of the revisions after `before`, up to and including `revision`."""
+        if self.named_to not in (0, before):  # the revisions in between have no author
             self.author_revisions.append(self.named_to + 1)
             self.authors.append(NO_AUTHORS)
         self.author_revisions.append(before + 1)
@@ -168,22 +171,24 @@ class MemTable:
 
 
 class WriteBuffer:
+    """Holds the queue of memtables, serves reads of unflushed changes, and decides when a flush is due."""
+
     def __init__(self, flush_bytes: int = FLUSH_BYTES) -> None:
-        """flush_bytes: records of this size are stored without waiting."""
+        """A memtable whose records reach `flush_bytes` is flushed immediately."""
         self._flush_bytes = flush_bytes
         self._last_number = 1
-        self.waiting_since: float | None = None  # the oldest change that is not being committed
+        self.waiting_since: float | None = None  # the time of the oldest change that is not being committed
         self.is_urgent = False  # the memtable that is being filled should be stored soon
         self.jitter = 1.0
-        """The share of each limit at which it is due. All members get the same changes, and would else sync their
-        databases at the same moment: a write then finds no majority whose disks are free."""
-        self.is_partial = False  # it has a part of a log entry, and must not be stored yet
+        """The fraction of each limit at which a flush is due. All members get the same changes, so without jitter they
+        would sync their databases at the same moment, and a write would find no quorum with idle disks."""
+        self.is_partial = False  # the buffer holds part of a log entry, which must not be stored yet
         self.filling = MemTable(1)
         self.memtables: deque[MemTable] = deque([self.filling])
 
     def is_due(self, now: float | None, urgent: bool = False) -> bool:
-        """Whether the first memtable should be stored: it is large or old enough. now: monotonic seconds; without it no
-        change waits."""
+        """Returns whether the first memtable is large or old enough to be flushed. `now` is in monotonic seconds; if it
+        is None, any change is due immediately."""
         first = self.filling
         if self.memtables[0] is not first:
             return not self.is_partial or self.memtables[0].number != first.number
@@ -222,7 +227,7 @@ class WriteBuffer:
         self.memtables.append(self.filling)
 
     def numbered(self, number: int) -> list[MemTable]:
-        """Those that are stored in one transaction."""
+        """Returns the memtables with this number, which are stored in one transaction."""
         return [memtable for memtable in self.memtables if memtable.number == number]
 
     def drop_first(self, number: int) -> list[MemTable]:
@@ -232,34 +237,34 @@ class WriteBuffer:
 
     def latest(self, key: bytes) -> Latest | None:
         for memtable in reversed(self.memtables):
-            found = memtable.latest.get(key)
-            if found is None and memtable.tombstones is not None:
-                found = memtable.tombstones.get(key)
-            if found is not None:
-                return Latest(found, 0, 0, 0, b"") if isinstance(found, bytes) else found
+            version = memtable.latest.get(key)
+            if version is None and memtable.tombstones is not None:
+                version = memtable.tombstones.get(key)
+            if version is not None:
+                return Latest(version, 0, 0, 0, b"") if isinstance(version, bytes) else version
         return None
 
     def latest_of(self, keys: list[bytes]) -> dict[bytes, bytes]:
-        """The newest records of those keys that are here."""
-        found: dict[bytes, bytes] = {}
+        """Returns the newest records of those keys that are in the write buffer."""
+        records: dict[bytes, bytes] = {}
         for memtable in self.memtables:  # the newest last
             for key in memtable.latest.keys() & keys:
                 latest = memtable.latest[key]
-                found[key] = latest if isinstance(latest, bytes) else latest.record
-        return found
+                records[key] = latest if isinstance(latest, bytes) else latest.record
+        return records
 
     def items(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """(key, newest record) in key order. Valid until the next write. Lazy, so that reading a piece of a long range
-        does not visit the rest of it."""
-        found = [keys for part in self.memtables if (keys := part.keys(start, end)) is not None]
-        found += [each.keys(start, end) for each in self._tombstones()]
-        ordered: Iterable[bytes] = found[0] if len(found) == 1 else heapq.merge(*found)
+        """Yields (key, newest record) in key order. The iterator is valid until the next write. It is lazy, so that
+        reading the start of a long range does not visit the remainder."""
+        sources = [keys for part in self.memtables if (keys := part.keys(start, end)) is not None]
+        sources += [tombstones.keys(start, end) for tombstones in self._tombstones()]
+        ordered: Iterable[bytes] = sources[0] if len(sources) == 1 else heapq.merge(*sources)
         before = None
         for key in ordered:
             if key != before:
                 before = key
                 latest = self.latest(key)
-                assert latest is not None, "listed and not there"
+                assert latest is not None, "a listed key has no record"
                 yield key, latest.record
 
     def version(self, position: bytes) -> bytes | None:
@@ -296,10 +301,10 @@ class WriteBuffer:
 
     @property
     def byte_count(self) -> int:
-        """The memory that it takes."""
+        """The memory that the write buffer uses, in bytes."""
         size = 0
-        for each in self.memtables:
-            size += each.record_bytes + RECORD_OVERHEAD_BYTES * len(each.records)
-            if each.tombstones is not None:
-                size += each.tombstones.memory_bytes
+        for memtable in self.memtables:
+            size += memtable.record_bytes + RECORD_OVERHEAD_BYTES * len(memtable.records)
+            if memtable.tombstones is not None:
+                size += memtable.tombstones.memory_bytes
         return size

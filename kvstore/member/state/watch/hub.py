@@ -1,7 +1,7 @@
 """Delivers events to watchers: each event once, in order, and as fast as the watcher reads.
 
     live     has received everything up to `revision`; its group collects writes, and the next turn() delivers them.
-             Thousands of watchers take several turns
+             Delivery to thousands of watchers takes several turns
     behind   starts in the past, or its sink was full: reads the history in slices, which watchers share
     parked   behind with a full sink: waits for resume(), and needs no memory except its next revision
 
@@ -10,9 +10,9 @@ Pure. Sinks are called only from turn(), never from watch(), cancel() or resume(
   2. All events of one revision are delivered in one call.
   3. The group of a live watcher has all its undelivered events. Other watchers are in no group that collects events.
   4. A partially applied revision (Keyspace.suspend) is delivered when it is complete. A watcher that is created
-     meanwhile and starts at it reads it from history.
+     in the meantime and starts at that revision reads it from history.
   5. The memory for a slow watcher does not grow: its undelivered live events are dropped, and read again from history.
-  6. The events of a large deletion are collected in later turns. Until then, groups that may get some get nothing.
+  6. The events of a large deletion are collected in later turns. Until then, groups that overlap it receive nothing.
 There is no timer: a watcher that starts in the past, or has room again, requests a turn through `wake`.
 """
 
@@ -30,7 +30,7 @@ from kvstore.member.state.watch.index import Events, Group, WatchIndex
 from kvstore.shared.scheduler import Budget, Job
 
 MERGED_BYTES_MAX: Final = 16 << 10
-"""Events of one revision are kept together up to this size: it may have a million."""
+"""Events of one revision are concatenated only up to this size, because a revision may have a million events."""
 _EVENTS, _KV, _PREV_KV, _DELETE = b"\x5a", b"\x12", b"\x1a", b"\x08\x01"
 
 
@@ -39,11 +39,12 @@ class Sink(Protocol):
         """Whether the sink has room. If not, the hub asks again after resume()."""
 
     def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
-        """Delivers complete revisions up to `revision`, in order. parts: each has whole `events` fields of a
-        WatchResponse, and at most one step's bytes unless it has only one. They are shared, and must not be changed."""
+        """Delivers complete revisions up to `revision`, in order. Each item of `parts` holds complete `events` fields
+        of a WatchResponse, and at most one step's bytes unless it holds a single event. The parts are shared between
+        watchers and must not be modified."""
 
     def compacted(self, watcher: Watcher, compact_revision: int) -> None:
-        """The history that the watcher needs is compacted. The watcher has been cancelled."""
+        """Reports that the history that the watcher needs is compacted. The watcher has been canceled."""
 
 
 class History(Protocol):
@@ -81,16 +82,16 @@ class Watcher:
 
 @dataclass(slots=True, eq=False)
 class LargeDeletion:
-    """One whose events are made after it is applied (deletions.py)."""
+    """A deletion whose events are generated after it has been applied (apply/deletions.py)."""
 
     revision: int
-    keys: KeyRange  # has all that were deleted
-    tombstones: Iterator[bytes]  # their records
-    replaced_by: Callable[[bytes], bytes]  # the KeyValue bytes before one of them
-    on_end: Callable[[], None]  # called when these two are not used any more
+    keys: KeyRange  # contains all deleted keys
+    tombstones: Iterator[bytes]  # the tombstone records
+    replaced_by: Callable[[bytes], bytes]  # returns the encoded KeyValue that a tombstone deleted
+    on_end: Callable[[], None]  # called when `tombstones` and `replaced_by` are no longer needed
     is_begun: bool = False
     waiting: dict[Group, Events] = field(default_factory=dict)
-    """The groups that have events and wait for it, each with those of later writes."""
+    """The groups that have events and wait for this deletion, each with the events of later writes."""
 
 
 class WatchHub:
@@ -104,7 +105,8 @@ class WatchHub:
         wake: Callable[[], None],
         budget: Budget | None = None,
     ) -> None:
-        """listening(True): written() must be called for writes from now on. wake(): turn() has something to do."""
+        """The hub calls `listening` with whether written() must be called for each write from now on, and `wake` when
+        turn() has work to do."""
         self._history = history
         self._listening = listening
         self._wake = wake
@@ -117,10 +119,10 @@ class WatchHub:
         self._behind_index = WatchIndex()
         self._catching_up: Job[None] | None = None
         self._joined: _Encoded | None = None
-        """The last events from history, and encoded."""
+        """The last events that were delivered from history, cached with their encoding."""
         self.event_count = 0
         self.is_idle = True
-        """turn() has nothing to do."""
+        """True if turn() has nothing to do."""
 
     # Called by services
 
@@ -135,7 +137,8 @@ class WatchHub:
         prev_kv: bool = False,
         sink: Sink,
     ) -> Watcher:
-        """start_revision 0: from the next write on. Otherwise the first revision to deliver, past or future."""
+        """Creates a watcher. `start_revision` is the first revision to deliver, past or future, or 0 for the next
+        write."""
         now = self._history.revision
         watcher = Watcher(
             key,
@@ -154,7 +157,7 @@ class WatchHub:
         return watcher
 
     def cancel(self, watcher: Watcher) -> None:
-        """The sink is not called any more."""
+        """Cancels a watcher. Its sink is not called again."""
         if not watcher.alive:
             return
         watcher.alive = False
@@ -207,7 +210,7 @@ class WatchHub:
     # Called by the state machine
 
     def written(self, revision: int, key: bytes, kv: bytes, prev: bytes | None, deleted: bool) -> None:
-        """Called for each written version while listening. kv and prev: KeyValue bytes."""
+        """Called for each written version while the hub is listening. `kv` and `prev` are encoded KeyValues."""
         encoded: dict[bool, bytes] = {}
         for group in self._live.groups_of(key):
             awaited = self._awaited(group) if self._deletions else None
@@ -218,12 +221,13 @@ class WatchHub:
                 self.is_idle = False
 
     def deleted(self, deletion: LargeDeletion) -> None:
-        """Called instead of written() for each of its keys."""
+        """Called once for a large deletion, instead of written() for each of its keys."""
         self._deletions.append(deletion)
         self.is_idle = False
 
     def turn(self) -> bool:
-        """Delivers collected events, then some history. True: there is more to deliver, so call it again soon."""
+        """Delivers collected events, then some history. Returns True if more remains, so it should be called again
+        soon."""
         if self._deletions:
             self._collect_deleted(self._deletions[0])
         touched, self._touched = self._touched, {}
@@ -248,9 +252,9 @@ class WatchHub:
         return not self.is_idle
 
     def replaced(self, history: History, revision_before: int) -> None:
-        """Called when a snapshot has replaced the key space by a later one. Every watcher continues where it was, from
-        the new history, or learns that this is compacted. No event is delivered twice, and none from before a
-        watcher's start (etcd 15271, 20221)."""
+        """Called when a snapshot has replaced the key space with a newer one. Every watcher continues where it was,
+        from the new history, or is notified that its revision is compacted. No event is delivered twice, and none from
+        before a watcher's start (etcd 15271, 20221)."""
         self._history = history
         self._catching_up = None
         undelivered: dict[Watcher, int] = {}
@@ -278,14 +282,14 @@ class WatchHub:
     # Large deletions
 
     def _awaited(self, group: Group) -> LargeDeletion | None:
-        """The last one that may have events for a group."""
+        """Returns the last pending large deletion that may have events for the group."""
         for deletion in reversed(self._deletions):
             if overlap(deletion.keys, group.keys):
                 return deletion
         return None
 
     def _collect_deleted(self, deletion: LargeDeletion) -> None:
-        """Collects some of its events. After the last, its groups go on."""
+        """Collects one step's worth of a deletion's events. After the last event, the waiting groups resume."""
         if deletion.is_begun or any(overlap(deletion.keys, group.keys) for group in self._live.groups()):
             deletion.is_begun = True
             self._budget.renew()
@@ -295,8 +299,8 @@ class WatchHub:
                 for group in self._live.groups_of(key_of(record)):
                     if group.prev_kv and prev is None:
                         prev = deletion.replaced_by(record)
-                    wanted = prev if group.prev_kv else None
-                    _collect(group, group.pending, deletion.revision, record[KV_AT:], wanted, True, encoded)
+                    prev_kv = prev if group.prev_kv else None
+                    _collect(group, group.pending, deletion.revision, record[KV_AT:], prev_kv, True, encoded)
                     deletion.waiting.setdefault(group, [])
                 if self._budget.should_yield(1, len(prev or b"")):
                     return
@@ -359,7 +363,7 @@ class WatchHub:
             if first < history.compact_revision:
                 return
         for watcher in watchers:
-            # A watcher may have been cancelled or parked since.
+            # A watcher may have been canceled or parked since.
             if watcher in self._behind and first <= watcher.next_revision <= reading.last:
                 self._serve(watcher, reading)
                 if self._budget.is_exhausted:
@@ -409,7 +413,7 @@ class WatchHub:
         self.cancel(watcher)
         watcher.sink.compacted(watcher, compact_revision)
 
-    # Changes of a watcher's place: live, behind, parked
+    # Transitions between the watcher states: live, behind, parked
 
     def _go_live(self, watcher: Watcher) -> None:
         watcher.behind = watcher.parked = False
@@ -438,7 +442,8 @@ class WatchHub:
 
 
 class _Encoded:
-    """Events as sinks get them. Made once for all: they may share what they make of it."""
+    """Events in the form that sinks receive. They are encoded once, so sinks can also share what they derive from
+    them."""
 
     __slots__ = ("count", "events", "parts", "size")
 
@@ -451,7 +456,7 @@ class _Encoded:
 
 
 class _Delivery:
-    """Events of a live group, on their way to its watchers. watchers: those that are still to get them."""
+    """The events of a live group that are being delivered. `watchers` are those that have not received them yet."""
 
     __slots__ = ("encoded", "first", "group", "last", "watchers")
 
@@ -465,7 +470,7 @@ class _Delivery:
 
 
 class _Slice:
-    """Whole revisions of the history, with the events of each group that is behind."""
+    """A run of complete revisions from the history, with the events of each group that is behind."""
 
     def __init__(self, first: int) -> None:
         self.position = REVISION.pack(first, 0)  # of the next record to read

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 BLOCK: Final = 32
 Events = list[tuple[int, bytes, int]]
-"""(revision, encoded `events` fields, their number), ascending."""
+"""A list of (revision, encoded `events` fields, event count), in ascending order."""
 
 
 @dataclass(slots=True, eq=False)
@@ -38,14 +38,14 @@ class Group:
     watchers: dict[Watcher, None] = field(default_factory=dict)
     pending: Events = field(default_factory=list)
     handed_over: int = 0
-    """Up to this revision, events were collected and are on their way, or delivered."""
+    """The revision up to which the group's events are delivered or queued for delivery."""
 
 
 Groups = dict[tuple[bool, bool, bool], Group]
 
 
 class _Block:
-    """Ranges as (start, end) in order, and their highest end. b"" stands for no end."""
+    """Sorted (start, end) ranges, and their highest end. An end of b"" means unbounded."""
 
     def __init__(self, ranges: list[tuple[bytes, bytes]]) -> None:
         self.ranges = ranges
@@ -54,6 +54,8 @@ class _Block:
 
 
 class WatchIndex:
+    """Groups watchers by range and options, and finds the groups that match a key."""
+
     def __init__(self) -> None:
         self._single: dict[bytes, Groups] = {}
         self._prefixes: dict[int, dict[bytes, Groups]] = {}
@@ -63,11 +65,11 @@ class WatchIndex:
         self.watcher_count = 0
 
     def add(self, watcher: Watcher) -> None:
-        table, place = self._place(watcher)
-        groups = table.get(place)
+        table, table_key = self._place(watcher)
+        groups = table.get(table_key)
         if groups is None:
-            groups = table[place] = {}
-            self._changed(table, place)
+            groups = table[table_key] = {}
+            self._changed(table, table_key)
         options = (watcher.no_put, watcher.no_delete, watcher.prev_kv)
         group = groups.get(options)
         if group is None:
@@ -77,26 +79,26 @@ class WatchIndex:
         self.watcher_count += 1
 
     def remove(self, watcher: Watcher) -> None:
-        table, place = self._place(watcher)
+        table, table_key = self._place(watcher)
         group = watcher.group
         assert group is not None, "the watcher is in no group here"
         del group.watchers[watcher]
         watcher.group = None
         self.watcher_count -= 1
         if not group.watchers:
-            del table[place][(group.no_put, group.no_delete, group.prev_kv)]
-            if not table[place]:
-                del table[place]
-                self._changed(table, place)
+            del table[table_key][(group.no_put, group.no_delete, group.prev_kv)]
+            if not table[table_key]:
+                del table[table_key]
+                self._changed(table, table_key)
 
     def groups_of(self, key: bytes) -> Iterator[Group]:
-        found = self._single.get(key)
-        if found is not None:
-            yield from found.values()
+        groups = self._single.get(key)
+        if groups is not None:
+            yield from groups.values()
         for length in self._lengths:
-            found = self._prefixes[length].get(key[:length])
-            if found is not None:
-                yield from found.values()
+            groups = self._prefixes[length].get(key[:length])
+            if groups is not None:
+                yield from groups.values()
         if self._ranges:
             yield from self._ranges_of(key)
 
@@ -119,10 +121,10 @@ class WatchIndex:
             return self._ranges, key_range(key, range_end)
         return self._prefixes.setdefault(len(prefix), {}), prefix
 
-    def _changed(self, table: dict[Any, Groups], place: bytes | KeyRange) -> None:
-        """Called when a table has one range more or less."""
-        if not isinstance(place, bytes):
-            self._change_block(place)
+    def _changed(self, table: dict[Any, Groups], table_key: bytes | KeyRange) -> None:
+        """Called after a range was added to or removed from a table."""
+        if not isinstance(table_key, bytes):
+            self._change_block(table_key)
         elif table is not self._single and len(table) < 2:  # the first or the last of its length
             self._prefixes = {length: each for length, each in self._prefixes.items() if each}
             self._lengths = sorted(self._prefixes)
