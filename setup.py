@@ -1,10 +1,10 @@
-"""Builds what pip and uv install. Where there is a C compiler, the modules that a request goes through are compiled by
-mypyc, from the same source; elsewhere, and if that fails, all is Python: docs/explanation/decisions/0006-compiled.md.
+"""The build backend. If a C compiler is available, mypyc compiles the modules on the request path. Otherwise, or if
+compilation fails, the wheel is pure Python. See docs/explanation/decisions/0006-compiled.md.
 
-KVSTORE_COMPILE chooses by hand:
-    0         nothing is compiled
-    1         compiled, or the installation fails
-    trained   has gcc lay out the code by what a load runs (`make compiled`)
+KVSTORE_COMPILE overrides the choice:
+    0         do not compile
+    1         compile, or fail the installation
+    trained   compile with gcc's profile-guided optimization (`make compiled`)
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ PATTERNS = {
         *(f"kvstore/member/api/services/{name}.py" for name in ("kv", "lease", "readiness", "watch")),
     ],
 }
-"""What one library each is made of: the storage process of a member needs one module, and with one library for all
-would have it all in memory."""
-SELDOM_RUN = [  # what they do in a day is done in no time, and their code would be in memory all day
+"""The modules of each shared library. The storage process needs only one module, so a separate library keeps the
+others out of its memory."""
+SELDOM_RUN = [  # compiling these would cost memory and save no measurable time
     "kvstore/transport/wire/http1_bridge.py",
     "kvstore/member/peers/snapshot_transfer.py",
     *(
@@ -81,32 +81,32 @@ SELDOM_RUN = [  # what they do in a day is done in no time, and their code would
     ),
 ]
 SMALL = ["-s", "-Wl,-z,noseparate-code,-z,norelro"]
-"""Two pages in memory instead of five."""
+"""Linker flags that shrink each loader module from five pages of memory to two."""
 LEFT_AS_THEY_ARE = {
-    "raft/invariants.py": "inherits from a builtin exception's class that mypyc knows no layout of",
-    "kvstore/member/state/storage/process.py": "a process of its own, small by what it does not load",
-    "kvstore/member/state/encoding/checksums.py": "of the storage process",
+    "raft/invariants.py": "inherits from a built-in exception that mypyc does not support",
+    "kvstore/member/state/storage/process.py": "a separate process that must stay small",
+    "kvstore/member/state/encoding/checksums.py": "used by the storage process",
     "kvstore/member/state/storage_process.py": "a former entry point",
     "kvstore/member/state/check_process.py": "a former entry point",
 }
 
 
 def wanted(library: str) -> list[str]:
-    """The files to compile."""
+    """Returns the files to compile into a library."""
     found = [path for pattern in PATTERNS[library] for path in sorted(glob(pattern, recursive=True))]
     left = {*LEFT_AS_THEY_ARE, *SELDOM_RUN, *(PATTERNS["kvstorage"] if library != "kvstorage" else ())}
     return [path for path in found if path not in left and "__init__" not in path]
 
 
 def extensions(level: str) -> list[Extension]:
-    """Generates the C files. level: how much the C compiler optimizes. Without a profile, "2" gains nothing and
-    takes a third longer."""
+    """Generates the C files. `level` is the C compiler's optimization level. Without a profile, "2" gains nothing
+    and takes a third longer."""
     try:
         from mypyc.build import mypycify
     except ImportError as problem:
-        sys.exit(f"compiling needs mypy beside setuptools ({problem})")
+        sys.exit(f"compiling requires mypy in the build environment ({problem})")
     os.environ.setdefault("CFLAGS", "-g0")
-    # The same C with and without the packages that a member needs.
+    # The generated C must not depend on which packages are installed.
     alone = ["--config-file=", "--no-site-packages", "--ignore-missing-imports", "--cache-dir=/dev/null"]
     found = [
         extension
@@ -133,7 +133,7 @@ def tell(text: str, end: str = "") -> None:
 
 
 class Parallel(build_ext):
-    """Compiles a file on each core, and says how far it is."""
+    """Compiles one file per core and reports progress."""
 
     def build_extensions(self) -> None:
         compile_one = self.compiler.compile
@@ -143,7 +143,7 @@ class Parallel(build_ext):
             nonlocal left
             [made] = compile_one([source], **options)
             left -= 1
-            tell(f"compiling, {left} files left; KVSTORE_COMPILE=0 does without")
+            tell(f"compiling, {left} files left; set KVSTORE_COMPILE=0 to skip this")
             return made
 
         with ThreadPoolExecutor(os.cpu_count()) as pool:
@@ -153,7 +153,7 @@ class Parallel(build_ext):
 
 
 class Trained(Parallel):
-    """Compiles twice. In between, members serve a load, and gcc then lays out the code by what has run."""
+    """Compiles with instrumentation, runs a training workload, and compiles again with the profile."""
 
     def run(self) -> None:
         self.force = True
@@ -175,7 +175,7 @@ class Trained(Parallel):
 
 
 def missing() -> str:
-    """Why nothing can be compiled here, or nothing."""
+    """Returns why this host cannot compile, or an empty string if it can."""
     compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()[0]
     if not shutil.which(compiler):
         return f"there is no C compiler ({compiler})"
@@ -190,13 +190,13 @@ def get_requires_for_build_wheel(config_settings: Any = None) -> list[str]:
     project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
     if chosen in ("1", "trained") or not (chosen or missing()):
         needed += project["optional-dependencies"]["compile"]
-    if chosen == "trained":  # by members that run
+    if chosen == "trained":  # the training workload starts members
         needed += project["dependencies"]
     return needed
 
 
 def build_wheel(wheel_directory: str, config_settings: Any = None, metadata_directory: Any = None) -> str:
-    """Compiles if that is possible and nothing else is chosen."""
+    """Builds a compiled wheel if possible, unless KVSTORE_COMPILE is set."""
     if not os.environ.get("KVSTORE_COMPILE"):
         try:
             return build_compiled_wheel(wheel_directory)
@@ -212,11 +212,11 @@ class CannotCompile(Exception):
 
 
 def build_compiled_wheel(wheel_directory: str) -> str:
-    """Works in a copy, since pip would pack what an earlier build has left in the tree, and in a process of its own,
-    which may run out of memory. Returns the file's name."""
+    """Builds the compiled wheel and returns its file name. It works in a copy of the tree, because pip would include
+    leftovers of earlier builds, and in a child process, because compiling may run out of memory."""
     if problem := missing():
         raise CannotCompile(problem)
-    tell("compiling; KVSTORE_COMPILE=0 does without")
+    tell("compiling; set KVSTORE_COMPILE=0 to skip this")
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder)
         for name in ("kvstore", "raft"):
@@ -237,7 +237,9 @@ def build_compiled_wheel(wheel_directory: str) -> str:
                 if "error: " not in problem:  # the first one, or else the last line
                     problem = line.strip()
         if child.returncode < 0:
-            raise CannotCompile(f"signal {-child.returncode} ended it: is there enough memory?")
+            raise CannotCompile(
+                f"the compiler was killed by signal {-child.returncode}: is there enough memory?"
+            )
         if child.returncode:
             raise CannotCompile(problem)
         tell("compiled", "\n")

@@ -8,10 +8,10 @@ from collections.abc import Iterator, Mapping
 from kvstore.member.settings.flags import FLAGS, REFUSED, SECTIONS, WITHOUT_EFFECT, EtcdFlag, default_of
 
 HEAD = """\
-# kvstore
+# Server flag reference
 
-`kvstore` starts a member. Flags, variables and their groups are etcd's. This page is generated from the flags \
-(`make docs`); `kvstore --help` prints the same on a terminal.
+`kvstore` starts a member. It has the same flags and environment variables as etcd. `make docs` generates this page; \
+`kvstore --help` prints the same flags.
 
 ```sh
 kvstore --data-dir data.etcd --auto-compaction-retention 1h &
@@ -20,47 +20,47 @@ kvctl endpoint health
 
 ## How settings are read
 
-| | |
+| Topic | Rule |
 |---|---|
-| a flag | `--data-dir DIR`, `--data-dir=DIR` or `-data-dir DIR`; a switch needs no value |
-| a variable | every flag has two: `--data-dir` is `KVSTORE_DATA_DIR` and `ETCD_DATA_DIR` |
-| which one counts | the flag, then `KVSTORE_…`, then `ETCD_…`, then `KVSTORE_DEFAULT_…`, which an \
-image sets. etcd refuses a flag beside its variable |
-| `--config-file` | etcd's YAML: `data-dir: DIR`. Everything else is ignored, and the log names what |
-| durations | `500ms`, `5s`, `1h30m`, `7d`. In a configuration file etcd wants nanoseconds; both are accepted |
-| a misspelt name | a flag is refused, a variable gets a warning; both name the one that was probably meant |
-| first start only | `--initial-cluster`, `--initial-cluster-state`, `--initial-cluster-token` and `--discovery…`. \
-Later starts read the members from the data directory |
-| a new name or address | start the member with it, and it tells the others. In etcd `member update` has to |
-| moving the log | stop the member, move `DATA_DIR/member/wal` to the other disk, and link that name to it. \
-`--wal-dir` is for a new member |
+| flags | Write `--data-dir DIR`, `--data-dir=DIR` or `-data-dir DIR`. A boolean flag needs no value. |
+| environment variables | Every flag has two: `--data-dir` is `KVSTORE_DATA_DIR` and `ETCD_DATA_DIR`. |
+| precedence | The flag comes first, then `KVSTORE_…`, then `ETCD_…`, then `KVSTORE_DEFAULT_…`, which is meant for \
+container images. Unlike etcd, kvstore accepts a flag together with its variable. |
+| `--config-file` | The file uses etcd's YAML format: `data-dir: DIR`. All other flags and variables are then ignored, \
+and the log lists them. |
+| durations | Write `500ms`, `5s`, `1h30m` or `7d`. A configuration file also accepts nanoseconds, as etcd requires. |
+| misspelled names | An unknown flag is an error, and an unknown variable causes a warning. Both suggest the closest name. |
+| first start only | `--initial-cluster`, `--initial-cluster-state`, `--initial-cluster-token` and `--discovery…` apply \
+to the first start. Later starts read the membership from the data directory. |
+| changing a name or address | Restart the member with the new value, and it notifies its peers. etcd requires \
+`member update`. |
+| moving the log | Stop the member, move `DATA_DIR/member/wal` to the other disk, and leave a symbolic link in its \
+place. `--wal-dir` is for a new member. |
 
-SIGTERM and SIGINT stop a member in order. Otherwise its exit status is 1 if it cannot start or has to stop, and 2 for \
+SIGTERM and SIGINT shut a member down cleanly. The exit status is 1 after a startup failure or a fatal error, and 2 for \
 an unknown flag.
 """
 TAIL = """\
 ## Other variables
 
-| variable | |
+| Variable | Description |
 |---|---|
-| `KVSTORE_HEALTH_URL` | what the container image's health check asks: [containers.md](../how-to/containers.md#the-image) |
-| `KVSTORE_TRACE` | file for timestamps of each put, for `python -m benchmarks.cases.hops`; not for production |
-| `KVSTORE_COMPILE` | with `pip install`. `0`: nothing is compiled; `1`: it is, or the installation fails; otherwise \
-it is if there is a C compiler ([performance.md](../explanation/performance.md#make-it-faster)) |
+| `KVSTORE_HEALTH_URL` | The URL that the health check of the [container image](../how-to/containers.md#the-image) requests. |
+| `KVSTORE_TRACE` | A file for the timestamps of each put, used by `python -m benchmarks.cases.hops`. Not for production. |
+| `KVSTORE_COMPILE` | Whether `pip install` makes the [compiled build](../tutorials/installation.md#the-compiled-build). |
 
 ## Other commands
 
 `kvstore gateway start --endpoints 10.0.0.1:2379,10.0.0.2:2379` forwards a local port (127.0.0.1:23790) to any member \
-that accepts connections, for programs that take only one address. `kvstore gateway start --help` lists its flags. \
-`kvstore grpc-proxy start` is a relay between many clients and a cluster: [relay.md](../how-to/relay.md). \
-`kvstore --version` prints the version.
+that accepts connections, for applications that accept only one address. `kvstore gateway start --help` lists its flags. \
+`kvstore grpc-proxy start` runs the [gRPC proxy](../how-to/relay.md). `kvstore --version` prints the version.
 """
 
 
 def page() -> str:
     lines = [HEAD]
     for title, flags in SECTIONS.items():
-        lines += [f"## {title}", "", "| flag | variable | default | |", "|---|---|---|---|"]
+        lines += [f"## {title}", "", "| Flag | Variable | Default | Description |", "|---|---|---|---|"]
         lines += [
             f"| `--{name}` | `{_variable(name)}` | {_default(name)} | {_cell(FLAGS[name].help)} |"
             for name in flags
@@ -69,11 +69,11 @@ def page() -> str:
     lines += [
         "## Flags of etcd without an effect",
         "",
-        "They are accepted. The log gives the reason, unless their value asks for what kvstore does anyway.",
+        "These flags are accepted. The member logs the reason, unless the value already matches kvstore's behavior.",
         "",
         *_reasons(WITHOUT_EFFECT),
         "",
-        "This one is refused, because kvstore would do something else than asked for:",
+        "This flag is rejected, because ignoring it would change the expected behavior:",
         "",
         *_reasons(REFUSED),
         "",
@@ -85,11 +85,11 @@ def page() -> str:
 
 
 def _reasons(flags: Mapping[str, EtcdFlag]) -> Iterator[str]:
-    """One row for each reason."""
+    """Yields a table that groups the flags by reason."""
     named: dict[str, list[str]] = {}
     for name, flag in flags.items():
         named.setdefault(flag.reason, []).append(f"`--{name}`")
-    yield from ("| flag | |", "|---|---|")
+    yield from ("| Flag | Reason |", "|---|---|")
     yield from (f"| {', '.join(names)} | {_cell(reason)} |" for reason, names in named.items())
 
 

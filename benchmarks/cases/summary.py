@@ -17,10 +17,10 @@ from benchmarks.harness.rows import Row
 from benchmarks.harness.unary import fill
 from benchmarks.reports.figures import Figure
 
-ONE_MACHINE = "three members on one machine"
-ENCRYPTED = "with TLS, for clients and between members"
-APART = "each member on a machine of its own, 1 ms from the others"
-STORE = "a large store"
+ONE_MACHINE = "Three members on one host"
+ENCRYPTED = "With client and peer TLS"
+APART = "Emulated hosts, 1 ms apart"
+STORE = "Memory and large stores"
 GROUPS = (ONE_MACHINE, ENCRYPTED, APART, STORE)
 MACHINES = Machines(delay_ms=1.0, cores=0.5, sync_ms=0.1)
 MORE_TURNS = 2
@@ -33,15 +33,13 @@ VALUES = 80_000
 PUTS = (
     Row("puts, 8 connections x 32 in flight", rows.PUT, put_request(), Shape(8, 32, 20_000), False, 2.2, 3.0),
     Row("puts, 32 clients", rows.PUT, put_request(), Shape(32, 1, 5_000), False, 1.6, 2.0),
-    Row("one client, one put at a time, median", rows.PUT, put_request(), Shape(1, 1, 500), True, 0.75, 0.6),
+    Row("median put latency, one client", rows.PUT, put_request(), Shape(1, 1, 500), True, 0.75, 0.6),
 )
 UNARY = (
     *PUTS,
     Row("linearizable gets, 8 x 32 in flight", rows.RANGE, rows.GET, Shape(8, 32, 30_000), False, 1.2, 2.0),
-    Row(
-        "ranges of 1,000 keys, always the same", rows.RANGE, rows.THOUSAND, Shape(4, 1, 300), False, 1.0, 2.0
-    ),
-    Row("compare, then put: 32 clients", rows.TXN, rows.CREATE_OR_CHANGE, Shape(32, 1, 5_000)),
+    Row("ranges of 1,000 keys, repeated", rows.RANGE, rows.THOUSAND, Shape(4, 1, 300), False, 1.0, 2.0),
+    Row("compare and put, 32 clients", rows.TXN, rows.CREATE_OR_CHANGE, Shape(32, 1, 5_000)),
 )
 
 
@@ -71,9 +69,7 @@ def _turns(bench):
 
 async def fan_out(bench):
     *_, p99 = await watch.fan_out(bench, WATCHERS)
-    return replace(
-        p99, group=ONE_MACHINE, name="a put until the last of 1,000 watchers has it, p99", load=None
-    )
+    return replace(p99, group=ONE_MACHINE, name="p99 latency of a put to 1,000 watchers", load=None)
 
 
 async def renewals(bench):
@@ -95,7 +91,7 @@ async def failures(bench, turns):
     figures = []
     for name, how, at_least, aim in (
         ("leader killed → next write", failover.KILLED, 0.6, 0.3),
-        ("the leader's machine lost → next write", failover.LOST, 0.8, 0.6),
+        ("leader's host lost → next write", failover.LOST, 0.8, 0.6),
     ):
         values = await failover.without_writes(bench, how, turns)
         figures.append(Figure(APART, name, "s", values, at_least=at_least, aim=aim))
@@ -131,9 +127,9 @@ async def fill_and_save(bench):
     return [
         *_resident("memory of an idle member", idle),
         *_resident("memory with a million keys", filled, (0.7, 0.3)),
-        Figure(STORE, "ranges of 1,000 keys, others each time", "/s", read),
-        Figure(STORE, "start with 1 GB", "s", started, at_least=0.5, aim=0.1),
-        Figure(STORE, "snapshot of 1 GB", "s", saved),
+        Figure(STORE, "ranges of 1,000 keys, all different", "/s", read),
+        Figure(STORE, "startup with 1 GB", "s", started, at_least=0.5, aim=0.1),
+        Figure(STORE, "saving a snapshot of 1 GB", "s", saved),
     ]
 
 

@@ -1,8 +1,7 @@
-"""Writes the results as tables: to the terminal, those of the case summary to docs/explanation/performance.md, and the
-others to docs/measurements/tables.md.
+"""Prints benchmark results as tables, and publishes them to docs/.
 
-There are two tables. One compares kvstore with etcd. The other compares more servers, with a row for each, and says
-what their answers guarantee.
+One table compares kvstore with etcd. A second table includes other servers, with one row per server and the guarantee
+that its responses give.
 """
 
 import json
@@ -10,6 +9,7 @@ import os
 import platform
 import re
 from dataclasses import replace
+from itertools import groupby
 from pathlib import Path
 
 from rich.table import Table
@@ -19,13 +19,13 @@ from benchmarks.reports import plots
 from benchmarks.reports.figures import ETCD, KVSTORE, Figure
 
 FOLDER = Path("docs/measurements")
-PAGE = Path("docs/explanation/performance.md")
 TABLES, FIGURES = FOLDER / "tables.md", FOLDER / "figures.json"
 COMPILED, DEFAULT = "compiled", "not compiled"
 SUMMARIES = {COMPILED: FOLDER / "summary.json", DEFAULT: FOLDER / "summary-default.json"}
+PAGES = {COMPILED: Path("docs/explanation/performance.md"), DEFAULT: FOLDER / "uncompiled.md"}
 BEGIN, END = "<!-- figures: begin -->", "<!-- figures: end -->"
 SERVERS = (KVSTORE, ETCD)
-PEERS_HEAD = ("", "server", "median", "kvstore to it", "what its answer stands for")
+PEERS_HEAD = ("Workload", "Server", "Median", "kvstore ÷ server", "Guarantee")
 
 
 def machine():
@@ -46,8 +46,8 @@ def _split_by_table(figures):
 
 
 def _show_etcd_table(figures, console):
-    title = f"three members each, fsync on a majority before every answer; {machine()}"
-    table = Table("", *SERVERS, "ratio", "wanted", title=title)
+    title = f"three members each, writes synced on a quorum; {machine()}"
+    table = Table("Workload", *SERVERS, "Ratio", "Target", title=title)
     group = ""
     for figure in figures:
         if figure.group != group:
@@ -61,9 +61,7 @@ def _show_etcd_table(figures, console):
 
 
 def _show_peers_table(figures, console):
-    table = Table(
-        *PEERS_HEAD, title=f"three members each, asked by a client in Python, no h2load; {machine()}"
-    )
+    table = Table(*PEERS_HEAD, title=f"three members each, load from a Python client; {machine()}")
     for figure in figures:
         table.add_section()
         for row in peer_rows(figure):
@@ -85,14 +83,15 @@ def markdown(figures, drawn, when, turns):
     """Returns the content of tables.md."""
     with_etcd, with_peers = _split_by_table(figures)
     lines = [
-        "# Every figure",
+        "# Detailed benchmark results",
         "",
-        f"Written by `make bench PUBLISH=1`. Measured {when} on {machine()}, compiled; {turns} runs in turns, "
-        "medians, the spread of the ratios in brackets. [performance.md](../performance.md) says how.",
+        f"`make bench PUBLISH=1` writes this page. Measured {when} on {machine()}, with the compiled build. Values are "
+        f"medians of {turns} alternating runs, and parentheses give the range of the ratio. "
+        "[Performance](../explanation/performance.md#run-the-benchmarks) describes the method.",
         "",
-        "![how many times better than etcd](overview.svg)",
+        "![kvstore's advantage over etcd in each workload](overview.svg)",
         "",
-        f"| | {' | '.join(SERVERS)} | ratio | wanted |",
+        f"| Workload | {' | '.join(SERVERS)} | kvstore ÷ etcd | Target |",
         "|---" * (3 + len(SERVERS)) + "|",
     ]
     for figure in with_etcd:
@@ -118,38 +117,22 @@ def build():
     return COMPILED if os.environ.get("SERVER_PROGRAM") else DEFAULT
 
 
-def summary(records):
-    """Returns the table of docs/explanation/performance.md, with a column for each recorded build."""
-    builds = [name for name in (DEFAULT, COMPILED) if name in records]
-    found = {
-        name: {(one["group"], one["name"]): Figure.from_json(one) for one in records[name]["figures"]}
-        for name in builds
-    }
-    measured = "; ".join(
-        f"{name}: {_days(list(found[name].values()))}, {records[name]['machine']}" for name in builds
+def summary(figures, measured_on):
+    """Returns the summary table of one build. Each ratio is the quotient of the two medians in its row."""
+    lines = [f"| Workload | {' | '.join(SERVERS)} | kvstore ÷ etcd |", "|---|---|---|---|"]
+    for group, members in groupby(figures, key=lambda figure: figure.group):
+        lines.append(f"| **{group}** | | | |")
+        for figure in members:
+            ratio = figure.ratio_text().partition(" (")[0]
+            lines.append(f"| {figure.name} | {figure.text(KVSTORE)} | {figure.text(ETCD)} | {ratio} |")
+    return "\n".join(
+        [*lines, "", f"Medians of alternating runs, measured {_days(figures)} on {measured_on}."]
     )
-    lines = [f"| | {' | '.join(builds)} | etcd |", "|---" * (2 + len(builds)) + "|"]
-    previous = ""
-    names = dict.fromkeys(key for figures in found.values() for key in figures)
-    for group, name in sorted(names, key=lambda key: GROUPS.index(key[0])):
-        if group != previous:
-            previous = group
-            lines.append(f"| **{group}** |" + " |" * (1 + len(builds)))
-        figures = {each: found[each][group, name] for each in builds if (group, name) in found[each]}
-        cells = [_summary_cell(figures.get(each)) for each in builds]
-        theirs = list(figures.values())[-1].text(ETCD)
-        lines.append(f"| {name} | {' | '.join(cells)} | {theirs} |")
-    return "\n".join([*lines, "", f"Medians, and the ratio to etcd in the same run. Measured {measured}."])
 
 
 def _days(figures):
     days = sorted({one.when for one in figures})
     return " to ".join(dict.fromkeys((days[0], days[-1]))) if days else "never"
-
-
-def _summary_cell(figure):
-    """Empty for a build whose record does not have this figure."""
-    return f"{figure.text(KVSTORE)}, {figure.ratio_text().partition(' (')[0]}" if figure else ""
 
 
 def publish(figures, when, turns):
@@ -164,9 +147,9 @@ def publish(figures, when, turns):
         before = json.loads(path.read_text())["figures"] if path.exists() else []
         measured = {one.group for one in main}
         main += [one for one in map(Figure.from_json, before) if one.group not in measured]
-        _record(path, sorted(main, key=lambda one: GROUPS.index(one.group)), when, turns)
-        records = {name: json.loads(path.read_text()) for name, path in SUMMARIES.items() if path.exists()}
-        rewrite(PAGE, summary(records))
+        main.sort(key=lambda one: GROUPS.index(one.group))
+        _record(path, main, when, turns)
+        rewrite(PAGES[build()], summary(main, machine()))
     if others and build() == COMPILED:
         _record(FIGURES, others, when, turns)
         TABLES.write_text(markdown(others, plots.draw(others, FOLDER), when, turns))

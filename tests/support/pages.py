@@ -35,7 +35,7 @@ NOT_RUN = {
     "long": "takes minutes to hours",
     "root": "needs root",
 }
-INSTALL = "python3 -m venv .venv && . .venv/bin/activate && pip install --quiet .\n"
+INSTALL = "python3 -m venv .venv && . .venv/bin/activate && KVSTORE_COMPILE=0 pip install .\n"
 _BLOCK = re.compile(
     r"^```(\w+)(?: (\S+))?\n(.*?)^```\n(?:\n?```(?:text|json)\n(.*?)^```\n)?", re.DOTALL | re.MULTILINE
 )

@@ -74,11 +74,11 @@ def page(chosen):
         rows.append([name, f"`{allowed}`", *(chosen[column][name.lower()] for column in columns)])
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
     return (
-        "# Versions that are tested\n\n"
-        "`make versions` writes this page. It installs kvstore twice with each of these releases of CPython: with the "
-        "lowest allowed releases of its dependencies that have a wheel for it, and with the newest. Then it runs the "
-        "examples of the README and of the [Python client](../tutorials/python.md), and `kvctl check guarantees`; with the newest "
-        "releases the unit tests, too.\n\n"
+        "# Tested dependency versions\n\n"
+        "`make versions` writes this page. For each CPython version, it installs kvstore twice: with the lowest allowed "
+        "dependency versions that have a wheel, and with the newest. It then runs the examples of the README and the "
+        "[Python client](../tutorials/python.md), and `kvctl check guarantees`. With the newest versions, it also runs "
+        "the unit tests.\n\n"
         f"Last run: {datetime.date.today()}.\n\n{table}"
     )
 

@@ -124,7 +124,7 @@ def _file(each):
     [
         ("there is no C compiler", "exit 2", "there is no C compiler"),
         ("", "echo 'log.c:1: error: no space'; echo that was all; exit 1", "log.c:1: error: no space"),
-        ("", "kill -9 $$", "signal 9 ended it: is there enough memory?"),
+        ("", "kill -9 $$", "the compiler was killed by signal 9: is there enough memory?"),
     ],
 )
 def test_python_is_installed_with_the_reason_if_nothing_can_be_compiled(

@@ -53,17 +53,17 @@ def record(check, first_seed, count, seconds, counts, *, failed):
 
 def figures(runs):
     """Returns the table of counts. Runs of a check with different seeds are added up."""
-    rows = ["| check | counted | violations | last run |", "|---|---|---|---|"]
+    rows = ["| Check | Volume | Violations | Last run |", "|---|---|---|---|"]
     for name, (title, summarize) in ROWS.items():
         own = [run for run in runs if run["check"] == name and run["counts"]]
         if own:
             total = _total(own)
             shown = str(total["violations"])
             if total["mended"]:
-                shown += f", {total['mended']} of them mended since"
+                shown += f" ({total['mended']} fixed)"
             if total["false_alarms"]:
-                shown += f"; {total['false_alarms']} false alarms, caused by mistakes in the test"
-            rows.append(f"| {title} | {summarize(own)} | {shown} | {own[-1]['date']}, {own[-1]['commit']} |")
+                shown += f"; {total['false_alarms']} false alarms from test bugs"
+            rows.append(f"| {title} | {summarize(own)} | {shown} | {own[-1]['date']} |")
     return "\n".join(rows)
 
 
@@ -98,7 +98,7 @@ def _simulation(runs):
 def _long_life(runs):
     counted = _counted(runs, {"incidents": "periods of faults", "leaderships": "leaderships"})
     years = _total(runs)["simulated_s"] / YEAR_S
-    return f"{years:.1f} simulated cluster-years, {counted}. The clock jumps over quiet hours"
+    return f"{years:.1f} simulated cluster-years, {counted}. Idle hours are skipped"
 
 
 def _soak(runs):
@@ -108,7 +108,7 @@ def _soak(runs):
         "operations": "operations",
         "starts": "starts",
     }
-    return f"{_counted(runs, shown)}. The clock jumps over quiet minutes"
+    return f"{_counted(runs, shown)}. Idle minutes are skipped"
 
 
 def _mutants(runs):
@@ -117,7 +117,7 @@ def _mutants(runs):
     found = [count for count in schedules if count]
     return (
         f"{len(found)} of {len(schedules)} seeded bugs found, median {statistics.median(found):g} schedules, "
-        f"most {max(found):,}"
+        f"maximum {max(found):,}"
     )
 
 
@@ -152,11 +152,11 @@ ROWS = {
         "simulated members",
         lambda runs: _counted(runs, {"seeds": "schedules", "operations": "operations", "crashes": "crashes"}),
     ),
-    "soak": ("simulated days of members, each with one kind of fault", _soak),
+    "soak": ("simulated days with one kind of fault", _soak),
     "mutants": ("seeded bugs", _mutants),
-    "crash": ("power cuts of the log", lambda runs: _counted(runs, {"states": "crash states"})),
-    "chaos": ("real clusters under faults", _chaos),
-    "known_bugs": ("the same runs with etcd, and the known bugs that they found", _known_bugs),
+    "crash": ("power failures", lambda runs: _counted(runs, {"states": "crash states"})),
+    "chaos": ("chaos tests", _chaos),
+    "known_bugs": ("known bugs that the chaos tests find in etcd", _known_bugs),
 }
 
 

@@ -1,7 +1,7 @@
-"""Measures the time from announcing an instance to its first answer through the builtin proxy.
+"""Measures the time from announcing an instance to its first response through the builtin proxy.
 
 The web server runs all the time, and a keep-alive client sends requests continuously. One round: announce, wait for
-the first answer, withdraw, wait for the first 503. Rounds of the servers alternate.
+the first response, withdraw, wait for the first 503. Rounds of the servers alternate.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ async def measure(bench: Bench) -> list[Figure]:
                     measured[server].append(took)
     names = (
         "announce (etcd: grant and put) → acknowledged",
-        "announce → first answer through the proxy",
+        "announce → first response through the proxy",
         "withdraw → no longer routed",
     )
     return [

@@ -51,7 +51,7 @@ async def measure(bench: Bench, tick: Callable[[], None], crowd: Crowd) -> list[
             ages[server], missing[server], memory[server] = await _one(server, cluster, crowd)
         tick()
     group = (
-        f"{crowd.instances:,} instances, {crowd.routers} routers, {100 * crowd.churn:g} % replaced a minute"
+        f"{crowd.instances:,} instances, {crowd.routers} routers, {100 * crowd.churn:g} % replaced per minute"
     )
     return [
         timed(group, "announce → event at each router", ages, limit=LIMIT_MS),

@@ -81,7 +81,7 @@ async def measure(
     name = driver.name
     for wrapper, what, limit in (
         (True, "SIGKILL of the whole container", GRACE_MS + LIMIT_MS),
-        (False, "SIGKILL of the server, its wrapper lives", LIMIT_MS),
+        (False, "SIGKILL of the server process only", LIMIT_MS),
     ):
         setups = await _run(bench, driver, rounds, wrapper, tick)
         group = "dead → not routed"

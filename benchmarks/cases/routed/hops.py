@@ -6,10 +6,10 @@
     acknowledged  the store confirms the announcement        its line "announced"
     event         the router receives the instance           its line "1 ready: +one"
     configured    the proxy has accepted the instance        the router's line; if it has none, as `event`
-    answered      the first answer through the proxy         the client's clock
+    answered      the first response through the proxy         the client's clock
 
 The programs write these times to the microsecond in their normal log lines (kvstore/services/readiness/console.py).
-Routing does not wait for `acknowledged`, so that is not a hop on the way to the first answer.
+Routing does not wait for `acknowledged`, so that is not a hop on the way to the first response.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from kvstore.services.readiness.console import parse_line
 MARKS = ("heard", "acknowledged", "event", "configured", "answered")
 WAY = ("heard", "event", "configured", "answered")
 NAMES = {
-    "heard": "READY=1 → heard by kvctl announce",
+    "heard": "READY=1 → received by kvctl announce",
     "acknowledged": "READY=1 → announcement acknowledged",
     "event": "READY=1 → event at the router",
     "configured": "READY=1 → proxy configured",
-    "answered": "READY=1 → first answer",
+    "answered": "READY=1 → first response",
 }
 STEPS = {
-    "heard": "signal → heard",
-    "event": "heard → event at the router",
+    "heard": "signal → received",
+    "event": "received → event at the router",
     "configured": "event → proxy configured",
-    "answered": "configured → first answer",
+    "answered": "configured → first response",
 }
 
 

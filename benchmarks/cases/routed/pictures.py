@@ -1,4 +1,4 @@
-"""A diagram (SVG) of the time from READY=1 to the first answer: the median of each hop."""
+"""A diagram (SVG) of the time from READY=1 to the first response: the median of each hop."""
 
 from __future__ import annotations
 

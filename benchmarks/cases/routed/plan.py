@@ -15,7 +15,7 @@ from benchmarks.reports.figures import ETCD, KVSTORE
 
 KINDS = {
     "announce": "announce → event at a watcher on another member",
-    "ready": "READY=1 → first answer through each proxy, every hop",
+    "ready": "READY=1 → first response through each proxy, every hop",
     "dead": "SIGKILL → last request sent there",
     "crowd": "5,000 instances, 100 routers: age of the events, memory",
 }

@@ -1,4 +1,4 @@
-"""Measures each hop from READY=1 on the notify socket to the first answer through the proxy.
+"""Measures each hop from READY=1 on the notify socket to the first response through the proxy.
 
 Each store has one container: `kvctl announce --check notify` with a web server that sends READY=1 and STOPPING=1 on
 command, so that no program is started in a round. Each store has one router. Both are given all members, and use the
@@ -23,7 +23,7 @@ from tools.programs import ProgramFailed, Programs
 
 WARM_UP = 3
 LIMITS_MS = {"haproxy": 5.0, "envoy": 15.0}
-GONE = "STOPPING=1 → no longer answered"
+GONE = "STOPPING=1 → no longer routed"
 
 
 @dataclass(slots=True)

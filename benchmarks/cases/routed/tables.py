@@ -22,7 +22,7 @@ MARKS = {True: " ✓", False: " ✗", None: ""}
 
 def show(rows: Sequence[Row], console: Console, where: str) -> None:
     title = f"from ready to routed, three members each; p50 / p99; {where}"
-    table = Table("", "through", KVSTORE, ETCD, "ratio", "wanted", title=title)
+    table = Table("Interval", "Proxy", KVSTORE, ETCD, "Ratio", "Target", title=title)
     group = ""
     for row in rows:
         if row.group != group:
@@ -48,31 +48,35 @@ def markdown(rows: Sequence[Row], drawn: Sequence[Path], when: str, where: str, 
     wanted = [row for row in rows if not row.is_detail]
     details = [row for row in rows if row.is_detail]
     lines = [
-        "# From ready to routed: every figure",
+        "# Detailed routing latency results",
         "",
-        f"Written by `make ready-to-routed PUBLISH=1`. Measured {when} on {where}; {rounds:,} rounds; p50 / p99.",
+        f"`make ready-to-routed PUBLISH=1` writes this page. Measured {when} on {where}; {rounds:,} rounds. "
+        "Times are p50 / p99, and ratios compare the p50 values.",
         "",
         *table(wanted),
     ]
     for path in drawn:
         lines += ["", f"![{path.stem}]({path.name})"]
     if details:
-        lines += ["", "The parts of it:", "", *table(details)]
+        lines += ["", "## Individual steps", "", *table(details)]
     return "\n".join(lines) + "\n"
 
 
 def summary(rows: Sequence[Row], when: str, where: str) -> str:
     """Returns the main figures: how soon a ready instance gets requests, and how soon a dead one gets none."""
-    lines = [f"| | through | {KVSTORE} | {ETCD} |", "|---|---|---|---|"]
+    lines = [f"| Interval | Proxy | {KVSTORE} | {ETCD} |", "|---|---|---|---|"]
     for row in rows:
         if not row.is_detail and row.driver in SHOWN and row.group.startswith(("ready", "dead")):
             lines.append(f"| {row.hop} | {row.driver} | {row.text(KVSTORE)} | {row.text(ETCD)} |")
-    return "\n".join([*lines, "", f"p50 / p99, compiled members. Measured {when} on {where}."])
+    return "\n".join([*lines, "", f"Times are p50 / p99, with compiled members. Measured {when} on {where}."])
 
 
 def table(rows: Sequence[Row]) -> list[str]:
     """Returns lines of markdown."""
-    lines = [f"| | through | {KVSTORE} | {ETCD} | ratio | wanted |", "|---|---|---|---|---|---|"]
+    lines = [
+        f"| Interval | Proxy | {KVSTORE} | {ETCD} | kvstore ÷ etcd | Target |",
+        "|---|---|---|---|---|---|",
+    ]
     for row in rows:
         what = f"{row.group}: {row.hop}" + (f" ({row.note})" if row.note else "")
         verdict = row.wanted_text() + MARKS[row.reached]

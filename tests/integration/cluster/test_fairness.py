@@ -7,12 +7,12 @@ from tools.cluster import LocalCluster
 from tools.programs import Programs
 
 ROWS = (
-    "range: ten by value",
-    "range: all by value",
-    "range: names only",
+    "range: ten, sorted by value",
+    "range: all, sorted by value",
+    "range: keys only",
     "leases: list",
     "hash of the keys",
-    "election: its leader, among all keys",
+    "election: find the leader among all keys",
     "watches: all on one stream, on ranges",
 )
 SIZES = fairness_calls.Sizes(keys=100_000, leases=50_000, watchers=10_000, users=0)

@@ -78,7 +78,7 @@ def settle(subjects, announced, number):
 def table(rows):
     """rows: for each change, the seconds of each group of subjects."""
     groups = list(dict.fromkeys(name for row in rows.values() for name in row))
-    lines = ["| | " + " | ".join(groups) + " |", "|---" * (len(groups) + 1) + "|"]
+    lines = ["| Change | " + " | ".join(groups) + " |", "|---" * (len(groups) + 1) + "|"]
     for change, row in rows.items():
         cells = (f"{row[name]:.1f}" if name in row else "" for name in groups)
         lines.append(f"| {change} | {' | '.join(cells)} |")

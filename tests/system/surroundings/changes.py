@@ -144,17 +144,17 @@ def _answers(endpoint):
 
 
 CHANGES: dict[str, Callable[[World], None]] = {
-    "connections are forgotten": lambda world: _forget(world, ("OUTPUT", "s"), ("INPUT", "d")),
-    "answers are lost": lambda world: _forget(world, ("INPUT", "d")),
-    "first member's machine is off": first_member_is_off,
-    "it is back": lambda world: run_shell("ip link set m2 up"),
-    "own address changes": own_address_changes,
+    "a firewall drops connections": lambda world: _forget(world, ("OUTPUT", "s"), ("INPUT", "d")),
+    "responses are lost": lambda world: _forget(world, ("INPUT", "d")),
+    "first member's host is off": first_member_is_off,
+    "that host returns": lambda world: run_shell("ip link set m2 up"),
+    "client's address changes": own_address_changes,
     "password is changed": password_is_changed,
     "certificates are renewed": certificates_are_renewed,
-    "key of tokens is changed": key_of_tokens_is_changed,
-    "machine sleeps 4 s": machine_sleeps,
+    "token key is changed": key_of_tokens_is_changed,
+    "host sleeps for 4 s": machine_sleeps,
     "clocks jump by an hour": clocks_jump,
     "a member's disk is full": disk_is_full,
-    "no file descriptors": no_file_descriptors,
+    "file descriptors run out": no_file_descriptors,
     "all members are replaced": members_are_replaced,
 }

@@ -135,7 +135,7 @@ def start(world):
 
     saving = Saving(world)
     found = [
-        Subject("announced", name, lambda number: True, name)
+        Subject("announcers", name, lambda number: True, name)
         for name in ("announcer", "command", "folder", "python", "docker")
     ]
     found += [
@@ -149,10 +149,10 @@ def start(world):
             "route caddy",
             lambda number: f":{1000 + number}" in _http(app, CADDY_ADMIN, "/id/web/upstreams"),
         ),
-        Subject("relay, copies", "make-mirror", Value(mirror, "", "")),
-        Subject("relay, copies", "migrate", Value(target, "", "")),
-        Subject("relay, copies", "snapshot save", saving, begin=saving.begin),
-        Subject("relay, copies", "relay", Value(f"{app}:2390", USER, PASSWORD)),
+        Subject("gRPC proxy, copy commands", "make-mirror", Value(mirror, "", "")),
+        Subject("gRPC proxy, copy commands", "migrate", Value(target, "", "")),
+        Subject("gRPC proxy, copy commands", "snapshot save", saving, begin=saving.begin),
+        Subject("gRPC proxy, copy commands", "relay", Value(f"{app}:2390", USER, PASSWORD)),
         Subject("gateway", "gateway", Value(f"{app}:2391", USER, PASSWORD)),
         Subject("kvctl", "watch", lambda number: f"probe\n{number}\n" in _file(world, "watch.log")),
         Subject(

@@ -37,20 +37,15 @@ def test_missed_targets_are_marked():
     assert "✓" not in page
 
 
-def test_the_summary_has_a_column_for_each_build():
-    figure = replace(FASTER, group=report.GROUPS[0], when="today")
-    record = {"machine": "2 cores", "figures": [figure.to_json()]}
-    page = report.summary({report.COMPILED: record, report.DEFAULT: record})
-    assert "| | not compiled | compiled | etcd |" in page
-    assert page.count("3.00 x") == 2 and page.count(f"**{figure.group}**") == 1
-    page = report.summary({report.COMPILED: record, report.DEFAULT: {**record, "figures": []}})
-    assert "| rate |  | " in page
+def test_the_summary_shows_both_medians_next_to_their_ratio():
+    figure = Figure(report.GROUPS[0], "rate", "/s", {"kvstore": [3000], "etcd": [1200]}, when="today")
+    assert "| rate | 3,000/s | 1,200/s | 2.50 x |" in report.summary([figure], "2 cores")
 
 
 def test_publishing_a_part_keeps_the_rest(tmp_path, monkeypatch):
     page = tmp_path / "page.md"
     page.write_text(f"before\n{report.BEGIN}\n{report.END}\nafter\n")
-    monkeypatch.setattr(report, "PAGE", page)
+    monkeypatch.setattr(report, "PAGES", {report.build(): page})
     monkeypatch.setattr(report, "SUMMARIES", {report.build(): tmp_path / "summary.json"})
     first, second = (replace(FASTER, group=group) for group in report.GROUPS[:2])
     report.publish([second], "2026-01-02", 3)

@@ -82,7 +82,7 @@ def test_page_shows_rows_with_targets_first():
         counted("outage", "failed requests", {"kvstore": 3}, driver="envoy", limit=0, note="of 10 requests"),
     ]
     page = tables.markdown(rows, [Path("x/some.svg")], "today", "2 cores", 1000)
-    wanted, _, parts = page.partition("The parts of it")
+    wanted, _, parts = page.partition("Individual steps")
     assert (
         "| ready → routed: all | haproxy | 4.00 / 4.00 ms | 8.00 / 8.00 ms | 0.50 x | p99 ≤ 5 ms ✓ |"
         in wanted
