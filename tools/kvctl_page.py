@@ -18,7 +18,7 @@ from kvstore.cli.options import NAMES
 SAME = "same"  # etcdctl has the same command
 OURS = "-"  # etcdctl does not have the command
 
-# Those of which nothing more is to be said.
+# The commands that need no note, because they match etcdctl (ALIKE) or exist only in kvctl (ADDED).
 ALIKE = (
     "put, compaction, lease grant, lease revoke, lease timetolive, lease list, lease keep-alive, "
     "member promote, member update, member remove, move-leader, alarm list, auth enable, auth disable, "
@@ -34,66 +34,74 @@ ADDED = (
 COMPARISON: dict[str, tuple[str, str]] = {
     **dict.fromkeys(ALIKE.split(", "), (SAME, "")),
     **dict.fromkeys(ADDED.split(", "), (OURS, "")),
-    "get": (SAME, "`--min-create-rev` and the like, and `--stream`, are newer than 3.5"),
-    "del": (SAME, "`--range` is never needed, as in 3.5"),
+    "get": (
+        SAME,
+        "`--stream` and the revision filters such as `--min-create-rev` are newer than etcdctl 3.5",
+    ),
+    "del": (SAME, "`--range` is optional, as in etcdctl 3.5"),
     "txn": (SAME, "JSON output has 3.5's field names: `response_put`, not `ResponsePut` as in 3.4"),
     "watch": (SAME, "resumes at another endpoint without losing or repeating a change"),
     "history": (
         OURS,
-        "this and the next three need kvstore as the server: [history.md](../how-to/history.md)",
+        "`history`, `log`, `diff` and `undo` require kvstore as the server; see "
+        "[Audit log and key history](../how-to/history.md)",
     ),
     "member list": (SAME, "`--consistency` is from 3.6"),
-    "member add": (SAME, "a new member gets its vote when it has caught up"),
-    "member replace": (OURS, "needs kvstore as the server"),
+    "member add": (SAME, "a new member becomes a voter once it has caught up"),
+    "member replace": (OURS, "requires kvstore as the server"),
     "endpoint status": (
         SAME,
-        "asks all servers at the same time, and shows the others before it waits for a silent one",
+        "queries all servers concurrently, and prints the responses it has before waiting for slow servers",
     ),
     "endpoint health": (
         SAME,
-        "asks all servers at the same time, and shows the others before it waits for a silent one",
+        "queries all servers concurrently, and prints the responses it has before waiting for slow servers",
     ),
     "endpoint hashkv": (
         SAME,
-        "asks all servers at the same time, and shows the others before it waits for a silent one",
+        "queries all servers concurrently, and prints the responses it has before waiting for slow servers",
     ),
-    "alarm disarm": (SAME, "`-w fields` without an alarm prints zeros, where etcdctl panics"),
+    "alarm disarm": (SAME, "if there is no alarm, `-w fields` prints zeros, whereas etcdctl panics"),
     "auth status": ("3.5", ""),
     "user add": (SAME, "a password read from stdin is the whole line, and must not be empty"),
-    "user passwd": (SAME, "as `user add`"),
-    "role grant-permission": (SAME, "refuses extra arguments instead of ignoring them"),
-    "role revoke-permission": (SAME, "refuses extra arguments instead of ignoring them"),
+    "user passwd": (SAME, "reads the password as `user add` does"),
+    "role grant-permission": (SAME, "rejects extra arguments instead of ignoring them"),
+    "role revoke-permission": (SAME, "rejects extra arguments instead of ignoring them"),
     "snapshot save": (
         SAME,
-        "may be given several --endpoints; progress goes to stderr; checks the SHA-256 before it creates the file",
+        "accepts several `--endpoints`; prints progress to stderr; checks the SHA-256 before it creates the file",
     ),
     "snapshot status": (SAME, "also checks the SHA-256"),
     "snapshot restore": (
         SAME,
-        "creates kvstore's data directory; `--bump-revision` and `--mark-compacted` are from 3.6; `--archive` and what "
-        "goes with it are kvctl's own",
+        "creates a kvstore data directory; `--bump-revision` and `--mark-compacted` are from 3.6; `--archive` and its "
+        "related flags exist only in kvctl",
     ),
-    "archive list": (OURS, "[archive.md](../how-to/archive.md)"),
-    "archive recover": (OURS, "[recover-keys.md](../how-to/recover-keys.md)"),
-    "migrate": (OURS, "3.4's of that name was for v2 stores; see [backup.md](../how-to/backup.md)"),
-    "quota set": (OURS, "needs kvstore as the server: [quota.md](../how-to/quota.md)"),
-    "defrag": (SAME, "`--data-dir` is refused"),
+    "archive list": (OURS, "see [Continuous backup and point-in-time recovery](../how-to/archive.md)"),
+    "archive recover": (OURS, "see [Recover deleted or overwritten keys](../how-to/recover-keys.md)"),
+    "migrate": (
+        OURS,
+        "unrelated to `migrate` in etcdctl 3.4, which converted v2 stores; see "
+        "[Migrate from etcd](../how-to/from-etcd.md)",
+    ),
+    "quota set": (OURS, "requires kvstore as the server; see [Quotas and rate limits](../how-to/quota.md)"),
+    "defrag": (SAME, "`--data-dir` is not supported"),
     "downgrade validate": ("3.5", ""),
     "downgrade enable": ("3.5", ""),
     "downgrade cancel": ("3.5", ""),
     "lock": (
         SAME,
-        "revokes its lease at the end; passes SIGTERM and stdin on to the command, and the key's revision as "
+        "revokes its lease on exit; forwards SIGTERM and stdin to the command, and passes the key's revision as "
         "`ETCD_LOCK_REV`",
     ),
-    "elect": (SAME, "revokes its lease at the end"),
+    "elect": (SAME, "revokes its lease on exit"),
     "make-mirror": (
         SAME,
-        "`--rev` and `--max-txn-ops` are from 3.6; waits for a destination that fails, prints where to resume, and "
+        "`--rev` and `--max-txn-ops` are from 3.6; retries if the destination fails, prints where to resume, and "
         "copies existing keys in transactions, not one by one",
     ),
-    "check perf": (SAME, "progress goes to stderr; says when kvctl itself was too slow"),
-    "check datascale": (SAME, "progress goes to stderr"),
+    "check perf": (SAME, "prints progress to stderr; warns if kvctl itself was the bottleneck"),
+    "check datascale": (SAME, "prints progress to stderr"),
     "announce docker": (OURS, "needs aiodocker: `pip install aiodocker`"),
     "services list": (OURS, "the same as `kvctl services`"),
     "route template": (OURS, "needs Jinja2: `pip install Jinja2`"),
@@ -103,63 +111,63 @@ COMPARISON: dict[str, tuple[str, str]] = {
 }
 
 HEAD = """\
-# kvctl
+# kvctl command reference
 
-Command line client for kvstore and etcd. Commands, flags, output and exit status are the same as etcdctl's; tests run \
-both and compare the bytes.
+`kvctl` is the command-line client for kvstore and etcd. Its commands, flags, output and exit statuses are the same as \
+etcdctl's, except as noted under [Commands](#commands). Tests run both clients and compare their output byte for byte.
 
 This page is generated from `kvctl --help` (`make docs`).
 
 ## Output
 
-`-w` selects the format: `simple`, `json`, `fields`, `table` or `protobuf`. Not every command has every format, as in \
-etcdctl. If a command does not have the format, kvctl exits with status 4 before it does anything. `--hex` prints keys \
-and values as hexadecimal escapes, and with `-w json` also the IDs that `member` prints.
+`-w` selects the format: `simple`, `json`, `fields`, `table` or `protobuf`. As in etcdctl, not every command supports \
+every format. If the format is unsupported, kvctl exits with status 4 before it does anything. `--hex` prints keys and \
+values as hexadecimal escapes. With `-w json`, it also makes the `member` commands print IDs in hexadecimal.
 
 ## Waiting for the server
 
-If no server accepts connections, kvctl tries for `--command-timeout` (at most 5 s), as etcdctl does. So a command can \
-directly follow `kvstore &` in a script.
+If no server accepts connections, kvctl retries for `--command-timeout` (at most 5 s), as etcdctl does. A script can \
+therefore run a command immediately after `kvstore &`.
 
 ## Exit status
 
-| | |
+| Status | Meaning |
 |---|---|
 | 0 | success |
-| 1 | the server refused the request, or the flag or command is unknown |
+| 1 | the server rejected the request, or the flag or command is unknown |
 | 2 | no connection, or the lease has expired (`lease keep-alive`) |
 | 3 | invalid input on stdin |
-| 4 | unknown output format or choice |
-| 5 | the server ended the watch |
-| 128 | wrong arguments |
+| 4 | unsupported output format or flag value |
+| 5 | the server canceled the watch, or `snapshot save` failed |
+| 128 | invalid arguments |
 | other | the exit status of the command that `lock` or `announce` ran |
 
-An unknown subcommand, such as `kvctl user nosuch`, is an error. etcdctl prints help and exits with 0.
+An unknown subcommand, such as `kvctl user nosuch`, is an error, whereas etcdctl prints its help and exits with 0.
 """
 
 
 def page() -> str:
-    found = list(verbs())
+    commands = list(verbs())
     lines = [HEAD, "## Flags of every command", ""]
-    lines += ["| flag | variable | |", "|---|---|---|"]
+    lines += ["| Flag | Environment variables | Description |", "|---|---|---|"]
     lines += [
         f"| {_spelling(option)} | `KVCTL_{name.upper()}`, `ETCDCTL_{name.upper()}` | {_help(option)} |"
         for name, option in _common_flags()
     ]
     lines += ["", "A flag overrides its variable, and `KVCTL_*` overrides `ETCDCTL_*`.", ""]
-    lines += ["## Commands", "", "| kvctl | etcdctl | notes |", "|---|---|---|"]
-    for name, _, _ in found:
+    lines += ["## Commands", "", "| kvctl command | In etcdctl | Notes |", "|---|---|---|"]
+    for name, _, _ in commands:
         theirs, notes = COMPARISON[name]
         lines.append(f"| [`{name}`](#{name.replace(' ', '-')}) | {theirs} | {notes} |")
-    missing = COMPARISON.keys() - {name for name, _, _ in found}
+    missing = COMPARISON.keys() - {name for name, _, _ in commands}
     lines += [f"| absent | `{name}` | {COMPARISON[name][1]} |" for name in sorted(missing)]
-    for name, command, context in found:
+    for name, command, context in commands:
         lines += ["", f"## {name}", "", *_section(command, context)]
     return "\n".join(lines).rstrip() + "\n"
 
 
 def verbs() -> Iterator[tuple[str, click.Command, click.Context]]:
-    """All commands, in the order of the help."""
+    """Yields all commands in the order in which the help lists them."""
 
     def walk(
         command: click.Command, context: click.Context
@@ -185,7 +193,7 @@ def _section(command: click.Command, context: click.Context) -> Iterator[str]:
     yield " ".join((command.help or "").split())
     options = [each for each in command.params if isinstance(each, click.Option) and not each.hidden]
     if options:
-        yield from ("", "| flag | |", "|---|---|")
+        yield from ("", "| Flag | Description |", "|---|---|")
         yield from (f"| {_spelling(each)} | {_help(each)} |" for each in options)
     yield ""
     fenced = False
@@ -199,7 +207,7 @@ def _section(command: click.Command, context: click.Context) -> Iterator[str]:
 
 
 def _language(line: str) -> str:
-    """The language of an example, by its first line: a command, or the content of a file."""
+    """Returns the language of an example from its first line: sh for a command, or text for a file's content."""
     return "sh" if line.startswith("  #") or "kvctl" in line else "text"
 
 

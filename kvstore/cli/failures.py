@@ -1,4 +1,4 @@
-"""How commands fail: one line on stderr and an exit status, the same as etcdctl's where it has one."""
+"""Command failures: one line on stderr and an exit status, which matches etcdctl's if etcdctl defines one."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ BAD_ARGUMENTS = 128
 
 
 class CommandFailed(Exception):
-    """message: printed after "Error: "; None if the command has already printed the error."""
+    """A command has failed. `message` is printed after "Error: "; it is None if the error was already printed."""
 
     def __init__(self, message: str | None, status: int = ERROR) -> None:
         super().__init__(message)

@@ -1,4 +1,4 @@
-"""Modules that a command needs when it runs. --help and shell completion do without, and are twice as fast for it."""
+"""Modules that are imported only when a command runs, which makes --help and shell completion twice as fast."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The root command of kvctl.
 
-Modules of commands are imported when they are called. All errors end here, as one line on stderr and an exit
-status.
+A command's module is imported when the command is used. All errors are handled here, and become one line on stderr and
+an exit status.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "history": ("kvstore.cli.commands.history.command", "Show the versions of a key, and who wrote them"),
     "log": ("kvstore.cli.commands.history.command", "Show who changed which key, when and how"),
     "diff": ("kvstore.cli.commands.history.undo", "Show what has changed between two revisions or times"),
-    "undo": ("kvstore.cli.commands.history.undo", "Write the former values of changed keys back"),
+    "undo": ("kvstore.cli.commands.history.undo", "Restore the previous values of changed keys"),
     "compaction": ("kvstore.cli.commands.kv", "Delete old revisions"),
     "lease": ("kvstore.cli.commands.lease", "Manage leases: grant, revoke, timetolive, list, keep-alive"),
     "member": ("kvstore.cli.commands.member", "Manage members: list, add, replace, promote, update, remove"),
@@ -51,11 +51,11 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "kvstore.cli.commands.user",
         "Manage roles: add, delete, get, list, grant-permission, revoke-permission",
     ),
-    "quota": ("kvstore.cli.commands.quota", "Limit prefixes: set, get, list, remove"),
+    "quota": ("kvstore.cli.commands.quota", "Manage quotas on prefixes: set, get, list, remove"),
     "defrag": ("kvstore.cli.commands.cluster", "Free unused disk space"),
     "downgrade": ("kvstore.cli.commands.cluster", "Downgrade etcd: validate, enable, cancel"),
     "lock": ("kvstore.cli.commands.lock", "Hold a lock, or run a command while holding it"),
-    "elect": ("kvstore.cli.commands.lock", "Take part in an election, or watch it"),
+    "elect": ("kvstore.cli.commands.lock", "Campaign in a leader election, or observe it"),
     "make-mirror": ("kvstore.cli.commands.mirror", "Copy keys and their changes to another cluster"),
     "check": (
         "kvstore.cli.commands.check.command",
@@ -65,7 +65,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "kvstore.cli.commands.announce.command",
         "Register an instance of a service while it is ready",
     ),
-    "services": ("kvstore.cli.commands.services", "Show the registered instances: list, watch"),
+    "services": ("kvstore.cli.commands.services", "Manage registered instances: list, watch, wait, shift"),
     "top": ("kvstore.cli.commands.top", "Show members and instances, live"),
     "drain": ("kvstore.cli.commands.services", "Stop sending new requests to an instance"),
     "route": ("kvstore.cli.commands.route.command", "Route traffic to the instances that are ready"),
@@ -76,12 +76,12 @@ ROOT_COMMANDS = {  # defined in this module
     "options": "Print the flags that all commands have in common",
     "help": "Print the help of a command",
 }
-# Where a command's name cannot be a Python name.
+# Attribute names for the commands whose names are not valid Python identifiers.
 ATTRIBUTES = {"del": "delete", "move-leader": "move_leader", "make-mirror": "make_mirror"}
 
 
 OTHER_NAMES = {"set": "put", "mk": "put", "ls": "get --prefix --keys-only", "rm": "del", "delete": "del"}
-"""What etcd 2 and similar programs call them, for the hint."""
+"""Command names from etcd 2 and similar tools, with the kvctl command that the "did you mean" hint suggests."""
 
 
 class Root(CommandGroup):
@@ -190,7 +190,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _print_usage_error(wrong, wrong.format_message())
         return failures.ERROR
     except UnicodeEncodeError as wrong_name:  # keys are bytes; names of users, roles and members are text
-        click.echo(f"Error: {wrong_name.object!a} is not UTF-8, as a name has to be", err=True)
+        click.echo(f"Error: {wrong_name.object!a} is not UTF-8; names must be valid UTF-8", err=True)
         return failures.BAD_ARGUMENTS
     except (click.Abort, KeyboardInterrupt):
         return 130

@@ -35,7 +35,7 @@ FORMATS = ("simple", "json", "fields", "table", "protobuf")
 
 
 class Parsed(click.ParamType):  # type: ignore[type-arg]  # generic only in newer releases of click
-    """name: stands for the value in the help. parse: makes it of its text, or raises ValueError."""
+    """A click parameter type. `name` is its placeholder in the help. `parse` converts text or raises ValueError."""
 
     def __init__(self, name: str, parse: Callable[[str], Any]) -> None:
         self.name, self._parse = name, parse
@@ -50,7 +50,7 @@ class Parsed(click.ParamType):  # type: ignore[type-arg]  # generic only in newe
 
 
 def _int64(text: str) -> int:
-    """A whole number that fits in the fields of etcd's messages, written as in Go: 16, 0x10 or 020."""
+    """Parses a signed 64-bit integer written as in Go: 16, 0x10 or 020. Raises ValueError."""
     try:
         number = int(re.sub(r"^([+-]?)0(?=[\d_])", r"\g<1>0o", text), 0)
     except ValueError:
@@ -67,7 +67,7 @@ def _moment_ms(text: str) -> int:
 
 
 def _percent(text: str) -> float:
-    """From 0 to 100, with or without the sign."""
+    """Parses a percentage from 0 to 100, with or without the % sign. Raises ValueError."""
     with contextlib.suppress(ValueError):
         if 0 <= (percent := float(text.removesuffix("%"))) <= 100:
             return percent
@@ -102,24 +102,24 @@ class Settings:
     user: str = ""  # name, or name:password
     password: str = ""
     auth_jwt_token: str = ""
-    max_request_bytes: int = 0  # 0: as the server limits them
+    max_request_bytes: int = 0  # 0: only the server's limit applies
     max_recv_bytes: int = 0
 
     def plain_endpoints(self) -> Sequence[Endpoint]:
-        """The endpoints, if a call there needs no more than a connection; else none."""
+        """Returns the endpoints if a plain TCP connection is enough to make a request, and otherwise nothing."""
         secure = self.cacert or self.cert or self.key or not self.insecure_transport
         login = self.user or self.auth_jwt_token
         if secure or login or self.debug or self.max_request_bytes or self.max_recv_bytes:
             return ()
-        with contextlib.suppress(ValueError):  # Client says what is wrong with it
-            found = parse_endpoints(self.endpoints)
-            if not any(each.secure or each.target.startswith("unix:") for each in found):
-                return found
+        with contextlib.suppress(ValueError):  # Client reports the invalid endpoint later
+            endpoints = parse_endpoints(self.endpoints)
+            if not any(each.secure or each.target.startswith("unix:") for each in endpoints):
+                return endpoints
         return ()
 
     def client(self, *, wait_for_endpoints: bool = False) -> aio.Client:
-        """A client that tries the endpoints in the given order. Without wait_for_endpoints it gives up where all refuse
-        the connection."""
+        """Returns a client that tries the endpoints in the given order. Without `wait_for_endpoints`, it gives up if
+        all of them refuse the connection."""
         name, password = self.login()
         return aio.Client(
             self.endpoints,
@@ -138,8 +138,8 @@ class Settings:
         )
 
     def login(self) -> tuple[str, str]:
-        """(name, password), both "" without --user and with a token, which takes its place. Prompts for a password
-        that is not given, as etcdctl does. With --password all of --user is the name."""
+        """Returns (name, password); both are "" if there is no --user or if a token is used instead. Prompts for a
+        missing password, as etcdctl does. With --password, the whole value of --user is the name."""
         if not self.user or self.auth_jwt_token:
             return "", ""
         if self.password:
@@ -154,8 +154,8 @@ class Settings:
         return name, password
 
     def printer(self, *, table: bool = False, fields: bool = True, protobuf: bool = True) -> output.Printer:
-        """The printer for --write-out. The arguments say which formats the command has. Raises CommandFailed
-        for others, before the command does anything."""
+        """Returns the printer for --write-out. The arguments say which formats the command supports. Raises
+        CommandFailed for any other format, before the command does anything."""
         self.check_format()
         if not {"table": table, "fields": fields, "protobuf": protobuf}.get(self.write_out, True):
             raise CommandFailed(f"{self.write_out} not supported as output format", BAD_FEATURE)
@@ -166,8 +166,8 @@ class Settings:
             raise CommandFailed("unsupported output format", BAD_FEATURE)
 
     def tls(self) -> aio.Tls | None:
-        """None: no TLS. --cacert, --cert, --key or --insecure-transport=false turn it on for endpoints
-        without a scheme."""
+        """Returns the TLS settings, or None for no TLS. --cacert, --cert, --key and --insecure-transport=false each
+        enable TLS for endpoints without a scheme."""
         given = self.cacert or self.cert or self.key or not self.insecure_transport
         if not given and not (self.insecure_skip_tls_verify and "https://" in ",".join(self.endpoints)):
             return None
@@ -175,13 +175,13 @@ class Settings:
 
 
 def one_of(*words: str) -> Callable[[click.Context, click.Parameter, str], list[str]]:
-    """Shell completion for a flag with a fixed set of values. The command itself checks the value."""
+    """Returns the shell completion for a flag with a fixed set of values. The command itself checks the value."""
     return lambda context, parameter, begun: [word for word in words if word.startswith(begun)]
 
 
 def described(spec: str, text: str, to: str = "", **more: Any) -> tuple[list[str], dict[str, Any]]:
-    """The arguments of click for a flag. spec: its names, and what stands for its value in the help, as in
-    "-w --write-out FORMAT". to: the name of the parameter. The default is "", unless `more` says otherwise."""
+    """Returns click's arguments for a flag. `spec` holds the flag's names and the placeholder for its value, as in "-w
+    --write-out FORMAT". `to` is the parameter name. The default value is "" unless `more` overrides it."""
     names = [word for word in spec.split() if word.startswith("-")]
     metavar = spec.removeprefix(" ".join(names)).strip()
     if not more.keys() & {"default", "is_flag", "multiple", "required", "type"}:
@@ -190,23 +190,23 @@ def described(spec: str, text: str, to: str = "", **more: Any) -> tuple[list[str
 
 
 def flag(spec: str, text: str, to: str = "", **more: Any) -> Callable[[Any], Any]:
-    """An option of a command, as described() says."""
+    """Returns a decorator that adds an option to a command. See described() for the parameters."""
     names, keywords = described(spec, text, to, **more)
     return click.option(*names, **keywords)
 
 
 def switch(spec: str, text: str, to: str = "", **more: Any) -> Callable[[Any], Any]:
-    """A flag that takes no value."""
+    """Returns a decorator that adds a flag without a value."""
     return flag(spec, text, to, is_flag=True, **more)
 
 
 def all_of(*flags: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """One decorator that adds all of them."""
+    """Combines several flag decorators into one."""
     return lambda command: functools.reduce(lambda made, add: add(made), reversed(flags), command)
 
 
 def setting(spec: str, kind: Any, default: object, text: str, **more: Any) -> Callable[[Any], Any]:
-    """A flag whose help shows its default."""
+    """Returns a decorator that adds a flag whose help shows its default."""
     return flag(spec, text, type=kind, default=default, show_default=True, **more)
 
 
@@ -215,7 +215,7 @@ def duration(name: str, default: str, text: str) -> Callable[[Any], Any]:
 
 
 def _flags() -> list[click.Option]:
-    """The common flags. They have no defaults, so that None means "not given"."""
+    """Returns the common flags. They have no defaults, so that None means "not given"."""
 
     def common(spec: str, text: str, **more: Any) -> click.Option:
         names, keywords = described(spec, text, default=None, **more)
@@ -234,8 +234,8 @@ def _flags() -> list[click.Option]:
         ),
         common(
             "--insecure-discovery",
-            "Trust the SRV records, and use endpoints without TLS, too. =false: only servers whose "
-            "certificate is for the domain.  [default: true]",
+            "Trust the SRV records, including endpoints without TLS. =false: use only servers whose "
+            "certificate is valid for the domain.  [default: true]",
             is_flag=True,
         ),
         common(
@@ -246,7 +246,7 @@ def _flags() -> list[click.Option]:
         common("--dial-timeout", "Time limit for one attempt to connect.  [default: 2s]", type=DURATION),
         common(
             "--keepalive-time",
-            "Ping the server after this much silence; 10s is the shortest used.  [default: 2s]",
+            "Ping the server after this much idle time; values below 10s are raised to 10s.  [default: 2s]",
             type=DURATION,
         ),
         common(
@@ -256,12 +256,12 @@ def _flags() -> list[click.Option]:
         ),
         common(
             "--max-request-bytes BYTES",
-            "Refuse to send larger requests; 0: no limit but the server's.  [default: 0]",
+            "Maximum size of a request; 0: only the server's limit applies.  [default: 0]",
             type=click.IntRange(min=0),
         ),
         common(
             "--max-recv-bytes BYTES",
-            "Refuse larger answers; 0: no limit.  [default: 0]",
+            "Maximum size of a response; 0: no limit.  [default: 0]",
             type=click.IntRange(min=0),
         ),
         common(
@@ -270,7 +270,7 @@ def _flags() -> list[click.Option]:
             shell_complete=one_of(*FORMATS),
         ),
         common("--hex", "Print keys and values as \\x.. escapes.", is_flag=True),
-        common("--debug", "Print the settings, and more about a failure.", is_flag=True),
+        common("--debug", "Print the settings, and details of any failure.", is_flag=True),
         common("--cacert FILE", "Verify the server's certificate with this CA."),
         common("--cert FILE", "Client certificate."),
         common("--key FILE", "Private key of the client certificate."),
@@ -290,7 +290,7 @@ def _flags() -> list[click.Option]:
     ]
 
 
-NAMES = tuple(option.name or "" for option in _flags())  # of the common flags, as parameters
+NAMES = tuple(option.name or "" for option in _flags())  # the parameter names of the common flags
 SWITCHES = {option.name for option in _flags() if option.is_flag}
 
 
@@ -307,8 +307,9 @@ class _CommonFlags:
         self.params = [*self.params, *flags]
 
     def parse_switches(self, arguments: Sequence[str]) -> tuple[list[str], dict[str, bool]]:
-        """click has no --flag=false, and reads -w=json as -w with the value "=json". Returns the arguments without such
-        switches, and the values of these by name. As in Go, the last one counts."""
+        """Returns the arguments without switches of the form --flag=false, and the values of those switches by name.
+        click does not support that form, and reads -w=json as -w with the value "=json". As in Go, the last occurrence
+        wins."""
         options = [param for param in self.params if isinstance(param, click.Option)]
         named = {spelling: option for option in options for spelling in option.opts}
         kept: list[str] = []
@@ -358,20 +359,20 @@ def merge_settings(ctx: click.Context) -> None:
 
 
 def discover(domain: str, name: str, *, insecure: bool) -> tuple[str, ...]:
-    """insecure: include http endpoints, and trust the records; without it the result may be empty. Raises
-    CommandFailed."""
-    found, problems = srv_records.lookup(domain, name)
-    if not found:
+    """Returns the endpoints in the domain's SRV records. With `insecure`, the records are trusted and http endpoints
+    are included; without it, the result may be empty. Raises CommandFailed."""
+    endpoints, problems = srv_records.lookup(domain, name)
+    if not endpoints:
         raise CommandFailed(f"no endpoint in DNS ({'; '.join(problems)})")
-    for endpoint in found:
+    for endpoint in endpoints:
         if not insecure and endpoint.startswith("http:"):
             click.echo(f'ignoring discovered insecure endpoint "{endpoint}"', err=True)
-    return tuple(found if insecure else srv_records.secure(found, domain))
+    return tuple(endpoints if insecure else srv_records.secure(endpoints, domain))
 
 
 class Command(_CommonFlags, click.Command):
     """A command that also accepts the common flags. Its function gets them as Settings, through click.pass_obj.
-    example: for its help, without the name kvctl."""
+    `example` is a command line for its help, without the leading kvctl."""
 
     def __init__(self, *arguments: Any, example: str = "", **keywords: Any) -> None:
         if example:
@@ -426,9 +427,9 @@ class CommandGroup(_CommonFlags, click.Group):
         return result
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Lists the commands with the whole first sentence of their help, which click would cut off."""
-        found = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
-        rows = [(name, one.get_short_help_str(limit=1000)) for name, one in found.items() if one]
+        """Lists the commands with the full first sentence of their help, which click would truncate."""
+        commands = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
+        rows = [(name, one.get_short_help_str(limit=1000)) for name, one in commands.items() if one]
         if rows:
             with formatter.section("Commands"):
                 formatter.write_dl(rows)
@@ -440,8 +441,9 @@ class CommandGroup(_CommonFlags, click.Group):
 
 
 def takes(metavar: str, otherwise: str = "") -> Callable[[Callable[..., Result]], Callable[..., Result]]:
-    """A decorator for the function of a command. It gets Settings, an argument for each word of metavar, and the flags
-    by name. With more or fewer arguments, the command fails with the text `otherwise`; without one it ignores them."""
+    """Returns a decorator for a command's function, which then receives Settings, one argument for each word of
+    `metavar`, and the flags by name. With the wrong number of arguments, the command fails with the message
+    `otherwise`. If `otherwise` is empty, the arguments are ignored."""
 
     def decorate(function: Callable[..., Result]) -> Callable[..., Result]:
         @click.argument("arguments", nargs=-1, metavar=metavar)
@@ -461,7 +463,7 @@ def takes(metavar: str, otherwise: str = "") -> Callable[[Callable[..., Result]]
 
 def _write_common_flags_hint(formatter: click.HelpFormatter) -> None:
     formatter.write_paragraph()
-    formatter.write_text("--endpoints, --write-out and the other flags of all commands: kvctl --help")
+    formatter.write_text("For --endpoints, --write-out and the other flags of all commands, see kvctl --help")
 
 
 def split_endpoints(text: str) -> tuple[str, ...]:
@@ -469,7 +471,7 @@ def split_endpoints(text: str) -> tuple[str, ...]:
 
 
 def from_environment(environment: Mapping[str, str]) -> Settings:
-    """The settings before any flag. Raises CommandFailed for a value that cannot be read."""
+    """Returns the settings from environment variables alone. Raises CommandFailed for an invalid value."""
     parsers: dict[str, Callable[[str], Any]] = {
         "endpoints": split_endpoints,
         **dict.fromkeys(DURATIONS, parse_duration_s),

@@ -8,7 +8,8 @@ import sys
 
 
 class Importing:
-    """Inside the block Ctrl-C ends the process at once. KeyboardInterrupt in an import may become any other error."""
+    """Makes Ctrl-C terminate the process immediately inside the block, because a KeyboardInterrupt during an import can
+    turn into any other error."""
 
     def __enter__(self) -> None:
         self._before = signal.getsignal(signal.SIGINT)
@@ -21,17 +22,17 @@ class Importing:
         if self._before is signal.default_int_handler:
             try:
                 signal.signal(signal.SIGINT, handler)  # type: ignore[arg-type]
-            except ValueError:  # only the main thread may
+            except ValueError:  # only the main thread may set signal handlers
                 return
 
 
 def as_bytes(argument: str) -> bytes:
-    """The bytes that the shell passed, which need not be UTF-8."""
+    """Returns the bytes that the shell passed as an argument, which need not be UTF-8."""
     return argument.encode("utf-8", "surrogateescape")
 
 
 def cannot_write(problem: OSError) -> int:
-    """Says why there is no output, unless its reader has ended, as in `kvctl get | head`. Returns the exit status."""
+    """Reports a failure to write output, unless the reader exited as in `kvctl get | head`. Returns the exit status."""
     if not isinstance(problem, BrokenPipeError):
         what = problem.filename or "cannot write the output"
         print(f"Error: {what}: {problem.strerror or problem}", file=sys.stderr)

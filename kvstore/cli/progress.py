@@ -1,4 +1,4 @@
-"""Progress of long commands: a line on stderr, if that is a terminal, which disappears at the end."""
+"""Shows the progress of long commands as a temporary line on stderr, if stderr is a terminal."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ import sys
 from collections.abc import Callable, Iterator
 
 Advance = Callable[[str, int, int], None]
-"""(name of the step, amount done, total amount or 0 if unknown)."""
+"""Called with the name of the step, the amount done, and the total amount or 0 if it is unknown."""
 
 
 @contextlib.contextmanager
 def progress(*, of_bytes: bool = True) -> Iterator[Advance]:
-    """of_bytes: the amounts are bytes. Without a terminal it prints nothing, and does not import rich."""
+    """Yields a function that updates the progress line. `of_bytes` means that the amounts are bytes. Without a
+    terminal, nothing is printed and rich is not imported."""
     if not sys.stderr.isatty():
         yield lambda what, done, whole: None
         return

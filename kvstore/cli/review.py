@@ -21,7 +21,7 @@ Difference = tuple[bytes, "aio.KeyValue | None", "aio.KeyValue | None"]
 """A key with its state before and after a change. None means that the key does not exist."""
 _COLORS = {"-": "red", "+": "green"}
 LISTED_KEYS = 10
-"""Keys that a notice lists by name."""
+"""The number of keys that a notice lists by name."""
 SHOWN_BYTES = 1024
 """Bytes of a key or value that an abbreviated diff shows, so that one value cannot fill the screen."""
 
@@ -84,15 +84,15 @@ def abbreviated(data: bytes) -> str:
 
 def records(differences: Sequence[Difference]) -> list[dict[str, Any]]:
     """Returns the differences for JSON output. Lease IDs appear only for keys that have a lease."""
-    found = []
+    result = []
     for key, before, after in differences:
         record: dict[str, Any] = {"key": encoded(key)}
         for name, pair in (("before", before), ("after", after)):
             record[name] = encoded(pair.value) if pair else None
             if pair and pair.lease:
                 record[f"{name}_lease"] = pair.lease
-        found.append(record)
-    return found
+        result.append(record)
+    return result
 
 
 def encoded(data: bytes) -> str:

@@ -26,13 +26,13 @@ def parse_revisions(text: str) -> list[range]:
 
 def merged(ranges: Iterable[range]) -> list[range]:
     """Returns the same revisions as ascending ranges that neither overlap nor touch."""
-    found: list[range] = []
+    result: list[range] = []
     for each in sorted(ranges, key=lambda each: each.start):
-        if found and each.start <= found[-1].stop:
-            found[-1] = range(found[-1].start, max(found[-1].stop, each.stop))
+        if result and each.start <= result[-1].stop:
+            result[-1] = range(result[-1].start, max(result[-1].stop, each.stop))
         else:
-            found.append(each)
-    return found
+            result.append(each)
+    return result
 
 
 def format_revisions(ranges: Iterable[range]) -> str:

@@ -23,7 +23,7 @@ Result = TypeVar("Result")
 MAX_START_WAIT_S = 5.0
 NOTICE_AFTER_S = 1.0
 HIDDEN = "***"
-# etcdctl fails while it connects
+# etcdctl gets this error while it connects, so it has the exit status BAD_CONNECTION.
 WRONG_LOGIN = "etcdserver: authentication failed, invalid user ID or password"
 
 
@@ -35,10 +35,13 @@ def with_client(
     status: int = ERROR,
     anyway: bool = False,
 ) -> Result:
-    """Runs action with a client, after waiting for a server that is still starting. failing: the text around the
-    server's error, as in "failed to grant lease (...)". status: the exit status then. anyway: run it even if no server
-    can be reached, as it says that of each by itself. Raises CommandFailed."""
-    import asyncio  # takes longer than what a short command does
+    """Runs `action` with a client, after waiting for a server that is still starting. Raises CommandFailed.
+
+    `failing` is the text that precedes the server's error, as in "failed to grant lease (...)", and `status` is the
+    exit status for such an error. With `anyway`, the action runs even if no server is reachable, because it reports
+    unreachable servers itself.
+    """
+    import asyncio  # importing it takes longer than running a short command
 
     settings.check_format()
     if settings.debug:
@@ -63,8 +66,8 @@ def with_client(
 
 
 def variables(settings: Settings) -> list[str]:
-    """The settings as environment variables, in etcdctl's format, for --debug. Passwords and tokens are hidden, as this
-    output ends up in logs."""
+    """Returns the settings as environment variables in etcdctl's format, for --debug. Passwords and tokens are hidden,
+    because this output ends up in logs."""
     return [f"ETCDCTL_{name.upper()}={_shown(name, settings)}" for name in sorted(NAMES)]
 
 
@@ -86,7 +89,7 @@ def _shown(name: str, settings: Settings) -> str:
 
 @contextlib.contextmanager
 def _explained(settings: Settings, failing: str, status: int) -> Iterator[None]:
-    """Raises CommandFailed for an error of the client."""
+    """Converts a ClientError in the block into CommandFailed."""
     try:
         yield
     except aio.ClientError as error:
@@ -109,7 +112,7 @@ async def _reach(client: aio.Client, settings: Settings) -> None:
             click.echo(f"waiting for a server at {', '.join(settings.endpoints)} ...", err=True)
         await reaching
     finally:
-        reaching.cancel()  # after Ctrl-C, else it fails when the client is closed, and nobody asks why
+        reaching.cancel()  # otherwise, after Ctrl-C, it fails with an unretrieved exception when the client closes
 
 
 def ask(
@@ -122,14 +125,14 @@ def ask(
     failing: str = "",
     status: int = ERROR,
 ) -> Response:
-    """Makes one call. write: it is not repeated if its outcome is unknown. leader: a member without one refuses.
-    failing, status: as for with_client()."""
+    """Sends one request and returns the response. With `write`, the request is not retried if its outcome is unknown.
+    With `leader`, a member that has no leader rejects it. See with_client() for `failing` and `status`."""
     settings.check_format()
     for endpoint in settings.plain_endpoints():
         with _explained(settings, failing, status):
-            answer = _one_call(settings, endpoint, method, request, write=write, leader=leader)
-        if answer is not None:
-            return answer
+            response = _one_call(settings, endpoint, method, request, write=write, leader=leader)
+        if response is not None:
+            return response
 
     async def do(client: aio.Client) -> Response:
         if write:
@@ -148,8 +151,8 @@ def _one_call(
     write: bool,
     leader: bool,
 ) -> Response | None:
-    """Makes the call without an event loop and without TLS: to load those takes half of what a short command takes.
-    Returns None if it is to be made with a client, and raises ClientError if that is of no use."""
+    """Sends the request without an event loop or TLS, whose imports take half the run time of a short command. Returns
+    None if the request must be retried with the full client, and raises ClientError if a retry would not help."""
     from google.protobuf.message import DecodeError
 
     host, _, port = endpoint.target.rpartition(":")
@@ -165,7 +168,7 @@ def _one_call(
         raise failed.error from None
     except DecodeError as error:
         raise (aio.OutcomeUnknown if write else aio.ClientError)(
-            f"the answer cannot be read: {error}"
+            f"the response cannot be read: {error}"
         ) from None
 
 
@@ -174,7 +177,7 @@ At = Callable[[Endpoint, "Method[Any, Any]", Any], Awaitable[Any]]
 
 
 def read_plainly(settings: Settings, action: Callable[[At, Endpoint], Awaitable[Result]]) -> Result | None:
-    """Runs an action that only reads, with calls that need no event loop. None: it takes a client."""
+    """Runs a read-only action without an event loop. Returns None if the action needs the full client."""
 
     async def at(endpoint: Endpoint, method: Method[Any, Any], request: Any) -> Any:
         answer = _one_call(settings, endpoint, method, request, write=False, leader=False)
@@ -186,26 +189,26 @@ def read_plainly(settings: Settings, action: Callable[[At, Endpoint], Awaitable[
     if len(endpoints) != 1:
         return None
     try:
-        next(action(at, endpoints[0]).__await__())  # nothing in it waits, so this runs it to its end
+        next(action(at, endpoints[0]).__await__())  # the action never suspends, so this runs it to completion
     except StopIteration as end:
         return cast(Result, end.value)
     except (aio.ClientError, _TakesClient):
         return None
-    raise AssertionError("the action waits for something else than its calls")
+    raise AssertionError("the action awaited something other than its requests")
 
 
 class _TakesClient(Exception):
-    """The call was not answered at once."""
+    """The request could not be completed without the full client."""
 
 
 def change(settings: Settings, method: Method[Request, Response], text: str, **fields: Any) -> None:
-    """Makes a call whose answer has no data. fields: of the request. text: printed in the format `simple`."""
+    """Sends a request built from `fields` whose response has no data. The format `simple` prints `text`."""
     printer = settings.printer()
     write(printer.reply(ask(settings, method, method.request(**fields)), text))
 
 
 def explain(error: aio.ClientError, settings: Settings) -> str:
-    """One line: what went wrong, at which server, and what to try."""
+    """Returns one line that says what went wrong, at which server, and what to try."""
     if isinstance(error, aio.Unreachable):
         reasons = error.reasons or {", ".join(settings.endpoints): error.message}
         if error.by_tls:
@@ -213,11 +216,11 @@ def explain(error: aio.ClientError, settings: Settings) -> str:
                 f"cannot connect to {endpoint}: {reason}" for endpoint, reason in reasons.items()
             )
         unreachable = "; ".join(f"{endpoint} ({reason})" for endpoint, reason in reasons.items())
-        return f"cannot reach {unreachable}: start one with `kvstore`, or name another with --endpoints HOST:PORT"
+        return f"cannot reach {unreachable}: start a server with `kvstore`, or specify one with --endpoints HOST:PORT"
     if isinstance(error, aio.OutcomeUnknown):
-        return f"{error.message}: it is unknown whether this took effect; read before repeating it"
+        return f"{error.message}: it is unknown whether this took effect; check the current state before retrying"
     if isinstance(error, aio.RequestTimeout):
-        return f"no answer within {settings.command_timeout_s:g} s ({error.message}); see --command-timeout"
+        return f"no response within {settings.command_timeout_s:g} s ({error.message}); see --command-timeout"
     if isinstance(error, aio.NoLeader):
         return f"{error.message}: `kvctl endpoint status --cluster` shows which members are missing"
     return error.message or type(error).__name__

@@ -12,7 +12,7 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 class Stop(asyncio.Event):
-    """Set by the first signal, which is in received."""
+    """An event that is set by the first signal, which is stored in `received`."""
 
     received: signal.Signals | None = None
 
@@ -35,8 +35,8 @@ async def stopping() -> AsyncIterator[Stop]:
 
 
 async def until_any(task: asyncio.Task[Any] | Coroutine[Any, Any, Any], *events: asyncio.Event) -> bool:
-    """Runs the awaitable until it ends or one of the events is set. Returns whether it ended. Raises what it
-    raised."""
+    """Runs the task until it finishes or one of the events is set. Returns whether the task finished, and propagates
+    its exception."""
     main = asyncio.ensure_future(task)
     others = [asyncio.ensure_future(event.wait()) for event in events]
     try:

@@ -1,4 +1,4 @@
-"""The program kvctl."""
+"""The entry point of kvctl, which tries the fast path before it loads the full command line parser."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from kvstore.cli.process import Importing
 
 
 def end_by_sigterm() -> None:
-    """In a container kvctl may be process 1, for which the kernel drops signals that have no handler: it would end only
-    when it is killed. Commands that have something to stop set handlers of their own."""
+    """Makes SIGTERM terminate kvctl when it is process 1 of a container, for which the kernel drops signals that have
+    no handler. Commands that need to clean up install their own handlers."""
     if os.getpid() == 1:
         signal.signal(signal.SIGTERM, lambda number, frame: os._exit(128 + number))
 
@@ -27,5 +27,5 @@ def main() -> int:
             return status
         from kvstore.cli.main import main as run
     status = run()
-    gc.freeze()  # otherwise the interpreter visits all objects as it ends, which takes 50 ms
+    gc.freeze()  # otherwise the garbage collector visits all objects at exit, which takes 50 ms
     return status

@@ -1,4 +1,4 @@
-"""Parses and formats values as Go does, and so etcdctl."""
+"""Parses and formats values as Go, and therefore etcdctl, does."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _FALSE = {"0", "f", "F", "FALSE", "false", "False"}
 
 
 def parse_duration_s(text: str) -> float:
-    """ "1m0.5s" to 60.5. Raises ValueError with Go's text."""
+    """Parses a duration into seconds, such as "1m0.5s" into 60.5. Raises ValueError with Go's message."""
     with contextlib.suppress(ValueError):
         if text:
             return parse_duration(text)
@@ -32,7 +32,7 @@ def parse_duration_s(text: str) -> float:
 
 
 def format_duration(seconds: float) -> str:
-    """0.0027 to "2.7ms", in Go's format."""
+    """Formats seconds as Go does, such as 0.0027 as "2.7ms"."""
     nanoseconds = round(seconds * 1e9)
     if nanoseconds == 0:
         return "0s"
@@ -46,7 +46,7 @@ def format_duration(seconds: float) -> str:
 
 
 def parse_int(text: str, base: int = 10, *, signed: bool = True) -> int:
-    """A 64-bit number. Raises ValueError with Go's text."""
+    """Parses a 64-bit integer. Raises ValueError with Go's message."""
     digits, problem = "0-9" if base == 10 else "0-9a-fA-F", "invalid syntax"
     if re.fullmatch(f"{'[+-]?' if signed else ''}[{digits}]+", text):
         number, least = int(text, base), -(2**63) if signed else 0
@@ -65,7 +65,7 @@ def parse_bool(text: str) -> bool:
 
 
 def quote(text: str | bytes) -> str:
-    """A Go string literal. Bytes that are not UTF-8 come out as \\x.., unprintable characters as \\u...."""
+    """Returns a Go string literal. Bytes that are not UTF-8 become \\x.., and unprintable characters \\u...."""
     characters = text if isinstance(text, str) else text.decode("utf-8", "surrogateescape")
     return '"' + "".join(_quoted(character) for character in characters) + '"'
 
@@ -77,7 +77,7 @@ def shown(data: bytes) -> str:
 
 
 def unquote(literal: str) -> bytes:
-    """The bytes of a Go string literal in double quotes. Raises ValueError."""
+    """Returns the bytes of a Go string literal in double quotes. Raises ValueError."""
     if len(literal) < 2 or literal[0] != '"' or literal[-1] != '"':
         raise ValueError(f"{literal} is not a quoted string")
     parts = _LITERAL_PART.findall(literal[1:-1])
@@ -87,12 +87,12 @@ def unquote(literal: str) -> bytes:
 
 
 def hexadecimal(data: bytes) -> bytes:
-    """b"a1" to rb"\\x61\\x31"."""
+    """Returns each byte as a hexadecimal escape, such as b"a1" as rb"\\x61\\x31"."""
     return "".join(f"\\x{byte:02x}" for byte in data).encode()
 
 
 def human_bytes(count: int) -> str:
-    """24576 to "25 kB": decimal units, one decimal below 10."""
+    """Formats a size in decimal units, such as 24576 as "25 kB". Values below 10 get one decimal place."""
     if count < 10:
         return f"{count} B"
     power = min(int(math.log(count, 1000) + 1e-12), 6)
@@ -108,7 +108,7 @@ _NAMED = {name[1]: character for character, name in _ESCAPES.items()}
 
 
 def _unescaped(part: str) -> bytes:
-    """part: an escape, or text without any."""
+    """Returns the bytes of `part`, which is either one escape sequence or text without escapes."""
     if part[0] != "\\":
         return part.encode("utf-8", "surrogateescape")
     kind = part[1]

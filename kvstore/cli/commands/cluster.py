@@ -66,7 +66,7 @@ def hashkv(settings: Settings, cluster: bool, rev: int) -> None:
 @takes("")
 @cluster_option
 def health(settings: Settings, cluster: bool) -> None:
-    """Check that each server answers a linearizable read. Exit status 1 if one does not."""
+    """Check that each server responds to a linearizable read. The exit status is 1 if any server does not."""
     printer = settings.printer(table=True, protobuf=False)
 
     async def get(at: At, target: Endpoint) -> output.EndpointHealth:
@@ -77,18 +77,18 @@ def health(settings: Settings, cluster: bool) -> None:
             problem = _short(error, settings)
         return output.EndpointHealth(target.name, not problem, time.monotonic() - started, problem)
 
-    found = _ask_each(settings, cluster, get, printer.endpoint_health, "")
-    sick = [each for each in found if not each.healthy]
+    results = _ask_each(settings, cluster, get, printer.endpoint_health, "")
+    unhealthy = [each for each in results if not each.healthy]
     if settings.write_out == "simple":
-        for each in sick:
+        for each in unhealthy:
             click.echo(f"{each.endpoint} is unhealthy: failed to commit proposal: {each.error}", err=True)
-    if sick:
+    if unhealthy:
         raise CommandFailed("unhealthy cluster")
 
 
 @click.group("alarm", cls=CommandGroup)
 def alarm() -> None:
-    """List and disarm alarms: a member is out of space, or its data is corrupt."""
+    """List and disarm alarms. An alarm is raised when a member is out of space or its data is corrupt."""
 
 
 @alarm.command("list", example="alarm list")
@@ -125,10 +125,10 @@ def alarm_disarm(settings: Settings) -> None:
 @cluster_option
 @click.option("--data-dir", default="", hidden=True)
 def defrag(settings: Settings, cluster: bool, data_dir: str) -> None:
-    """Free unused disk space, one server after another. etcd does not serve requests meanwhile; kvstore does."""
+    """Free unused disk space, one server at a time. Unlike etcd, kvstore keeps serving requests while it does so."""
     if data_dir:
         raise bad_arguments(
-            "--data-dir is not supported: start the member and leave the flag out; for etcd's files there is "
+            "--data-dir is not supported: start the member and omit the flag. To defragment etcd's files, use "
             "etcdutl defrag"
         )
 
@@ -153,15 +153,14 @@ def defrag(settings: Settings, cluster: bool, data_dir: str) -> None:
 
 @click.group("downgrade", cls=CommandGroup)
 def downgrade() -> None:
-    """Downgrade a cluster of etcd to the previous minor version. kvstore refuses it: restore a snapshot
-    instead."""
+    """Downgrade an etcd cluster to the previous minor version. kvstore rejects this; restore a snapshot instead."""
 
 
 @downgrade.command("validate", example="downgrade validate 3.5")
 @click.argument("arguments", nargs=-1, metavar="VERSION")
 @click.pass_obj
 def validate(settings: Settings, arguments: tuple[str, ...]) -> None:
-    """Check whether the cluster can be downgraded to VERSION. kvstore refuses every VERSION."""
+    """Check whether the cluster can be downgraded to VERSION. kvstore rejects every VERSION."""
     _downgrade(settings, "VALIDATE", _version(arguments))
 
 
@@ -169,8 +168,7 @@ def validate(settings: Settings, arguments: tuple[str, ...]) -> None:
 @click.argument("arguments", nargs=-1, metavar="VERSION")
 @click.pass_obj
 def enable(settings: Settings, arguments: tuple[str, ...]) -> None:
-    """Allow members of VERSION to join. kvstore refuses every VERSION; etcd allows its previous minor
-    version."""
+    """Allow members of VERSION to join. kvstore rejects every VERSION; etcd allows its previous minor version."""
     _downgrade(settings, "ENABLE", _version(arguments))
 
 
@@ -200,8 +198,8 @@ def _version(arguments: tuple[str, ...]) -> str:
 
 
 async def _problem(at: At, target: Endpoint) -> str:
-    """The server's alarm, or "" if it has none. Raises ClientError if it does not answer a linearizable read.
-    "Permission denied" counts as an answer."""
+    """Returns the server's alarms, or "" if it has none. Raises ClientError if the server does not respond to a
+    linearizable read. "Permission denied" counts as a response."""
     try:
         await at(target, methods.RANGE, pb.RangeRequest(key=b"health"))
         answer = await at(target, methods.ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET))
@@ -218,8 +216,8 @@ def _ask_each(
     shown: Callable[[list[Result]], bytes],
     failing: str,
 ) -> list[Result]:
-    """Asks all servers at the same time, and prints their answers in the order of the servers. Where each answer is a
-    line, those of silent servers come later. Errors are printed to stderr; then it raises CommandFailed at the end."""
+    """Queries all servers concurrently, and prints their responses in the order of the servers. In the simple format,
+    the lines of slow servers are printed last. Errors go to stderr, and cause CommandFailed at the end."""
     cluster = cluster or click.get_current_context().meta[CLUSTER]
     if not cluster and (answer := read_plainly(settings, ask)) is not None:
         write(shown([answer]))
@@ -245,37 +243,37 @@ def _ask_each(
             names = [target.name for target, each in zip(targets, asked, strict=True) if each in silent]
             click.echo(f"waiting for {', '.join(names)} ...", err=True)
         answered = [each for each in asked if each not in silent]
-        found: list[Result] = []
+        results: list[Result] = []
         for part in (answered, silent) if settings.write_out == "simple" else (asked,):
             answers = await asyncio.gather(*part)
-            some = [answer for answer in answers if answer is not None]
-            write(shown(some))
-            found += some
-        return found, len(found) == len(asked)
+            successful = [answer for answer in answers if answer is not None]
+            write(shown(successful))
+            results += successful
+        return results, len(results) == len(asked)
 
-    found, is_complete = with_client(settings, all_, anyway=True)
+    results, is_complete = with_client(settings, all_, anyway=True)
     if not is_complete:
         raise CommandFailed(None, ERROR)
-    return found
+    return results
 
 
 async def _targets(client: aio.Client, cluster: bool) -> Sequence[Endpoint]:
-    """The servers in --endpoints, or with cluster all members."""
+    """Returns the servers in --endpoints, or all members if `cluster` is true."""
     if not cluster:
         return client.caller.choice.endpoints
     try:
         limit_s = min(LEADER_WITHIN_S, client.caller.settings.timeout_s)
         listed = await members_of(client, timeout_s=limit_s)
     except (aio.NoLeader, aio.RequestTimeout):
-        # That is what the command is to explain, so any member's list will do.
+        # These commands are used to diagnose a missing leader, so any member's list is good enough.
         listed = await members_of(client, linearizable=False)
     return parse_endpoints([url for each in listed.members for url in each.clientURLs])
 
 
 def _short(error: aio.ClientError, settings: Settings) -> str:
-    """The error without the name of the server, which the caller prints."""
+    """Returns the error message without the name of the server, which the caller prints."""
     if isinstance(error, aio.Unreachable) and error.by_tls:
         return "; ".join(error.reasons.values())
     if isinstance(error, aio.RequestTimeout):
-        return f"no answer within {settings.command_timeout_s:g} s"
+        return f"no response within {settings.command_timeout_s:g} s"
     return error.message

@@ -31,6 +31,6 @@ def completion(context: click.Context, arguments: tuple[str, ...], no_descriptio
     if shell is None:
         raise CommandFailed(f"{arguments[0]} needs click 8.5 or later", BAD_FEATURE)
     if arguments[0] == "bash":
-        # Skips click's check of the installed bash: the script may be for another machine.
+        # Skips click's check of the installed bash, because the script may be for another host.
         shell = type("Bash", (shell,), {"_check_version": staticmethod(lambda: None)})
     click.echo(shell(context.find_root().command, {}, "kvctl", VARIABLE).source())

@@ -39,8 +39,8 @@ def find_instance(wanted: str, stored: Mapping[bytes, bytes], *, undo: bool) -> 
             continue
         if (instance_key := drained_key(key)) is None:
             with contextlib.suppress(InvalidInstance):
-                one = decode(key, value)
-                announced[key] = [one.name, default_id(one.address)] if one.name else []
+                instance = decode(key, value)
+                announced[key] = [instance.name, default_id(instance.address)] if instance.name else []
         elif undo:
             drained[instance_key] = _aliases(value)
     known = drained | announced
@@ -53,7 +53,7 @@ def find_instance(wanted: str, stored: Mapping[bytes, bytes], *, undo: bool) -> 
     if len(matches) == 1:
         return matches[0], known[matches[0]]
     if not matches:
-        raise CommandFailed(f"no instance is called {wanted}; kvctl services shows those that are announced")
+        raise CommandFailed(f"no instance is named {wanted}; kvctl services lists the announced instances")
     names = " or ".join(key.decode().removeprefix(ROOT) for key in sorted(matches))
     raise CommandFailed(f"{wanted} is the name of {len(matches)} instances: use {names}")
 

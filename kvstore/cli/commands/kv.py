@@ -47,7 +47,7 @@ SORT_TARGETS: dict[str, requests.SortTarget] = {
 @flag("--max-mod-rev", "Only keys last changed at this revision or earlier.", type=INT64, default=0)
 @flag(
     "--consistency l|s",
-    "l: linearizable. s: serializable, which asks one member and may be out of date.",
+    "l: linearizable. s: serializable, which reads from one member and may return stale data.",
     default="l",
     shell_complete=one_of("l", "s"),
 )
@@ -65,10 +65,10 @@ def get(settings: Settings, /, **flags: Any) -> None:
     if flags["stream"]:
         from kvstore.client.range_stream import stream_range
 
-        found = with_client(settings, lambda client: stream_range(client.caller, request))
+        response = with_client(settings, lambda client: stream_range(client.caller, request))
     else:
-        found = ask(settings, methods.RANGE, request, write=False, leader=not request.serializable)
-    write(printer.get(found, values_only=values_only))
+        response = ask(settings, methods.RANGE, request, write=False, leader=not request.serializable)
+    write(printer.get(response, values_only=values_only))
 
 
 @click.command(
@@ -99,7 +99,9 @@ def put(settings: Settings, /, **flags: Any) -> None:
 @switch("--prefix", "All keys that start with KEY.")
 @switch("--from-key", "KEY and all keys after it.")
 @switch("--prev-kv", "Print the deleted keys and values.")
-@switch("--range", "Confirm RANGE_END, which etcdctl 3.6 asks for.", expose_value=False)
+@switch(
+    "--range", "Confirm RANGE_END. Optional; accepted for compatibility with etcdctl 3.6.", expose_value=False
+)
 @click.pass_obj
 def delete(settings: Settings, /, **flags: Any) -> None:
     """Delete KEY, or all keys from KEY up to, but not including, RANGE_END. Prints the number of deleted
@@ -125,7 +127,7 @@ def compaction(settings: Settings, text: str, physical: bool) -> None:
 def range_request(
     arguments: tuple[str, ...], prefix: bool, from_key: bool, order: str, sort_by: str, **flags: Any
 ) -> pb.RangeRequest:
-    """The request for a `get`, on the command line or in a transaction. Raises CommandFailed."""
+    """Returns the request for a `get`, on the command line or in a transaction. Raises CommandFailed."""
     consistency, keys_only, count_only = flags["consistency"], flags["keys_only"], flags["count_only"]
     if arguments and consistency not in ("l", "s"):
         raise CommandFailed(f'unknown consistency flag "{consistency}"', BAD_FEATURE)
@@ -155,7 +157,7 @@ def range_request(
 def put_request(
     arguments: tuple[str, ...], lease: str, ignore_value: bool, *, standard_input: bool, **flags: bool
 ) -> pb.PutRequest:
-    """The request for a `put`. standard_input: read the value from stdin if there is none in arguments."""
+    """Returns the request for a `put`. With `standard_input`, a value missing from `arguments` is read from stdin."""
     wrong = bad_arguments("put command needs 1 argument and input from stdin or 2 arguments")
     try:
         lease_id = parse_int(lease, 16)
@@ -185,7 +187,7 @@ def delete_request(
 
 
 def _keys(verb: str, arguments: tuple[str, ...], prefix: bool, from_key: bool) -> dict[str, Any]:
-    """The arguments of the client that select the keys."""
+    """Returns the keyword arguments that select the keys in a request. Raises CommandFailed."""
     if prefix and from_key:
         raise bad_arguments("`--prefix` and `--from-key` cannot be set at the same time, choose one")
     if not arguments:

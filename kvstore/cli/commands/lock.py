@@ -58,16 +58,16 @@ def lock(settings: Settings, arguments: tuple[str, ...], ttl: int) -> int:
 
 ELECT_EXAMPLE = """\b
 Examples:
-  kvctl elect primary 10.0.0.5:5432     # take part with this value
-  kvctl elect -l primary                # print the leader, and every new one"""
+  kvctl elect primary 10.0.0.5:5432     # campaign with this value
+  kvctl elect -l primary                # print the current leader and each new leader"""
 
 
 @click.command("elect", cls=Command, epilog=ELECT_EXAMPLE)
 @click.argument("arguments", nargs=-1, metavar="NAME [VALUE]")
-@switch("-l --listen", "Print the leader and every new one instead of taking part.")
+@switch("-l --listen", "Print the current leader and each new leader instead of campaigning.")
 @click.pass_obj
 def elect(settings: Settings, arguments: tuple[str, ...], listen: bool) -> None:
-    """Take part in the election NAME until stopped, or print who leads."""
+    """Campaign in the leader election NAME until stopped, or print its leader."""
     if len(arguments) not in (1, 2):
         raise bad_arguments("elect takes one election name argument and an optional proposal argument")
     if len(arguments) == 1 and not listen:
@@ -90,7 +90,7 @@ def elect(settings: Settings, arguments: tuple[str, ...], listen: bool) -> None:
 
 @contextlib.asynccontextmanager
 async def _held(lock: aio.Leased, stop: asyncio.Event) -> AsyncIterator[aio.Leased]:
-    """Waits until the lock is ours, or the election won. Fails if kvctl is stopped or the lease expires first."""
+    """Waits until the lock is acquired or the election won. Fails if kvctl is stopped or the lease expires first."""
     try:
         if not await until_any(lock.acquire(), stop):
             raise CommandFailed("stopped while waiting")
@@ -103,7 +103,7 @@ async def _held(lock: aio.Leased, stop: asyncio.Event) -> AsyncIterator[aio.Leas
 
 
 async def _show(client: aio.Client, lock: aio.Leased, printer: output.Printer) -> None:
-    """Prints the key. Fails if it is gone, as the lock is lost then."""
+    """Prints the lock's key. Fails if the key no longer exists, which means that the lock is lost."""
     found = await client.caller.read(methods.RANGE, pb.RangeRequest(key=lock.key))
     if not found.kvs:
         raise CommandFailed("lock lost on init")
@@ -117,9 +117,8 @@ async def _hold(lock: aio.Leased, stop: asyncio.Event) -> None:
 
 
 async def _run(command: tuple[str, ...], lock: aio.Leased, stop: Stop) -> int:
-    """Runs the command with the lock's variables, passes signals on to it and returns its exit status. If the
-    lock is lost meanwhile, it prints a warning and lets the command run: only the command knows what is
-    safe then."""
+    """Runs the command with the lock's variables, forwards signals to it, and returns its exit status. If the lock is
+    lost, this prints a warning and lets the command continue, because only the command can decide what is safe."""
     variables = {"ETCD_LOCK_KEY": os.fsdecode(lock.key), "ETCD_LOCK_REV": str(lock.token)}
     try:
         process = await asyncio.create_subprocess_exec(*command, env={**os.environ, **variables})

@@ -28,7 +28,7 @@ def member() -> None:
 @takes("")
 @flag(
     "--consistency l|s",
-    "l: linearizable. s: serializable, the list as one member knows it.",
+    "l: linearizable. s: serializable, which returns one member's possibly stale list.",
     default="l",
     shell_complete=one_of("l", "s"),
 )
@@ -45,25 +45,25 @@ def member_list(settings: Settings, consistency: str) -> None:
 
 ADD_EXAMPLE = """\b
 Examples:
-  # Then start the member with the settings that this prints:
+  # Add a member, then start it with the settings that the command prints:
   kvctl member add n4 --peer-urls=http://10.0.0.4:2380
 
   # As a learner:
   kvctl member add n4 --peer-urls=http://10.0.0.4:2380 --learner
 
 \b
-  # One more for reads and watches. There may be any number of them:
+  # As a read-only member for reads and watches; a cluster can have any number of these:
   kvctl member add r1 --peer-urls=http://10.0.1.1:2380 --read-only"""
 
 
 @member.command("add", epilog=ADD_EXAMPLE)
 @click.argument("arguments", nargs=-1, metavar="NAME")
 @flag("--peer-urls URL[,URL]", "Peer URLs of the new member.")
-@switch("--learner", "Add it as a learner: it gets no vote until `kvctl member promote`.")
+@switch("--learner", "Add the member as a learner, which does not vote until `kvctl member promote`.")
 @switch(
     "--read-only",
-    "Add it for reads and watches: it never gets a vote, and no write waits for it. It passes writes on to the "
-    "leader.",
+    "Add a read-only member for reads and watches. It never votes, and writes never wait for it. It forwards writes "
+    "to the leader.",
 )
 @click.pass_obj
 def member_add(
@@ -71,8 +71,8 @@ def member_add(
 ) -> None:
     """Add a member and print the settings to start it with.
 
-    The new member gets its vote when it has caught up, so no write waits for it. With etcd as the server it
-    gets it at once.
+    The new member becomes a voter once it has caught up, so writes never wait for it. If the server is etcd, the member
+    becomes a voter immediately.
     """
     if not arguments:
         raise bad_arguments("member name not provided")
@@ -80,10 +80,11 @@ def member_add(
         raise bad_arguments(TOO_MANY if "=" not in "".join(arguments[1:]) else TOO_MANY_OLD)
     if learner and read_only:
         raise bad_arguments(
-            "--learner is for a member that gets a vote later, and --read-only for one without"
+            "--learner and --read-only are mutually exclusive: a learner can be promoted, but a read-only member "
+            "never votes"
         )
     urls = _urls(peer_urls)
-    settings.printer(fields=False)  # refuses the format before anything is changed
+    settings.printer(fields=False)  # rejects an unsupported format before anything is changed
 
     async def do(client: aio.Client) -> tuple[pb.MemberAddResponse, pb.MemberListResponse]:
         request = pb.MemberAddRequest(peerURLs=urls, isLearner=True)
@@ -100,7 +101,8 @@ def member_add(
                     raise
                 if read_only:
                     raise CommandFailed(
-                        "the server knows no read-only members: upgrade it, or use --learner", BAD_FEATURE
+                        "the server does not support read-only members: upgrade it, or use --learner",
+                        BAD_FEATURE,
                     ) from None
                 request.isLearner = False
                 added = await client.caller.write(methods.MEMBER_ADD, request)
@@ -129,7 +131,7 @@ def member_replace(settings: Settings, old_id: str, name: str, peer_urls: str, w
     available with etcd as the server.
     """
     old, urls = _id(old_id), _urls(peer_urls)
-    settings.printer(fields=False)  # refuses the format before anything is changed
+    settings.printer(fields=False)  # rejects an unsupported format before anything is changed
     waits = sys.stdout.isatty() if wait is None else wait
 
     async def do(client: aio.Client) -> None:
@@ -192,7 +194,7 @@ def move_leader(settings: Settings, text: str) -> None:
     async def do(client: aio.Client) -> tuple[int, pb.MoveLeaderResponse]:
         failed, waiting = [], client.caller.order()
         while waiting:
-            endpoint = await client.caller.take(waiting)  # those that answer first
+            endpoint = await client.caller.take(waiting)  # responsive endpoints come first
             try:
                 status = await client.caller.at(endpoint, methods.STATUS, pb.StatusRequest())
             except aio.ClientError as error:
@@ -219,7 +221,7 @@ async def members_of(
 
 
 def _change_text(member_id: int, done: str, response: Any) -> str:
-    """The output after a change. IDs are padded with spaces, as in etcdctl."""
+    """Returns the line to print after a membership change. IDs are padded with spaces, as in etcdctl."""
     return f"Member {member_id:16x} {done} cluster {response.header.cluster_id:16x}"
 
 
@@ -228,7 +230,7 @@ def _id(text: str) -> int:
 
 
 def _hexadecimal(text: str, message: str) -> int:
-    """message: format of the error message, for which {} is the reason."""
+    """Parses a hexadecimal ID. `message` is the error message, in which {} is replaced by the reason."""
     try:
         return parse_int(text, 16, signed=False)
     except ValueError as error:

@@ -24,13 +24,13 @@ Examples:
   kvctl make-mirror 10.1.0.1:2379
   kvctl make-mirror 10.1.0.1:2379 --prefix services/ --dest-prefix east/services/
   kvctl make-mirror 10.1.0.1:2379 --rev 1234    # resume: kvctl prints this revision when it stops
-  kvctl make-mirror 10.1.0.1:2379 --prefix /kvstore/services/ --ttl 1m    # services, without those that are gone
+  kvctl make-mirror 10.1.0.1:2379 --prefix /kvstore/services/ --ttl 1m    # the copies expire if the mirror stops
 
 Every 30 seconds it prints the number of copied keys."""
 
 
 DEST_NAMES = ("cacert", "cert", "key", "user", "password")
-"""The common flags that the destination has its own variant of."""
+"""The common flags that have a --dest-* variant for the destination."""
 
 
 @click.command("make-mirror", cls=Command, epilog=EXAMPLE)
@@ -41,18 +41,18 @@ DEST_NAMES = ("cacert", "cert", "key", "user", "password")
 @flag("--rev", "Copy only the changes from this revision on; 0: copy all keys first.", type=INT64, default=0)
 @flag(
     "--max-txn-ops",
-    "Operations that the destination accepts in one transaction.",
+    "Maximum number of operations that the destination accepts in one transaction.",
     type=click.IntRange(1),
     default=128,
     show_default=True,
 )
 @flag(
     "--ttl",
-    "Keep the copies under a lease: they are deleted this long after the end of the mirror, unless the next one "
-    "copies them again. While the source cannot be reached, they stay.",
+    "Attach the copies to a lease, so that they are deleted this long after the mirror stops, unless a new mirror "
+    "copies them again. The copies are kept while the source is unreachable.",
     type=DURATION,
     default=0.0,
-    show_default="for good",
+    show_default="no expiry",
 )
 @flag("--dest-cacert FILE", "Verify the destination's certificate with this CA.")
 @flag("--dest-cert FILE", "Client certificate for the destination.")
@@ -130,4 +130,4 @@ async def _run_until_stopped(mirror: Mirror, ttl_s: int) -> None:
         if ttl_s:
             click.echo(f"{mirror.count} keys; the copies are deleted after {ttl_s} s", err=True)
         elif mirror.next_revision:
-            click.echo(f"{mirror.count} keys; go on with --rev {mirror.next_revision}", err=True)
+            click.echo(f"{mirror.count} keys; resume with --rev {mirror.next_revision}", err=True)

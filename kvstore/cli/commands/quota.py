@@ -39,14 +39,14 @@ Examples:
 @flag("--keys COUNT", "Maximum number of keys; none: no limit.", to="keys_max", default=None)
 @flag(
     "--qps COUNT",
-    "Maximum requests per second, all members together; none: no limit.",
+    "Maximum requests per second across all members; none: no limit.",
     to="qps_max",
     default=None,
 )
 def set_(settings: Settings, prefix: str, **given: str | None) -> None:
     """Limit the data under PREFIX and the rate of requests to it.
 
-    Limits that you do not give stay as they are. If the limit is below the current usage, the prefix can
+    Limits that you omit stay unchanged. If a limit is below the current usage, the prefix can
     shrink but not grow.
     """
     if not any(given.values()):
@@ -86,17 +86,20 @@ def remove(settings: Settings, prefix: str) -> None:
 
 
 def limit(name: str, text: str) -> int:
-    """Parses the value of --bytes, --keys or --qps; 0 for "none". name: of the parameter. Raises CommandFailed."""
+    """Parses the value of --bytes, --keys or --qps, given its parameter `name`. Returns 0 for "none". Raises
+    CommandFailed."""
     flag = "--" + name.removesuffix("_max")
-    found = _SIZE.fullmatch(text.strip()) if name == "bytes_max" else re.fullmatch(r"(\d+)()", text.strip())
+    match = _SIZE.fullmatch(text.strip()) if name == "bytes_max" else re.fullmatch(r"(\d+)()", text.strip())
     if text.strip() == "none":
         return 0
-    if found is None:
+    if match is None:
         example = "64MiB" if name == "bytes_max" else "500"
-        raise bad_arguments(f"bad {flag} {text!r}: a number such as {example}, or none")
-    unit = found[2] or ""
+        raise bad_arguments(f"bad {flag} {text!r}: expected a number such as {example}, or none")
+    unit = match[2] or ""
     base = 1024 if unit.endswith("i") else 1000
-    number = int(found[1]) * (base ** (_UNITS.lower().index(unit[0].lower()) + 1) if unit else 1)
+    number = int(match[1]) * (base ** (_UNITS.lower().index(unit[0].lower()) + 1) if unit else 1)
     if not 0 < number <= MAX_LIMIT:
-        raise bad_arguments(f"bad {flag} {text!r}: at least 1; use none to remove the limit")
+        raise bad_arguments(
+            f"bad {flag} {text!r}: must be at least 1 and below 2^63; use none to remove the limit"
+        )
     return number

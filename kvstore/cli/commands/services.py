@@ -41,19 +41,19 @@ if TYPE_CHECKING:
 
 COLUMNS = (
     *("service", "instance", "address", "state", "for", "protocol", "weight", "zone", "tags", "reason"),
-    "share",  # of the service's requests
-    "name",  # of the container
+    "share",  # the instance's percentage of the service's requests
+    "name",  # the container's name
 )
 DEFAULTS = {"protocol": "http", "weight": str(DEFAULT_WEIGHT)}
-FOLDED = {"zone", "tags"}  # columns that are wrapped where the terminal is too narrow
-FOLDED_WIDTH = 8  # at least
+FOLDED = {"zone", "tags"}  # columns that are wrapped if the terminal is too narrow
+FOLDED_WIDTH = 8  # the minimum width of a wrapped column
 COLOURS = {"ready": "green", "draining": "yellow", "starting": "cyan", "failed": "red"}
 ABSENT = "to drain, not there"  # the state shown for a drained instance that is not announced
 PIPE_WIDTH = 100_000  # columns without a terminal, so that no line wraps
 
 
 class Services(CommandGroup):
-    """Without a command it lists the instances instead of its help."""
+    """The group `kvctl services`. Without a subcommand, it lists the instances instead of printing its help."""
 
     def invoke(self, ctx: click.Context) -> Any:
         return click.Group.invoke(self, ctx)
@@ -64,7 +64,7 @@ class Services(CommandGroup):
 )
 @click.pass_context
 def services(ctx: click.Context) -> None:
-    """List the announced instances, watch them, or wait for them. Without a command: list."""
+    """List, watch or wait for announced instances, or split traffic between them. The default command is list."""
     if ctx.invoked_subcommand is None:
         show(ctx.obj, ROOT.encode())
 
@@ -86,7 +86,7 @@ tag_option = flag("--tag", "Only instances that are announced with this tag.")
 @tag_option
 @click.pass_obj
 def list_(settings: Settings, root: bytes, tag: str) -> None:
-    """List the instances of one service or of all."""
+    """List the instances of one service or of all services."""
     show(settings, root, tag)
 
 
@@ -112,7 +112,7 @@ def show(settings: Settings, root: bytes, tag: str = "") -> None:
 @tag_option
 @click.pass_obj
 def watch(settings: Settings, root: bytes, tag: str) -> None:
-    """Show the instances as they change: a live table on a terminal, else a line for each change."""
+    """Show instances as they change: as a live table on a terminal, and otherwise as one line per change."""
     form = form_of(settings)
     live = form == "table" and sys.stdout.isatty()
 
@@ -134,11 +134,17 @@ def watch(settings: Settings, root: bytes, tag: str) -> None:
     "Guide: docs/tutorials/deploy.md.",
 )
 @click.argument("root", metavar="SERVICE", callback=_root)
-@flag("--ready N", "How many must be ready.", type=click.IntRange(1), default=1, show_default=True)
+@flag(
+    "--ready N",
+    "Number of instances that must be ready.",
+    type=click.IntRange(1),
+    default=1,
+    show_default=True,
+)
 @tag_option
 @flag(
     "--stable",
-    "How long each of them must be seen ready without interruption.",
+    "How long each instance must stay ready without interruption.",
     type=DURATION,
     default="0s",
     show_default=True,
@@ -148,14 +154,14 @@ def watch(settings: Settings, root: bytes, tag: str) -> None:
 def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, timeout: float) -> None:
     """Wait until instances of a service are ready.
 
-    The exit status is 0 when they are, and 1 after the time limit, with the reason of each instance that is not
-    ready. Changes are shown on stderr meanwhile. If the store is unavailable, the command keeps trying until the
-    time limit, and the --stable period starts again.
+    The exit status is 0 once enough instances are ready. If the time limit is reached, the command prints why each
+    remaining instance is not ready and exits with status 1. State changes are shown on stderr while it waits. If the
+    store is unavailable, the command keeps retrying until the time limit, and the --stable period restarts.
     """
     if stable >= timeout:
         raise click.BadParameter("must be longer than --stable", param_hint="'--timeout'")
     form = form_of(settings)
-    found: list[dict[str, Any]] = []
+    latest_records: list[dict[str, Any]] = []
     what = f"instances of {service_of(root)}{f' with the tag {tag}' if tag else ''}"
     changes = Changes("table", tag, to_stderr=True)
 
@@ -164,8 +170,8 @@ def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, t
     def on_change(instances: InstanceTable) -> None:
         nonlocal last_count
         changes.show(instances)
-        found[:] = records(instances, tag)
-        if (count := _ready_count(found)) != last_count:
+        latest_records[:] = records(instances, tag)
+        if (count := _ready_count(latest_records)) != last_count:
             click.echo(f"{count} of {ready} {what} ready", err=True)
         last_count = count
 
@@ -192,10 +198,10 @@ def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, t
             f"{', '.join(settings.endpoints)} ({waiter.outage or 'no response'}); check the store and --endpoints"
         )
     if form == "json":
-        click.echo(json.dumps(found, ensure_ascii=False))
+        click.echo(json.dumps(latest_records, ensure_ascii=False))
     if is_ready:
         return
-    for record in found:
+    for record in latest_records:
         if record["state"] != "ready":
             click.echo(_line(record), err=True)
     outcome = f"have stayed ready for {stable:g} s ({last_count} ready now)" if stable else "are ready"
@@ -211,15 +217,19 @@ def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, t
     "Guide: docs/tutorials/deploy.md.",
 )
 @click.argument("root", metavar="SERVICE", callback=_root)
-@flag("--tag", "Tag that the version's instances are announced with.")
-@flag("--share", "Share of the service's requests that they get together.", type=PERCENT)
-@switch("--undo", "Share the requests by the weights of the instances alone.")
+@flag("--tag", "Tag that identifies the instances of the version.")
+@flag(
+    "--share",
+    "Percentage of the service's requests that the tagged instances receive together.",
+    type=PERCENT,
+)
+@switch("--undo", "Remove the traffic split, and distribute requests by instance weight only.")
 @click.pass_obj
 def shift(settings: Settings, root: bytes, tag: str, share: float | None, undo: bool) -> None:
-    """Send a share of a service's requests to one version.
+    """Split traffic: send a percentage of a service's requests to one version, such as a canary.
 
-    All routers change to it at once. The other instances get the rest and stay ready, so the way back is as fast.
-    While only one side has a ready instance, that side gets all requests.
+    All routers apply the split immediately. The other instances receive the remaining requests and stay ready, so a
+    rollback is just as fast. While only one side of the split has a ready instance, that side receives all requests.
 
     A service has one split, which this command replaces. It warns on stderr if instances that were excluded from
     traffic receive requests again, and if no instance has the tag.
@@ -245,19 +255,19 @@ def shift(settings: Settings, root: bytes, tag: str, share: float | None, undo: 
 
     instances, before = with_client(settings, do)
     if after is None:
-        click.echo(f"{service}: requests are shared by weight")
+        click.echo(f"{service}: requests are distributed by weight")
     elif any(tag in one.tags for one in instances if one.is_ready):
         click.echo(f"{service}: {after.percent:g}% for {tag}, {100 - after.percent:g}% for the others")
     else:
         click.echo(
-            f"{service}: {after.percent:g}% for {tag}, once an instance with that tag is ready; none is"
+            f"{service}: {after.percent:g}% for {tag}, once an instance with that tag is ready; none is ready yet"
         )
     for warning in shift_warnings(instances, before, after):
         click.echo(f"Warning: {warning}", err=True)
 
 
 def service_of(root: bytes) -> str:
-    """The service whose keys have this prefix."""
+    """Returns the name of the service whose keys have this prefix."""
     return root.decode().removeprefix(ROOT).rstrip("/")
 
 
@@ -267,7 +277,7 @@ def _ready_count(found: Iterable[dict[str, Any]]) -> int:
 
 def form_of(settings: Settings) -> str:
     if settings.write_out not in ("simple", "table", "json"):
-        raise CommandFailed("services are shown as simple, table or json", BAD_FEATURE)
+        raise CommandFailed("unsupported output format: expected simple, table or json", BAD_FEATURE)
     return "json" if settings.write_out == "json" else "table"
 
 
@@ -294,7 +304,7 @@ class Changes:
     def show(self, instances: InstanceTable) -> None:
         found = records(instances, self._tag)
         for record in found:
-            record.pop("share", None)  # it changes with each of the others
+            record.pop("share", None)  # it changes whenever another instance does
         known, self._known = self._known, {_name(one): one for one in found}
         changed = [record for name, record in self._known.items() if known.get(name) != record]
         gone = [{**known[name], "state": "gone"} for name in known.keys() - self._known.keys()]
@@ -316,34 +326,34 @@ def _name(record: dict[str, Any]) -> tuple[str, str]:
 
 
 def records(instances: InstanceTable, tag: str = "") -> list[dict[str, Any]]:
-    """One record for each instance with the tag, or for all, sorted by service and name. Instances that are marked as
-    draining but are not announced come last; their tags are unknown."""
+    """Returns a record for each instance, or only for those with `tag`, sorted by service and ID. Instances that are
+    marked as draining but are not announced come last; their tags are unknown."""
     by_service: dict[str, list[Instance]] = {}
-    for _, one in instances:
-        by_service.setdefault(one.service, []).append(one)
+    for _, instance in instances:
+        by_service.setdefault(instance.service, []).append(instance)
     share_of: dict[bytes, float] = {}
     for service, members in by_service.items():
         share_of |= parts(members, instances.shares.get(service))
-    found = [
+    announced = [
         {
-            "service": one.service,
-            "instance": one.id,
-            "address": one.address,
-            "state": one.state.value,
-            "since_ms": one.since_ms,
-            "protocol": one.protocol,
-            "weight": one.weight,
-            "zone": one.zone,
-            "tags": list(one.tags),
-            "name": one.name,
-            "reason": "" if one.is_serving else one.answer,
+            "service": instance.service,
+            "instance": instance.id,
+            "address": instance.address,
+            "state": instance.state.value,
+            "since_ms": instance.since_ms,
+            "protocol": instance.protocol,
+            "weight": instance.weight,
+            "zone": instance.zone,
+            "tags": list(instance.tags),
+            "name": instance.name,
+            "reason": "" if instance.is_serving else instance.answer,
             "share": round(100 * share_of.get(key, 0), 2),
         }
-        for key, one in instances
-        if not tag or tag in one.tags
+        for key, instance in instances
+        if not tag or tag in instance.tags
     ]
     if tag:
-        return sorted(found, key=_name)
+        return sorted(announced, key=_name)
     absent = [
         {
             "service": key.split(b"/")[-2].decode(),
@@ -353,11 +363,11 @@ def records(instances: InstanceTable, tag: str = "") -> list[dict[str, Any]]:
         }
         for key in instances.absent
     ]
-    return [*sorted(found, key=_name), *absent]
+    return [*sorted(announced, key=_name), *absent]
 
 
 def cells(record: dict[str, Any]) -> dict[str, str]:
-    """The text of each column."""
+    """Returns the text of each column for one record."""
     since_ms, share = record.get("since_ms"), record.get("share")
     return {name: str(record.get(name, "")) for name in COLUMNS} | {
         "for": age(time.time() - since_ms / 1000) if since_ms else "",
@@ -367,41 +377,45 @@ def cells(record: dict[str, Any]) -> dict[str, str]:
 
 
 def table_of(instances: InstanceTable, tag: str = "", *, on_terminal: bool = False) -> Table:
-    """Cells are never cut, because users copy addresses. On a terminal, columns that say nothing are left out, so that
-    an instance usually fits into a line of 80 characters, and why some are not ready is below the table."""
+    """Returns the table of instances. Cells are never truncated, because users copy addresses. On a terminal, columns
+    with only empty or default values are omitted so that a row usually fits into 80 characters, and the reasons why
+    instances are not ready appear below the table."""
     from rich import box
     from rich.table import Table
     from rich.text import Text
 
     rows = [cells(record) for record in records(instances, tag)]
     if not on_terminal:
-        table, shown = Table(), list(COLUMNS)
+        table, columns = Table(), list(COLUMNS)
     else:
         reasons = [
             " ".join((*_name(row), row["state"])) + f": {row['reason']}" for row in rows if row["reason"]
         ]
-        shown = [name for name in COLUMNS if any(row[name] not in ("", DEFAULTS.get(name)) for row in rows)]
+        columns = [name for name in COLUMNS if any(row[name] not in ("", DEFAULTS.get(name)) for row in rows)]
         if all(row["instance"].endswith(row["name"]) for row in rows):  # a default ID ends with the name
-            shown = [name for name in shown if name != "name"]
-        shown = [name for name in shown if name != "reason" and (name != "share" or instances.shares)]
+            columns = [name for name in columns if name != "name"]
+        columns = [name for name in columns if name != "reason" and (name != "share" or instances.shares)]
         table = Table(box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0), caption_justify="left")
         table.caption = Text("\n".join(reasons)) if reasons else None
-        widths = [max(len(name), *(len(row[name]) for row in rows)) for name in shown]
+        widths = [max(len(name), *(len(row[name]) for row in rows)) for name in columns]
         table.min_width = sum(
             2 + (min(width, FOLDED_WIDTH) if name in FOLDED else width)
-            for name, width in zip(shown, widths, strict=True)
+            for name, width in zip(columns, widths, strict=True)
         )
-    for name in shown:
+    for name in columns:
         table.add_column(name, overflow="fold", no_wrap=on_terminal and name not in FOLDED)
     for row in rows:
         table.add_row(
-            *(Text(row[name], style=COLOURS.get(row[name], "") if name == "state" else "") for name in shown)
+            *(
+                Text(row[name], style=COLOURS.get(row[name], "") if name == "state" else "")
+                for name in columns
+            )
         )
     return table
 
 
 def age(seconds: float) -> str:
-    """A duration in its two largest units, for example 1d9h."""
+    """Formats a duration in its two largest units, for example 1d9h."""
     left = max(0, int(seconds))
     parts = []
     for unit, size in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
@@ -418,7 +432,7 @@ def print_table(table: Table) -> None:
     least = table.min_width or 0
     if least > console.width:
         table.padding, table.min_width = 0, least - len(table.columns)
-        table.width = max(table.min_width, console.width)  # if that is more, the terminal wraps the lines
+        table.width = max(table.min_width, console.width)  # the terminal wraps lines that are still too wide
     console.print(table if table.row_count else "nothing is announced", crop=False)
 
 
@@ -432,7 +446,7 @@ Examples:
   kvctl drain web/site-web-2
 
 \b
-  # For ten minutes; and end it early:
+  # Drain for ten minutes, then cancel the drain early:
   kvctl drain web/10.0.0.5:8080 --for 10m
   kvctl drain web/10.0.0.5:8080 --undo"""
 
@@ -449,9 +463,9 @@ def drain(settings: Settings, instance: str, undo: bool, for_s: float | None) ->
     the instance reports and survives its restarts. Requests in progress are finished.
     """
     if undo and for_s is not None:
-        raise click.UsageError("--undo takes effect at once: leave out --for")
+        raise click.UsageError("--undo takes effect immediately: omit --for")
     if for_s is not None and for_s < 1:
-        raise click.BadParameter("at least 1s", param_hint="'--for'")
+        raise click.BadParameter("must be at least 1s", param_hint="'--for'")
 
     async def do(client: aio.Client) -> str:
         stored = (await client.get(ROOT.encode(), prefix=True)).kvs

@@ -48,17 +48,17 @@ Examples:
   kvctl top --once
   kvctl top --once -w json
 
-Keys: q ends it, the arrow keys and Page Up and Down move in the instances."""
+Press q to quit. The arrow keys, Page Up and Page Down scroll the list of instances."""
 
 
 @click.command("top", cls=Command, epilog=EXAMPLES)
-@switch("--once", "Print the page after one second, and end.")
+@switch("--once", "Print the page after one second, and exit.")
 @click.pass_obj
 def top(settings: Settings, once: bool) -> None:
     """Show members, their busiest clients, and announced instances, live.
 
-    Instances that are not ready come first. With -w json there is one object a line each second. In a pipe the page
-    is printed once.
+    Instances that are not ready are listed first. With -w json, one JSON object is printed per second, each on one
+    line. Otherwise, if stdout is not a terminal, the page is printed once.
     """
     form = form_of(settings)
 
@@ -75,12 +75,12 @@ def top(settings: Settings, once: bool) -> None:
 
 
 async def _measure(client: aio.Client) -> Page:
-    """A page from two samples, which writes_per_second needs."""
+    """Returns a page built from two samples, which writes_per_second needs."""
     page = Page()
     page.add(await ask_members(client))
     try:
         page.instances = (await load(client, ROOT.encode()))[0]
-    except aio.ClientError as error:  # such as no leader, which the members explain
+    except aio.ClientError as error:  # for example, no leader; the member table then shows the cause
         page.problem = error.message
     await asyncio.sleep(INTERVAL_S)
     page.add(await ask_members(client))
@@ -88,13 +88,13 @@ async def _measure(client: aio.Client) -> Page:
 
 
 async def ask_members(client: aio.Client) -> Sample:
-    """Requests the status of all members. Raises ClientError if none has the list of members."""
+    """Requests the status of all members. Raises ClientError if no member returns the member list."""
     from kvstore.cli.commands.member import members_of
     from kvstore.pb.overview_pb2 import ClientsRequest, ClientsResponse
 
     async def ask(member: pb.Member) -> Member:
         status, clients = None, ClientsResponse()
-        if member.clientURLs:  # else it has not started yet
+        if member.clientURLs:  # a member without client URLs has not started yet
             target, caller = parse_endpoints(member.clientURLs[0])[0], client.caller
             with contextlib.suppress(aio.ClientError):
                 status = await caller.at(
@@ -134,7 +134,7 @@ async def _follow(
         while True:
             try:
                 page.add(await ask_members(client))
-            except aio.ClientError:  # nobody answers: the last members, without their states
+            except aio.ClientError:  # no member responds, so show the last known members without their status
                 known = [Member(each.id, each.name, each.endpoint, None) for each in page.now.members]
                 page.add(Sample(time.monotonic(), known))
             sampled()

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 NO_ANSWER: Final = "no answer"
 ROLE_COLOURS: Final = {"leader": "green", NO_ANSWER: "red", "learner": "cyan"}
 INSTANCE_COLUMNS: Final = ("service", "instance", "state", "for", "address", "reason")
-CLIENTS_MAX: Final = 5  # shown in a terminal
-MIN_ROWS: Final = 3  # of instances, however small the terminal is
+CLIENTS_MAX: Final = 5  # the number of clients shown in a terminal
+MIN_ROWS: Final = 3  # rows of instances, however small the terminal is
 RIGHT: Final = {"lag", "calls/s", "CPU", "received/s", "sent/s"}
 CUT: Final = {  # columns whose text may be cut to fit the terminal
     "member",
@@ -44,15 +44,15 @@ class Member:
     id: int
     name: str
     endpoint: str
-    status: pb.StatusResponse | None  # None: it did not answer
-    clients: Sequence[ClientUsage] = ()  # empty also if it does not tell this user
+    status: pb.StatusResponse | None  # None if the member did not respond
+    clients: Sequence[ClientUsage] = ()  # also empty if the user may not see the clients
 
 
 @dataclass(frozen=True)
 class Sample:
-    """The members at one time."""
+    """The status of all members at one point in time."""
 
-    at_s: float  # of time.monotonic()
+    at_s: float  # from time.monotonic()
     members: Sequence[Member] = ()
 
     @property
@@ -71,7 +71,7 @@ class Sample:
 
 @dataclass
 class Page:
-    """The data to show."""
+    """The data that `kvctl top` shows: the last two samples of the members, and the instances."""
 
     now: Sample = field(default_factory=lambda: Sample(0.0))
     before: Sample | None = None
@@ -90,16 +90,18 @@ class Page:
         return max(0, self.now.revision - self.before.revision) / (self.now.at_s - self.before.at_s)
 
     def clients(self) -> list[dict[str, Any]]:
-        """What each client used of all members between the last two samples, the busiest first. Figures are per second,
-        cpu in cores. user: only with authentication on."""
+        """Returns each client's usage across all members between the last two samples, busiest first. Rates are per
+        second, and `cpu` is in cores. `user` is set only if authentication is enabled."""
         if self.before is None:
             return []
         passed_s = self.now.at_s - self.before.at_s
         used: dict[tuple[str, str], list[float]] = {}
         for sign, sample in ((-1, self.before), (1, self.now)):
-            for one in (one for member in sample.members for one in member.clients):
-                total = used.setdefault((one.address, one.user), [0.0] * 4)
-                for at, figure in enumerate((one.cpu_s, one.calls, one.received_bytes, one.sent_bytes)):
+            for usage in (usage for member in sample.members for usage in member.clients):
+                total = used.setdefault((usage.address, usage.user), [0.0] * 4)
+                for at, figure in enumerate(
+                    (usage.cpu_s, usage.calls, usage.received_bytes, usage.sent_bytes)
+                ):
                     total[at] += sign * figure / passed_s
         names = ("cpu", "calls", "received_bytes", "sent_bytes")
         return [
@@ -108,8 +110,8 @@ class Page:
                 "user": user,
                 **{n: round(figure, 4) for n, figure in zip(names, total, strict=True)},
             }
-            for (address, user), total in sorted(used.items(), key=lambda one: -one[1][0])
-            if total[0] > 0  # less than nothing: a member has started again
+            for (address, user), total in sorted(used.items(), key=lambda usage: -usage[1][0])
+            if total[0] > 0  # negative after a member has restarted
         ]
 
     def as_json(self) -> dict[str, Any]:
@@ -126,12 +128,13 @@ class Page:
 
 
 def member_records(sample: Sample) -> list[dict[str, Any]]:
-    """lag: log entries that the member has not applied yet; null if it does not answer."""
+    """Returns a record for each member. `lag` is the number of log entries that the member has not applied yet, or None
+    if it does not respond."""
     newest = max((each.status.raftIndex for each in sample.members if each.status), default=0)
-    found = []
+    result = []
     for each in sample.members:
         status = each.status
-        found.append(
+        result.append(
             {
                 "name": each.name,
                 "id": f"{each.id:x}",
@@ -144,7 +147,7 @@ def member_records(sample: Sample) -> list[dict[str, Any]]:
                 "errors": list(status.errors) if status else [],
             }
         )
-    return found
+    return result
 
 
 def _role(member: Member, leader_id: int) -> str:
@@ -171,7 +174,7 @@ def print_page(page: Page) -> None:
 
 
 def page_for(page: Page, console: Console) -> RenderableType:
-    """The page for a terminal. The instances get the rows that the members leave free."""
+    """Renders the page for a terminal. The instances fill the rows that the members and clients leave free."""
     from rich.console import Group
     from rich.text import Text
 
@@ -183,7 +186,7 @@ def page_for(page: Page, console: Console) -> RenderableType:
     shown = (
         f"{page.first + 1} to {min(count, page.first + room)} of {count} instances · " if count > room else ""
     )
-    foot = Text(f"{shown}q ends", style="dim")
+    foot = Text(f"{shown}q quits", style="dim")
     return Group(
         _headline(page), "", _members(page.now), "", *_clients(clients), _instances(page, room), "", foot
     )
@@ -229,7 +232,7 @@ def _members(sample: Sample) -> Table:
 
 
 def _clients(found: Sequence[Mapping[str, Any]]) -> list[RenderableType]:
-    """A table and an empty line; nothing if there are none."""
+    """Returns the table of clients and an empty line, or nothing if there are no clients."""
     from rich.text import Text
 
     rows = [
@@ -247,7 +250,7 @@ def _clients(found: Sequence[Mapping[str, Any]]) -> list[RenderableType]:
 
 
 def _instances(page: Page, room: int | None) -> RenderableType:
-    """room: number of rows; None: no limit. Instances that are not ready come first."""
+    """Renders the instances, those that are not ready first. `room` is the number of rows, or None for no limit."""
     from rich.text import Text
 
     found = sorted(records(page.instances), key=lambda record: record["state"] == "ready")
@@ -264,8 +267,8 @@ def _instances(page: Page, room: int | None) -> RenderableType:
 
 
 def _table(rows: Sequence[Mapping[str, Text]]) -> Table:
-    """A table with one line for each row. Empty columns are left out. If the terminal is too narrow, the columns in
-    CUT are shortened."""
+    """Returns a table with one line for each row, without empty columns. If the terminal is too narrow, the columns in
+    CUT are truncated."""
     from rich import box
     from rich.table import Table
 
@@ -281,5 +284,5 @@ def _table(rows: Sequence[Mapping[str, Text]]) -> Table:
 
 
 def printable(text: str) -> str:
-    """The text without control characters, which a terminal would execute."""
+    """Returns the text with control characters replaced, because a terminal would interpret them."""
     return "".join(character if character.isprintable() else "\ufffd" for character in text)

@@ -1,4 +1,4 @@
-"""The text of a transaction: comparisons, operations if they hold, operations if not; a blank line ends each.
+"""Parses a transaction: comparisons, success operations and failure operations. A blank line ends each block.
 
     version("greeting") = "0"        target("key") operator "operand"
                                      targets: version, create, mod, value, lease (hexadecimal), or ver c m val
@@ -6,7 +6,7 @@
 
     get greeting
 
-Pure: lines in, a request out.
+Pure: it converts lines into a request.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ _WORD = re.compile(r"\"(?:[^\"\\]|\\.)*\"|'[^']*'|[^'\"\s]\S*")
 
 
 def read_txn(lines: Iterator[str], prompt: Callable[[str], None] = lambda text: None) -> pb.TxnRequest:
-    """Reads the three blocks. lines: with their line ends. prompt: called with the name of a block before it
-    is read. Raises CommandFailed for invalid input, and if the text ends before the third empty line."""
+    """Reads the three blocks from `lines`, which include their line endings. `prompt` is called with the name of each
+    block before it is read. Raises CommandFailed for invalid input, or if the text ends before the third empty line."""
     prompt(COMPARES)
     compares = [parse_compare(line) for line in _block(lines)]
     prompt(SUCCESS)
@@ -137,7 +137,7 @@ def _flags(command: click.Command, arguments: list[str], line: str) -> dict[str,
         context = command.make_context(command.name, arguments, resilient_parsing=False)
     except (click.ClickException, click.exceptions.Exit):
         raise _invalid(f"invalid txn request: {line}") from None
-    if context.obj != Settings():  # the transaction as a whole has them
+    if context.obj != Settings():  # the common flags apply only to the transaction as a whole
         raise _invalid(f"invalid txn request: {line}")
     with context:
         return dict(context.params)

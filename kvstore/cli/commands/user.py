@@ -1,4 +1,4 @@
-"""kvctl auth enable, disable, status; user and role with their verbs."""
+"""kvctl auth enable, disable and status, and the subcommands of kvctl user and kvctl role."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ Example, with root as the first user:
 @auth.command("enable", epilog=ENABLE_EXAMPLE)
 @takes("", "auth enable command does not accept any arguments")
 def enable(settings: Settings) -> None:
-    """Turn on authentication. The user root must exist; it gets the role root if it does not have it."""
+    """Turn on authentication. The user root must exist; it is granted the root role if necessary."""
 
     async def do(client: aio.Client) -> None:
         call = client.caller.write
@@ -258,7 +258,7 @@ def revoke_permission(settings: Settings, arguments: tuple[str, ...], prefix: bo
 
 
 def _keys(arguments: tuple[str, ...], prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
-    """(key, range_end) for the request. Raises CommandFailed."""
+    """Returns (key, range_end) for the request. Raises CommandFailed."""
     if prefix and from_key:
         raise bad_arguments("--from-key and --prefix flags are mutually exclusive")
     if len(arguments) > 1 and (prefix or from_key):
@@ -271,7 +271,7 @@ def _keys(arguments: tuple[str, ...], prefix: bool, from_key: bool) -> tuple[byt
 
 
 def new_password(name: str, *, interactive: bool) -> str:
-    """Prompts twice, or reads a line from stdin. Refuses an empty password, which often means that the pipe
+    """Prompts twice for a password, or reads it from stdin. Rejects an empty password, which often means that the pipe
     had no input."""
     password = ask_password(f"Password of {name}: ") if interactive else _line()
     if not password:
@@ -292,7 +292,7 @@ def ask_password(prompt: str) -> str:
 
 
 def _line() -> str:
-    """From stdin, without what some editors write around it."""
+    """Reads a line from stdin, without the byte order mark and line ending that some editors add."""
     try:
         return sys.stdin.readline().removeprefix("\ufeff").rstrip("\r\n")
     except UnicodeDecodeError:

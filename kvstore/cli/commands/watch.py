@@ -52,7 +52,7 @@ class WatchCommand(Command):
 @switch("--prefix", "All keys that start with KEY.")
 @flag("--rev", "Start at this revision; earlier changes are printed first.", type=INT64, default=0)
 @switch("--prev-kv", "Also print the previous key and value.")
-@switch("--progress-notify", "Print the current revision from time to time while nothing changes.")
+@switch("--progress-notify", "Print the current revision periodically while nothing changes.")
 @click.pass_obj
 def watch(settings: Settings, /, **flags: Any) -> None:
     """Print every change of KEY, or of all keys from KEY up to, but not including, RANGE_END.
@@ -68,15 +68,15 @@ def watch(settings: Settings, /, **flags: Any) -> None:
     printer = settings.printer()
 
     async def run(client: aio.Client) -> None:
-        made = open_watch(client, flags)
-        await follow(made, printer, flags["command"], progress=flags["progress_notify"])
+        key_watch = open_watch(client, flags)
+        await follow(key_watch, printer, flags["command"], progress=flags["progress_notify"])
         raise CommandFailed("watch is canceled by the server", INTERRUPTED)
 
     with_client(settings, run)
 
 
 def open_watch(client: aio.Client, flags: Mapping[str, Any]) -> aio.Watch:
-    """The watch for the command's flags. It sends nothing before it is read."""
+    """Returns the watch that the command's flags describe. It sends no request until it is read."""
     key, range_end = watched_range(flags["arguments"], flags["prefix"], os.environ)
     return client.watch(
         key,
@@ -90,7 +90,7 @@ def open_watch(client: aio.Client, flags: Mapping[str, Any]) -> aio.Watch:
 def watched_range(
     arguments: tuple[str, ...], prefix: bool, environment: Mapping[str, str]
 ) -> tuple[str, str | None]:
-    """(key, range_end) from the arguments, or from ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END."""
+    """Returns (key, range_end) from the arguments, or from ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END."""
     named = environment.get("KVCTL_WATCH_KEY") or environment.get("ETCDCTL_WATCH_KEY")
     end = environment.get("KVCTL_WATCH_RANGE_END") or environment.get("ETCDCTL_WATCH_RANGE_END")
     if named:
@@ -107,7 +107,7 @@ def watched_range(
 
 
 def event_environments(batch: aio.WatchBatch) -> list[dict[str, str]]:
-    """The environment of the command, for each event."""
+    """Returns the environment variables of COMMAND for each event."""
     return [
         {
             "ETCD_WATCH_REVISION": str(batch.header.revision),
@@ -122,7 +122,7 @@ def event_environments(batch: aio.WatchBatch) -> list[dict[str, str]]:
 async def follow(
     made: aio.Watch, printer: output.Printer, command: tuple[str, ...], *, progress: bool
 ) -> None:
-    """Prints events until the server ends the watch, and then the reason. Raises other errors."""
+    """Prints events until the server cancels the watch, and then prints the reason. Other errors are raised."""
     try:
         async with made:
             async for batch in made:
@@ -145,7 +145,7 @@ async def follow(
 
 
 async def _wait_for_exit(process: asyncio.subprocess.Process) -> int:
-    """Returns the exit status. If it is cancelled, it gives the process COMMAND_STOP_S to end, because asyncio warns
+    """Returns the exit status. If the task is canceled, the process gets COMMAND_STOP_S to exit, because asyncio warns
     about children that outlive the loop."""
     ending = asyncio.ensure_future(process.wait())
     try:
@@ -156,8 +156,7 @@ async def _wait_for_exit(process: asyncio.subprocess.Process) -> int:
 
 
 async def _run_command(command: tuple[str, ...], batch: aio.WatchBatch) -> None:
-    """Runs the command to its end before the next event is read, so that commands run in order and never
-    overlap."""
+    """Runs the command to completion for each event, so that the commands run in order and never overlap."""
     named = "[" + " ".join(quote(word) for word in command) + "]"
     for variables in event_environments(batch):
         try:
@@ -180,8 +179,10 @@ async def _run_command(command: tuple[str, ...], batch: aio.WatchBatch) -> None:
 
 
 class Session:
+    """Runs `kvctl watch --interactive`: reads commands from stdin, and starts a watch for each."""
+
     def __init__(self, client: aio.Client, printer: output.Printer, command: click.Command) -> None:
-        """command: `kvctl watch`, to parse the lines with."""
+        """`command` is `kvctl watch` itself, which parses the input lines."""
         self._client = client
         self._printer = printer
         self._command = command
@@ -234,16 +235,16 @@ class Session:
         if len(flags["arguments"]) == 2 and flags["prefix"]:
             _complain(f"Invalid command {line} ({EXCLUSIVE})")
             return
-        made = open_watch(self._client, flags)
-        self._watches.append(made)
-        self._start(follow(made, self._printer, flags["command"], progress=True))
+        key_watch = open_watch(self._client, flags)
+        self._watches.append(key_watch)
+        self._start(follow(key_watch, self._printer, flags["command"], progress=True))
 
     def _start(self, work: Any) -> None:
         self._tasks.add(asyncio.create_task(work))
 
 
 def stdin_lines() -> asyncio.Queue[str | None]:
-    """Lines without their ends, then None at the end of input.
+    """Returns a queue of the lines on stdin, without line endings, followed by None at the end of input.
 
     A thread reads them, as an event loop cannot wait for a file. It is a daemon thread that reads without
     Python's buffers, because its last read cannot be interrupted at exit.

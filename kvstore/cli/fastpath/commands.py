@@ -25,7 +25,7 @@ TTL_DIGITS_MAX = 18  # always fits into a signed 64-bit integer
 
 
 def run(words: Sequence[str], environment: Mapping[str, str]) -> int | None:
-    """Returns the exit status, or None where the command is not for this module."""
+    """Runs the command and returns its exit status, or None if the fast path cannot handle it."""
     try:
         output = _output(words, environment)
     except Unusual:
@@ -88,7 +88,7 @@ def _server(endpoint: str) -> Server:
 
 def _tell(error: ClientError) -> int | None:
     if error.definite:
-        return None  # each command has its own words for what a server refuses
+        return None  # the full command has its own message for a rejected request
     from kvstore.cli.failures import ERROR
     from kvstore.cli.options import Settings
     from kvstore.cli.run import explain
@@ -97,40 +97,40 @@ def _tell(error: ClientError) -> int | None:
     return ERROR
 
 
-# Commands. Their output is that of kvstore/cli/output/.
+# Commands. Their output matches that of kvstore/cli/output/.
 
 JSON, PREFIX = "--write-out=json", "--prefix"
 HEADER = b'"cluster_id":%d "member_id":%d "revision":%d "raft_term":%d'.split()
 PAIR = b'"key":"%b" "create_revision":%d "mod_revision":%d "version":%d "value":"%b" "lease":%d'.split()
-"""How JSON has the fields 1, 2, ... of a message."""
+"""JSON templates for the fields 1, 2, ... of a response header and of a key-value pair."""
 
 
-def _flat(message: bytes, shown: Sequence[bytes]) -> bytes:
-    """Leaves out what a later version has added. Numbers are signed in a pair, and not in a header."""
-    sign = 63 if shown is PAIR else 64
+def _flat(message: bytes, templates: Sequence[bytes]) -> bytes:
+    """Encodes a flat message as JSON, omitting unknown fields. Numbers are signed in a pair, unsigned in a header."""
+    sign = 63 if templates is PAIR else 64
     return b"{%b}" % b",".join(
-        shown[field - 1] % (b2a_base64(text, newline=False) if text else number - (number >> sign << 64))
+        templates[field - 1] % (b2a_base64(text, newline=False) if text else number - (number >> sign << 64))
         for field, number, text in _fields(message)
-        if field <= len(shown)
+        if field <= len(templates)
     )
 
 
 def _as_json(message: bytes, *names: str) -> bytes:
-    """names: of the fields 1, 2, ... in it; that of a list ends with s."""
-    found = dict[str, list[bytes]]()
+    """Encodes a response as JSON. `names` are those of its fields 1, 2, ...; a name that ends in s denotes a list."""
+    values_by_name = dict[str, list[bytes]]()
     for field, number, text in _fields(message):
         for name in names[field - 1 : field]:
             part = _flat(text, HEADER if name == "header" else PAIR) if text else b"%d" % number
-            found.setdefault(name, []).append(part)
+            values_by_name.setdefault(name, []).append(part)
     parts = (
         f'"{name}":'.encode() + (b"[%b]" % b",".join(values) if name[-1] == "s" else values[0])
-        for name, values in found.items()
+        for name, values in values_by_name.items()
     )
     return b"{%b}\n" % b",".join(parts)
 
 
-def _get(server: Server, given: Sequence[str], switches: set[str]) -> bytes:
-    key = as_bytes(given[0])
+def _get(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
+    key = as_bytes(arguments[0])
     request = _text(1, key or b"\0")
     if PREFIX in switches:
         stripped = key.rstrip(b"\xff")
@@ -139,10 +139,10 @@ def _get(server: Server, given: Sequence[str], switches: set[str]) -> bytes:
         request += _number(8, 1)
     if {JSON, "--print-value-only"} <= switches:
         raise Unusual
-    answer, lines = server.call("KV/Range", request), list[bytes]()
+    response, lines = server.call("KV/Range", request), list[bytes]()
     if JSON in switches:
-        return _as_json(answer, "header", "kvs", "more", "count")
-    for field, _, pair in _fields(answer):
+        return _as_json(response, "header", "kvs", "more", "count")
+    for field, _, pair in _fields(response):
         if field == 2:
             found = {number: text for number, _, text in _fields(pair)}
             lines += (
@@ -151,20 +151,20 @@ def _get(server: Server, given: Sequence[str], switches: set[str]) -> bytes:
     return b"".join(line + b"\n" for line in lines)
 
 
-def _put(server: Server, given: Sequence[str], switches: set[str]) -> bytes:
-    key, value = map(as_bytes, given)
-    answer = server.call("KV/Put", _text(1, key) + _text(2, value), is_write=True)
-    return _as_json(answer, "header", "prev_kv") if JSON in switches else b"OK\n"
+def _put(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
+    key, value = map(as_bytes, arguments)
+    response = server.call("KV/Put", _text(1, key) + _text(2, value), is_write=True)
+    return _as_json(response, "header", "prev_kv") if JSON in switches else b"OK\n"
 
 
-def _del(server: Server, given: Sequence[str], switches: set[str]) -> bytes:
-    answer = server.call("KV/DeleteRange", _text(1, as_bytes(given[0])), is_write=True)
+def _del(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
+    response = server.call("KV/DeleteRange", _text(1, as_bytes(arguments[0])), is_write=True)
     if JSON in switches:
-        return _as_json(answer, "header", "deleted", "prev_kvs")
-    return b"%d\n" % _numbers(answer).get(2, 0)
+        return _as_json(response, "header", "deleted", "prev_kvs")
+    return b"%d\n" % _numbers(response).get(2, 0)
 
 
-def _health(server: Server, given: Sequence[str], switches: set[str]) -> bytes:
+def _health(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
     began = time.perf_counter()
     server.call("KV/Range", _text(1, b"health"))
     if 2 in _numbers(server.call("Maintenance/Alarm", b"")):
@@ -176,38 +176,42 @@ def _health(server: Server, given: Sequence[str], switches: set[str]) -> bytes:
     return f"{server.name} is healthy: successfully committed proposal: took = {took}\n".encode()
 
 
-def _grant(server: Server, given: Sequence[str], switches: set[str]) -> bytes:
-    if not given[0].isdecimal() or len(given[0]) > TTL_DIGITS_MAX or given[0] != str(int(given[0])):
+def _grant(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
+    if (
+        not arguments[0].isdecimal()
+        or len(arguments[0]) > TTL_DIGITS_MAX
+        or arguments[0] != str(int(arguments[0]))
+    ):
         raise Unusual
-    found = _numbers(server.call("Lease/LeaseGrant", _number(1, int(given[0])), is_write=True))
+    found = _numbers(server.call("Lease/LeaseGrant", _number(1, int(arguments[0])), is_write=True))
     return b"lease %016x granted with TTL(%ds)\n" % (found[2], found[3])
 
 
-def _revoke(server: Server, given: Sequence[str], switches: set[str]) -> bytes:
-    lease = _lease(given[0])
+def _revoke(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
+    lease = _lease(arguments[0])
     server.call("Lease/LeaseRevoke", _number(1, lease), is_write=True)
     return b"lease %016x revoked\n" % lease
 
 
-def _time_to_live(server: Server, given: Sequence[str], switches: set[str]) -> bytes:
-    lease = _lease(given[0])
+def _time_to_live(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
+    lease = _lease(arguments[0])
     found = _numbers(server.call("Lease/LeaseTimeToLive", _number(1, lease)))
     if not found.get(4):
         return b"lease %016x already expired\n" % lease
     return b"lease %016x granted with TTL(%ds), remaining(%ds)\n" % (lease, found[4], found.get(3, 0))
 
 
-def _leases(server: Server, given: Sequence[str], switches: set[str]) -> bytes:
-    answer = _fields(server.call("Lease/LeaseLeases", b""))
-    found = [_numbers(lease)[1] for field, _, lease in answer if field == 2]
+def _leases(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
+    response = _fields(server.call("Lease/LeaseLeases", b""))
+    found = [_numbers(lease)[1] for field, _, lease in response if field == 2]
     return b"".join((b"found %d leases\n" % len(found), *(b"%016x\n" % lease for lease in found)))
 
 
-def _keep_alive(server: Server, given: Sequence[str], switches: set[str]) -> bytes:
-    lease = _lease(given[0])
+def _keep_alive(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
+    lease = _lease(arguments[0])
     found = _numbers(server.call("Lease/LeaseKeepAlive", _number(1, lease))) if switches else {}
     if not found.get(3):
-        raise Unusual  # it has expired, or is to be renewed again and again
+        raise Unusual  # the lease has expired, or must be renewed repeatedly (no --once)
     return b"lease %016x keepalived with TTL(%d)\n" % (lease, found[3])
 
 
@@ -225,7 +229,7 @@ COMMANDS: dict[str, tuple[set[str], int, Callable[[Server, Sequence[str], set[st
 """Name -> (switches, number of arguments, function)."""
 
 
-HEX_DIGITS = "0123456789abcdefABCDEF"  # int() takes 0x7b, +7b and 7_b, too
+HEX_DIGITS = "0123456789abcdefABCDEF"  # int() alone would also accept 0x7b, +7b and 7_b
 
 
 def _lease(argument: str) -> int:
@@ -255,7 +259,7 @@ def _text(field: int, value: bytes) -> bytes:
 
 
 def _fields(message: bytes) -> Iterator[tuple[int, int, bytes]]:
-    """(field, number, b"") of each number in it, and (field, length, bytes) of each text and message."""
+    """Yields (field, number, b"") for each integer field, and (field, length, bytes) for each string or message."""
     at = 0
 
     def varint() -> int:

@@ -1,4 +1,4 @@
-"""Makes one gRPC call on a blocking socket of its own, with as few imports as possible."""
+"""Makes one gRPC request on a dedicated blocking socket, with as few imports as possible."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ PLAIN_HEADS = (
     bytes.fromhex("880f10106170706c69636174696f6e2f67727063"),  # kvstore
     bytes.fromhex("20880f108b1d75d0620d263d4c4d6564"),  # etcd
 )
-"""Header blocks of a usual answer: HTTP status 200, and gRPC's content type."""
+"""The header blocks of a typical response: HTTP status 200 and gRPC's content type."""
 PLAIN_ENDS = (
     bytes.fromhex("000b677270632d7374617475730130"),
     bytes.fromhex("00889acac8b21234da8f013000899acac8b5254207317f00"),
 )
-"""The same of one that has succeeded: grpc-status 0."""
+"""The trailer blocks of a successful response: grpc-status 0."""
 
 
 class Unusual(Exception):
-    """Nothing has taken effect, and kvctl is to go on with all that it has."""
+    """The fast path cannot handle the command. Nothing has taken effect, so kvctl can retry with the full client."""
 
 
 class Failed(Exception):
-    """There is no use in asking again. Its argument says why: the client's error, or of a write that may have taken
-    effect a text."""
+    """The request failed and must not be retried. The argument is the ClientError, or a message if the request was a
+    write that may have taken effect."""
 
     @property
     def error(self) -> ClientError:
@@ -59,19 +59,21 @@ def _header(name: str, value: str) -> bytes:
 
 GREETING = (
     b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-    # No table of headers, no pushes, and an answer of any size.
+    # Disable the header table and server push, and accept a response of any size.
     + _frame(SETTINGS, 0, 0, struct.pack(">HIHIHI", 1, 0, 2, 0, 4, WINDOW_MAX))
     + _frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW_MAX - 65_535))
 )
 
 
 class Broken(Exception):
-    """The call ended without an answer."""
+    """The RPC ended without a response."""
 
 
 class Server:
+    """A server that the fast path contacts, with a new plaintext connection for each request."""
+
     def __init__(self, name: str, host: str, port: int) -> None:
-        """name: as the user has written it."""
+        """`name` is the endpoint as the user wrote it."""
         self.name = name
         self._address = host, port
 
@@ -84,8 +86,8 @@ class Server:
         leader: bool = True,
         answer_s: float = ANSWER_S,
     ) -> bytes:
-        """Returns the answer's message. method: a path, or its end if it is etcd's. leader: a member without one is to
-        refuse. Raises Unusual, Failed."""
+        """Sends a request and returns the serialized response. `method` is the full RPC path, or SERVICE/METHOD for an
+        RPC of etcd's. With `leader`, a member that has no leader rejects the request. Raises Unusual and Failed."""
         host = self._address[0]
         if len(request) > MESSAGE_BYTES_MAX or len(host) > HOST_BYTES_MAX or not host.isascii():
             raise Unusual
@@ -117,7 +119,7 @@ class Server:
         if heads[0] not in PLAIN_HEADS or heads[-1] not in PLAIN_ENDS:
             _check(heads, is_write=is_write)
         if not message:
-            raise Failed("the server answered with no message") if is_write else Unusual
+            raise Failed("the server responded with no message") if is_write else Unusual
         return message[5:]  # after gRPC's flag and length
 
     def _request(self, method: str, message: bytes, leader: bool, answer_s: float) -> bytes:
@@ -153,7 +155,7 @@ def _receive(connection: socket.socket, received: bytes) -> tuple[list[bytes], b
                 break
             payload, received = received[FRAME.size : end], received[end:]
             if kind == GOAWAY and not int.from_bytes(payload[:4], "big"):
-                raise Unusual  # it has not looked at the call
+                raise Unusual  # the server has not processed the request
             if stream != 1:
                 continue
             if kind == RST_STREAM:
@@ -170,7 +172,7 @@ def _receive(connection: socket.socket, received: bytes) -> tuple[list[bytes], b
                 message.append(payload)
             if kind in (DATA, HEADERS) and flags & END_STREAM:
                 if not heads:
-                    raise Broken("the server answered without headers")
+                    raise Broken("the server responded without headers")
                 return heads, b"".join(message)
         data = connection.recv(1 << 16)
         if not data:
@@ -179,7 +181,7 @@ def _receive(connection: socket.socket, received: bytes) -> tuple[list[bytes], b
 
 
 def _check(heads: Sequence[bytes], *, is_write: bool) -> None:
-    """Returns if the call has succeeded. Raises Unusual, Failed."""
+    """Raises Unusual or Failed unless the header blocks show that the RPC succeeded."""
     from kvstore.client.errors import from_ending, repeatable
     from kvstore.client.transport.replies import HeadReader
     from kvstore.rpc import Status

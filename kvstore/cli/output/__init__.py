@@ -34,27 +34,27 @@ class EndpointHash:
 
 
 class Printer:
-    """Each method returns the bytes for stdout: here, what the format makes of any response. Settings.printer() refuses
-    formats that a command does not have."""
+    """The base class of the output formats. Each method returns the bytes for stdout, and by default formats the entire
+    response. Settings.printer() rejects the formats that a command does not support."""
 
     def __init__(self, *, hex_strings: bool = False) -> None:
         self._hex = hex_strings
 
     def message(self, response: Any) -> bytes:
-        """The whole response."""
+        """Formats an entire response."""
         raise NotImplementedError
 
     def _whole(self, *response: Any, **options: Any) -> bytes:
-        """A response, which comes first, that the format shows like any other."""
+        """Formats the first argument with message(), for responses that need no special handling."""
         return self.message(response[0])
 
     get = put = delete = txn = watch = alarms = member_list = role = quotas = names = _whole
     lease_grant = lease_revoke = lease_keep_alive = lease_list = lease_time_to_live = _whole
     endpoint_status = endpoint_health = endpoint_hashkv = _whole
     watch_end = _whole
-    """The server ended the watch. The response has no header if the watch never started."""
+    """Formats the final response of a canceled watch. It has no header if the watch never started."""
     reply = _whole
-    """A response without data of its own, and the line that the format `simple` prints."""
+    """Formats a response without data. The second argument is the line that the format `simple` prints."""
 
     def member_change(self, response: Any, text: str) -> bytes:
         return self.reply(response, text)
@@ -63,17 +63,17 @@ class Printer:
         return b""
 
     def rows(self, columns: Sequence[str], rows: Sequence[Sequence[str]], records: Any = None) -> bytes:
-        """What is not a response as it came. records: the same for the format `json`."""
+        """Formats tabular data that is not an RPC response. `records` is the same data for the format `json`."""
         raise NotImplementedError
 
 
 def printer(name: str, *, hex_strings: bool) -> Printer:
-    """name: one of options.FORMATS. Imports only that module, to keep kvctl's start short."""
+    """Returns the printer for `name`, one of options.FORMATS. Only its module is imported, to keep startup fast."""
     made = importlib.import_module(f"kvstore.cli.output.as_{name}").Printer(hex_strings=hex_strings)
     return cast(Printer, made)
 
 
 def watch_response(batch: WatchBatch) -> pb.WatchResponse:
-    """The message that the batch was made from."""
+    """Reconstructs the message that the batch was made from."""
     events = [{name: part for name, part in asdict(event).items() if part} for event in batch.events]
     return pb.WatchResponse(header=asdict(batch.header), events=events)

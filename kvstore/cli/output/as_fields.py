@@ -1,4 +1,4 @@
-"""-w fields: one `"Name" : value` a line."""
+"""-w fields: prints one `"Name" : value` pair per line."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ FIELDS = {
     "Permission": "permType key range_end",
     "PrefixQuota": "prefix bytes_max keys_max qps_max used_bytes used_keys",
 }
-"""Message -> what etcdctl prints of it, in its order. Of others it prints the header."""
+"""The fields that etcdctl prints for each message type, in its order. For other types it prints only the header."""
 NAMES = {
     "cluster_id": "ClusterID",
     "member_id": "MemberID",
@@ -47,12 +47,12 @@ NAMES = {
     "alarm": "AlarmType",
     "qps_max": "QPSMax",
 }
-"""Where it is not the field's name in Go."""
+"""The printed names that differ from the field's name in Go."""
 SPACED = ("Member", "AlarmMember", "PrefixQuota")  # an empty line follows
 
 
 class Printer(output.Printer):
-    """--hex has no effect: strings are quoted."""
+    """Prints the format `fields`. --hex has no effect, because strings are quoted."""
 
     def message(self, response: Any) -> bytes:
         return _bytes(_lines(response))
@@ -87,7 +87,7 @@ class Printer(output.Printer):
 
 
 def _lines(message: Message, prefix: str = "") -> Iterator[str]:
-    """prefix: of all names."""
+    """Yields the lines of a message. `prefix` is prepended to each field name."""
     kind = message.DESCRIPTOR.name
     for name in FIELDS.get(kind, "header").split():
         field, value = message.DESCRIPTOR.fields_by_name[name], getattr(message, name)
@@ -108,7 +108,7 @@ def _title(name: str) -> str:
 
 
 def _line(name: str, value: int | str | bytes) -> str:
-    """As Go prints it."""
+    """Returns one line, with the value formatted as Go prints it."""
     return f'"{name}" : {str(value).lower() if isinstance(value, int) else quote(value)}'
 
 

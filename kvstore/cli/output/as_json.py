@@ -20,7 +20,7 @@ ID_FIELDS = ("cluster_id", "member_id", "ID")
 
 
 class Printer(output.Printer):
-    """--hex: prints IDs of members and clusters in hexadecimal. Keys stay base64."""
+    """Prints the format `json`. With --hex, member and cluster IDs are hexadecimal; keys stay in base64."""
 
     def message(self, response: Any) -> bytes:
         return dump(plain(response))
@@ -97,23 +97,23 @@ def dump(value: Any) -> bytes:
 
 
 def plain(message: Message) -> dict[str, Any]:
-    """A message as Go encodes it: fields in order, without zero values."""
+    """Converts a message as Go's JSON encoder does: with the fields in order, and without zero values."""
     if isinstance(message, pb.ResponseOp):
         # A oneof is an interface in Go: one more level, without a tag to rename it.
         kind = message.WhichOneof("response")
         return {"Response": {kind: plain(getattr(message, kind))} if kind else None}
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
         if field.is_repeated:
             if value:
-                found[field.name] = [_value(field, each) for each in value]
+                fields[field.name] = [_value(field, each) for each in value]
         elif field.type == FieldDescriptor.TYPE_MESSAGE:
             if message.HasField(field.name):
-                found[field.name] = _value(field, value)
+                fields[field.name] = _value(field, value)
         elif value:
-            found[field.name] = _value(field, value)
-    return found
+            fields[field.name] = _value(field, value)
+    return fields
 
 
 def _value(field: Any, value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""-w simple: for people and shell scripts."""
+"""-w simple: the default format, for users and shell scripts."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def status_rows(found: Sequence[EndpointStatus]) -> list[list[str]]:
 
 
 def quota_rows(quotas: Sequence[PrefixQuota]) -> list[list[str]]:
-    """ "-" stands for no limit."""
+    """Returns a table row for each quota, in which "-" means no limit."""
     return [
         [
             each.prefix.decode("utf-8", "surrogateescape"),
@@ -190,8 +190,8 @@ def _bool(value: bool) -> str:
 
 
 def _keys(permission: authpb.Permission) -> bytes:
-    """The keys of a permission as etcdctl prints them: one key, a range, or an open range, with the prefix if
-    it is one."""
+    """Formats the keys of a permission as etcdctl does: one key, a range or an open range, followed by the prefix if
+    the range is a prefix."""
     first, end = permission.key, permission.range_end
     if not end:
         return first

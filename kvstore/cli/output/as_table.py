@@ -18,19 +18,19 @@ from kvstore.pb.quota_pb2 import PrefixQuota
 
 
 class Printer(as_simple.Printer):
-    """Only some commands have tables; Settings.printer() refuses the others."""
+    """Prints the format `table`. Only some commands support it; Settings.printer() rejects it for the others."""
 
     def rows(self, columns: Sequence[str], rows: Sequence[Sequence[str]], records: Any = None) -> bytes:
-        made = Table(box=box.ASCII2, show_edge=True)
+        table = Table(box=box.ASCII2, show_edge=True)
         for column in columns:
-            made.add_column(
+            table.add_column(
                 Text(column.upper(), justify="center"), justify="right", no_wrap=True, header_style=""
             )
         for row in rows:
-            made.add_row(*(Text(cell) for cell in row))
+            table.add_row(*(Text(cell) for cell in row))
         out = io.StringIO()
-        # Wide enough for anything: a table cut to the terminal would lose what it is read for.
-        Console(file=out, width=10_000, color_system=None, legacy_windows=False).print(made)
+        # The width is effectively unlimited, because truncating the table to the terminal would lose information.
+        Console(file=out, width=10_000, color_system=None, legacy_windows=False).print(table)
         return out.getvalue().encode()
 
     def endpoint_health(self, found: Sequence[EndpointHealth]) -> bytes:

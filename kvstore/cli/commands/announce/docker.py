@@ -1,4 +1,4 @@
-"""kvctl announce docker: registers the containers that have labels for it."""
+"""kvctl announce docker: registers the containers that have a kvstore.service label."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.shared.instance import LOOPBACK, InvalidInstance, split_address
 
-MISSING = "this needs aiodocker: pip install aiodocker"
+MISSING = "this command requires aiodocker: pip install aiodocker"
 MAX_LINGER_S = 3600
 SCHEMES = ("unix://", "tcp://", "http://", "https://", "ssh://")
 EXAMPLES = """\b
@@ -32,7 +32,7 @@ Examples:
   kvctl announce docker --host 10.0.0.5 --interval 1s
 
 \b
-  # Another Docker engine:
+  # Use another Docker engine:
   DOCKER_HOST=unix:///run/user/1000/docker.sock kvctl announce docker
 """
 
@@ -40,22 +40,22 @@ Examples:
 @click.command("docker", cls=Command, epilog=EXAMPLES)
 @flag(
     "--engine URL",
-    "Docker engine: unix:///PATH or tcp://HOST:PORT.  [default: DOCKER_HOST, or this machine's]",
+    "Docker engine: unix:///PATH or tcp://HOST:PORT.  [default: DOCKER_HOST, or the local engine]",
 )
 @flag(
     "--host ADDRESS",
-    "Address at which proxies reach published ports.  [default: the address from which this machine reaches "
+    "Address at which proxies reach published ports.  [default: the address from which this host reaches "
     "the store]",
 )
 @switch(
     "--local-addresses",
-    "Send traffic to loopback and bridge network addresses although other hosts can reach the store. Use it only "
+    "Send traffic to loopback and bridge network addresses even if other hosts can reach the store. Use this only "
     "if all proxies run on this host.",
 )
 @duration(
     "--linger",
     "10s",
-    "How long ready containers stay registered after SIGTERM, so that the announcer can be restarted; 0: withdraw "
+    "How long ready containers stay registered after SIGTERM, so that the announcer can be restarted; 0: deregister "
     "them immediately, as SIGINT does.",
 )
 @announce_options
@@ -65,7 +65,7 @@ def docker(settings: Settings, /, **options: Any) -> int:
 
     A container is announced while it runs and its health check, if it has one, passes. Other labels:
     kvstore.port, .network, .id, .protocol, .weight, .zone, .tags, .check. While the Docker engine is
-    unavailable, nothing changes.
+    unavailable, the registrations stay unchanged.
     """
     console.configure(settings.debug)
     try:

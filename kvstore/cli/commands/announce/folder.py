@@ -1,4 +1,4 @@
-"""kvctl announce folder: registers all services of a machine, from a folder of files."""
+"""kvctl announce folder: registers all services of a host from a directory of service files."""
 
 from __future__ import annotations
 
@@ -25,46 +25,48 @@ Examples:
   kvctl announce folder /etc/kvstore/services
 
 \b
-  # /etc/kvstore/services/web.yaml, for a program that is running:
+  # /etc/kvstore/services/web.yaml, for an application that is already running:
   service: web
   address: :8080
   check: /healthz
   tags: [blue]
 
 \b
-  # /etc/kvstore/services/api.yaml, for one that is started:
+  # /etc/kvstore/services/api.yaml, for an application that kvctl starts:
   service: api
   address: :8081
   command: /usr/bin/api-server --port 8081
 
 \b
-  # Only look for mistakes:
+  # Only check the files for errors:
   kvctl announce folder /etc/kvstore/services --validate
 """
 
 
 @click.command("folder", cls=Command, epilog=EXAMPLES)
 @click.argument("path", metavar="FOLDER", type=click.Path(path_type=Path))
-@switch("--validate", "Read the files, report mistakes, and end.", to="only_validate")
+@switch("--validate", "Read the files, report errors, and exit.", to="only_validate")
 @announce_options
 @click.pass_obj
 def folder(settings: Settings, /, path: Path, only_validate: bool, **defaults: Any) -> int:
-    """Announce the services that the files of FOLDER describe (*.yaml, *.yml, *.json).
+    """Announce the services defined by the files in the directory FOLDER (*.yaml, *.yml, *.json).
 
-    Their words are `service`, `command` and the flags of `kvctl announce` without --. The flags below are for all
-    files that do not say otherwise. New, changed and removed files take effect within a second. A file with a mistake
-    is reported and changes nothing. All services share one connection to the store. Service definitions of Consul's
-    agent are read, too (*.json, *.hcl); a field that cannot mean here what it means there is reported.
+    The fields of a file are `service`, `command` and the flags of `kvctl announce` without the leading --. The flags
+    below set the defaults for all files. New, changed and removed files take effect within a second. An invalid file
+    is reported and changes nothing. All services share one connection to the store. Consul agent service definitions
+    (*.json, *.hcl) are also accepted; a field that has no equivalent in kvstore is reported.
     """
     from kvstore.services.readiness.files.service_folder import ServiceFolder, run
 
     if not path.is_dir():
-        raise click.BadParameter(f"there is no folder {str(path)!r}", param_hint="'FOLDER'")
+        raise click.BadParameter(f"{str(path)!r} is not a directory", param_hint="'FOLDER'")
     console.configure(settings.debug)
 
     def read(file: Path) -> list[Plan]:
-        found = read_services(file.read_bytes(), is_json=file.suffix == ".json", is_hcl=file.suffix == ".hcl")
-        return [plan_of(service, settings, defaults) for service in found]
+        definitions = read_services(
+            file.read_bytes(), is_json=file.suffix == ".json", is_hcl=file.suffix == ".hcl"
+        )
+        return [plan_of(service, settings, defaults) for service in definitions]
 
     services = ServiceFolder(path, read)
     if only_validate:
@@ -78,8 +80,8 @@ def folder(settings: Settings, /, path: Path, only_validate: bool, **defaults: A
 
 
 def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[str, Any]) -> Plan:
-    """Reads the definition as if its words were flags of `kvctl announce`. defaults: by the flag's parameter. Raises
-    InvalidServiceFile."""
+    """Builds a plan by treating the definition's fields as flags of `kvctl announce`. `defaults` maps parameter names
+    to default values. Raises InvalidServiceFile."""
     flags = {
         option.opts[0].removeprefix("--"): option
         for option in announce.params
@@ -91,9 +93,9 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
         if flag not in flags or (flag != word and not flags[flag].multiple):
             near = difflib.get_close_matches(word, ["service", "command", *flags], 1)
             hint = f"; did you mean {near[0]}?" if near else ""
-            raise InvalidServiceFile(setting.line, f"{word}: there is no such word{hint}")
+            raise InvalidServiceFile(setting.line, f"{word}: unknown field{hint}")
         if len(setting.values) != 1 and not flags[flag].multiple:
-            raise InvalidServiceFile(setting.line, f"{word}: this is not a single value")
+            raise InvalidServiceFile(setting.line, f"{word}: expected a single value")
         arguments += [f"--{flag}={value}" for value in setting.values]
     try:
         context = announce.make_context(
@@ -106,8 +108,8 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
         plan = make_plan(settings, options.pop("service"), options.pop("command"), options)
         validate(plan)
     except click.MissingParameter as missing:
-        name = missing.param.opts[0].removeprefix("--") if missing.param else "a word"
-        raise InvalidServiceFile(service.line, f"there is no '{name}'") from None
+        name = missing.param.opts[0].removeprefix("--") if missing.param else "unknown"
+        raise InvalidServiceFile(service.line, f"missing required field '{name}'") from None
     except click.UsageError as error:
         named = error.param.opts[0] if isinstance(error, click.BadParameter) and error.param else ""
         raise _mistake(service, named, error.message) from None
@@ -117,7 +119,7 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
 
 
 def _mistake(service: ServiceDefinition, named: str, text: str) -> InvalidServiceFile:
-    """The error with the line of the word that it is about: `named`, or the first of the text."""
+    """Returns an error that points to the line of the offending field: `named`, or else the first word of `text`."""
     first = re.match(r"(?:--)?([\w-]+)", named or text)
     word = first[1] if first else ""
     setting = service.settings.get(word) or service.settings.get(f"{word}s")

@@ -32,46 +32,46 @@ from kvstore.shared.instance import (
 
 EXAMPLES = """\b
 Examples:
-  # Start a web server, and announce it when its health page answers:
+  # Start a web server, and announce it when its health check passes:
   kvctl announce web --address 10.0.0.5:8080 --check /healthz -- ./server --port 8080
 
 \b
-  # Announce a program that is already running on this machine:
+  # Announce an application that is already running on this host:
   kvctl announce web --address :8080
 
 \b
-  # A program that reports its state as to systemd:
+  # Announce an application that reports its state with systemd's notify protocol:
   kvctl announce api --address :8080 --check notify --watchdog 5s -- ./api-server
 
 \b
-  # Also for Traefik, with a rule:
+  # Also register the instance for Traefik, with a routing rule:
   kvctl announce web --address :8080 --traefik 'Host(`web.example`)' -- ./server --port 8080
 
 \b
-  # As the first process of a container (ENTRYPOINT), ready when a command succeeds:
+  # Run as a container's ENTRYPOINT; the instance is ready when a command succeeds:
   kvctl announce db --address :5432 --check 'cmd:pg_isready -q' -- postgres
 
 \b
-  # Java prints its threads on SIGQUIT and goes on, so only SIGTERM stops it:
+  # Java dumps its threads on SIGQUIT and keeps running, so always stop it with SIGTERM:
   kvctl announce api --address :8080 --stop-signal TERM -- java -jar api.jar
 
 \b
-  # All containers of this machine that have labels for it:
+  # Announce all labeled containers on this host:
   kvctl announce docker
 
 
-  # All services of this machine, from the files of a folder:
+  # Announce all services on this host from a directory of service files:
   kvctl announce folder /etc/kvstore/services
 """
 
 
 def stop_signal(text: str) -> signal.Signals:
-    """One that kvctl handles, with or without SIG. Raises ValueError."""
-    found = {one.name.removeprefix("SIG"): one for one in HANDLED}
+    """Parses the name of a signal that kvctl handles, with or without the SIG prefix. Raises ValueError."""
+    signals = {one.name.removeprefix("SIG"): one for one in HANDLED}
     name = text.upper().removeprefix("SIG")
-    if name not in found:
-        raise ValueError(f"{text!r} is not one of {', '.join(sorted(found))}")
-    return found[name]
+    if name not in signals:
+        raise ValueError(f"{text!r} is not one of {', '.join(sorted(signals))}")
+    return signals[name]
 
 
 class Announce(Command):
@@ -97,43 +97,45 @@ class Announce(Command):
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @flag(
     "--address [HOST]:PORT",
-    "Address at which proxies reach the instance. Without HOST: the address from which this machine reaches "
+    "Address at which proxies reach the instance. Without HOST: the address from which this host reaches "
     "the store, or its members if a member runs here.",
     required=True,
 )
 @flag(
     "--check CHECK",
-    "Health check: tcp or tcp:HOST:PORT (accepts connections), /PATH or http(s)://… (answers 2xx or 3xx), "
+    "Health check: tcp or tcp:HOST:PORT (accepts connections), /PATH or http(s)://… (returns 2xx or 3xx), "
     "grpc[:[HOST:PORT][/SERVICE]] (SERVING), file:PATH (exists), cmd:COMMAND (exits with 0), notify (COMMAND "
-    "sends READY=1 as to systemd), none, or several joined by &&.",
+    "sends systemd's READY=1), none, or several checks joined by &&.",
     to="check_text",
     default="tcp",
     show_default=True,
 )
 @flag(
     "--watchdog",
-    "With --check notify: withdraw the instance if no WATCHDOG=1 arrives for this long.",
+    "With --check notify: deregister the instance if no WATCHDOG=1 arrives for this long.",
     type=DURATION,
     default=0.0,
     show_default="none",
 )
-@flag("--id", "Name of the instance, unique in the service.  [default: its address]", to="name", default=None)
-@switch("--take-over", "Take over the name if another announcer has it, instead of waiting until it is free.")
+@flag(
+    "--id", "ID of the instance, unique within the service.  [default: its address]", to="name", default=None
+)
+@switch("--take-over", "Take over the ID if another announcer holds it, instead of waiting until it is free.")
 @announce_options
 @setting(
     "--weight",
     click.IntRange(0, MAX_WEIGHT),
     DEFAULT_WEIGHT,
-    "Share of the traffic, relative to the other instances; 0: none.",
+    "Traffic weight, relative to the other instances; 0: no traffic.",
 )
 @setting("--protocol", str, "http", "Protocol of the instance, for proxies.")
-@flag("--zone", "Zone of the instance, for proxies that prefer their own.")
+@flag("--zone", "Availability zone of the instance, for proxies that prefer their own zone.")
 @flag("--tag", "Tag for your own use; can be repeated.", to="tags", multiple=True)
-@duration("--drain", "50ms", "Time between withdrawing the instance and stopping COMMAND.")
+@duration("--drain", "50ms", "Delay between deregistering the instance and stopping COMMAND.")
 @flag(
     "--stop-signal SIGNAL",
-    "Signal that stops COMMAND. The instance is withdrawn first; signals other than this one, TERM and INT are "
-    "passed on at once.  [default: the one received: TERM, INT, QUIT, or WINCH without a terminal]",
+    "Signal that stops COMMAND, sent after the instance is deregistered. Signals other than this one, TERM and INT "
+    "are forwarded immediately.  [default: the signal received: TERM, INT, QUIT, or WINCH without a terminal]",
     type=Parsed("signal", stop_signal),
     default=None,
 )
@@ -154,9 +156,9 @@ class Announce(Command):
 def announce(settings: Settings, /, service: str, command: tuple[str, ...], **options: Any) -> int:
     """Announce (register) an instance of SERVICE while it is ready.
 
-    With COMMAND, kvctl starts it, announces it when it passes its check, and withdraws it before stopping it
-    or when it exits. Signals are passed on to COMMAND, and kvctl exits with its exit status. While the store
-    is unavailable, COMMAND keeps running and kvctl keeps trying.
+    If COMMAND is given, kvctl starts it, announces the instance when its health check passes, and deregisters the
+    instance before stopping COMMAND or when COMMAND exits. Signals are forwarded to COMMAND, and kvctl exits with
+    COMMAND's exit status. While the store is unavailable, COMMAND keeps running and kvctl keeps retrying.
     """
     console.configure(settings.debug)
     plan = make_plan(settings, service, command, options)
@@ -169,7 +171,7 @@ def announce(settings: Settings, /, service: str, command: tuple[str, ...], **op
 
 
 def make_plan(settings: Settings, service: str, command: tuple[str, ...], options: dict[str, Any]) -> Plan:
-    """options: the values of the command's flags. Raises UsageError."""
+    """Builds the announcer's plan from `options`, the values of the command's flags. Raises UsageError."""
     address = options["address"]
     try:
         check_name("service", service)
@@ -202,7 +204,7 @@ def make_plan(settings: Settings, service: str, command: tuple[str, ...], option
 
 
 def _traefik_route(instance: Instance, options: dict[str, Any]) -> Route | None:
-    """None without --traefik. Raises UsageError and InvalidInstance."""
+    """Returns the Traefik route, or None without --traefik. Raises UsageError and InvalidInstance."""
     rule, names = options["traefik_rule"].strip(), options["traefik_entrypoints"]
     if not rule:
         if names:

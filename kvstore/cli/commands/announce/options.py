@@ -1,4 +1,4 @@
-"""What `kvctl announce`, `… docker` and `… folder` share: options and clients."""
+"""The options and the client factory shared by `kvctl announce`, `announce docker` and `announce folder`."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from kvstore.services.readiness.checks.health import CheckPolicy
 if TYPE_CHECKING:
     from kvstore.client import Client
 
-MIN_TTL_MS = 500  # the store rejects a shorter one
-JITTER = 0.1  # of the pause between checks
+MIN_TTL_MS = 500  # the store rejects a shorter TTL
+JITTER = 0.1  # as a fraction of the check interval
 MAX_HOLD_S = 300.0
 announce_options = all_of(
-    duration("--ttl", "2s", "How long the instance stays registered if its machine is cut off."),
+    duration("--ttl", "2s", "How long the instance stays registered if its host becomes unreachable."),
     duration(
         "--grace",
         "500ms",
@@ -28,34 +28,39 @@ announce_options = all_of(
     ),
     switch(
         "--show-unready",
-        "Register the instance also while it is starting or has failed, so that `kvctl services` shows "
-        "why. It gets no traffic then. =false: only while it is ready.  [default: true]",
+        "Also register the instance while it is starting or has failed, so that `kvctl services` shows the reason. "
+        "It receives no traffic in those states. =false: register it only while it is ready.  [default: true]",
         default=True,
     ),
     duration("--interval", "200ms", "Time between two checks, ±10 %."),
     duration("--timeout", "1s", "Time limit for one check."),
-    setting("--rise", click.IntRange(1), 1, "Successful checks in a row until the instance is ready."),
-    setting("--fall", click.IntRange(1), 2, "Failed checks in a row until it is withdrawn."),
+    setting("--rise", click.IntRange(1), 1, "Consecutive successful checks before the instance is ready."),
+    setting(
+        "--fall",
+        click.IntRange(1),
+        2,
+        "Consecutive failed checks before the instance is taken out of service.",
+    ),
     setting(
         "--flips",
         click.IntRange(0),
         5,
-        "Flap damping: withdraw the instance for --hold if it fails more often than this within --flip-window; "
-        "0: off.",
+        "Flap damping: take the instance out of service for --hold if it fails more than this many times within "
+        "--flip-window; 0: off.",
     ),
     duration("--flip-window", "60s", "Time window for --flips."),
-    duration("--hold", "5s", "First flap damping time. It doubles with each further failure, up to 5m."),
+    duration("--hold", "5s", "Initial flap damping period. It doubles with each further failure, up to 5m."),
     switch(
         "--check-insecure",
-        "Do not verify the server's certificate when an https:// URL is checked. To trust a CA, name its "
-        "file in SSL_CERT_FILE.",
+        "Do not verify the server's certificate when an https:// URL is checked. To trust a CA instead, set "
+        "SSL_CERT_FILE to its certificate file.",
     ),
 )
-"""How an instance is checked, and in which states and how long it stays registered."""
+"""The flags that control how an instance is checked, and when and for how long it stays registered."""
 
 
 def plan_fields(options: dict[str, Any]) -> dict[str, Any]:
-    """The fields of a Plan that these options describe. Raises ValueError."""
+    """Returns the fields of a Plan that these options set. Raises ValueError."""
     policy = CheckPolicy(
         rise=options["rise"],
         fall=options["fall"],
@@ -77,6 +82,6 @@ def plan_fields(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def client_maker(settings: Settings) -> Callable[[], Client]:
-    """Makes clients that start at a random endpoint, which spreads many announcers and routers over the members."""
+    """Returns a factory of clients that start at a random endpoint, to spread announcers and routers over members."""
     shuffled = random.sample(settings.endpoints, len(settings.endpoints))
     return replace(settings, endpoints=tuple(shuffled)).client

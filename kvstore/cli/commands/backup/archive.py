@@ -56,7 +56,11 @@ def list_(settings: Settings, url: str, history: str) -> None:
 @history_flag
 @key_flag
 @switch("--restore", "Also restore the newest state of each history into a temporary directory.")
-@flag("--temp-dir DIR", "The parent of that directory.  [default: $TMPDIR or /tmp]", default=None)
+@flag(
+    "--temp-dir DIR",
+    "Where --restore creates its temporary directory.  [default: $TMPDIR or /tmp]",
+    default=None,
+)
 def verify(
     settings: Settings,
     url: str,
@@ -93,7 +97,7 @@ def verify(
 
 
 def _try_restore(source: archives.Archive, temp_dir: str | None) -> str:
-    """Creates and removes a data directory, and returns a line about it. Raises RestoreFailed."""
+    """Restores into a temporary data directory, and returns a one-line summary. Raises RestoreFailed."""
     from kvstore.backup.point_in_time import Moment
 
     try:
@@ -122,41 +126,41 @@ def _try_restore(source: archives.Archive, temp_dir: str | None) -> str:
 
 def _print(printer: output.Printer, histories: Iterable[Described]) -> None:
     rows, records = [], []
-    for each in histories:
-        size, parent = sum(file.size for file in each.history.files), each.identity.parent
-        spans: list[Span | None] = [*each.history.spans()]
+    for described in histories:
+        size, parent = sum(file.size for file in described.history.files), described.identity.parent
+        spans: list[Span | None] = [*described.history.spans()]
         for span in spans or [None]:
             since = until = first = last = None
             if span is not None:
                 first, last = span.base.revision, span.end.revision
                 if span.covers_time:
                     since, until = format_time(span.base.time_ms), format_time(span.end.time_ms)
-            keys = each.header.key_count if span is None or span is spans[-1] else None
+            keys = described.header.key_count if span is None or span is spans[-1] else None
             revisions = None if span is None else f"{first}-{last}"
             cells = (
-                each.id,
+                described.id,
                 since,
                 until,
                 revisions,
                 human_bytes(size),
-                each.identity.name,
+                described.identity.name,
                 keys,
-                archives.parent_text(each),
+                archives.parent_text(described),
             )
             rows.append(["-" if cell in (None, "") else str(cell) for cell in cells])
             records.append(
                 {
-                    "history": each.id,
-                    "archive": each.id,  # the released name of this field
+                    "history": described.id,
+                    "archive": described.id,  # the released name of this field
                     "from": since,
                     "to": until,
                     "firstRevision": first,
                     "lastRevision": last,
                     "size": size,
-                    "name": each.identity.name,
+                    "name": described.identity.name,
                     "keys": keys,
                     "parent": None if parent is None else parent.id,
-                    "encrypted": each.is_encrypted,
+                    "encrypted": described.is_encrypted,
                 }
             )
     write(printer.rows(COLUMNS, rows, records))

@@ -20,14 +20,15 @@ history_flag = flag(
 )
 key_flag = flag(
     "--archive-key-file FILE",
-    "A file with keys of an encrypted archive; may be repeated.",
+    "Key file for an encrypted archive; can be repeated.",
     multiple=True,
     default=(),
 )
 target_flags = all_of(
     flag(
         "--at",
-        "The state at this time, such as 2026-12-20T14:03:10Z, or 10m ago.  [default: the newest]",
+        "The state at this time: a timestamp such as 2026-12-20T14:03:10Z, or an age such as 10m.  "
+        "[default: the newest state]",
         type=MOMENT,
     ),
     flag("--revision N", "The last state that had this revision.", type=click.IntRange(min=1)),
@@ -43,7 +44,7 @@ TARGET_FLAGS = ("at", "revision", "position", "history", "archive_key_file")
 
 
 def open_archive(url: str, history: str, key_files: Sequence[str] = ()) -> archives.Archive:
-    """Returns an archive whose retries are explained on stderr, once for each reason."""
+    """Returns an archive that reports its retries on stderr, once for each reason."""
     reasons = set[str]()
 
     def on_retry(reason: str) -> None:
@@ -60,7 +61,7 @@ def target(url: str, flags: dict[str, Any]) -> Moment:
 
     at_ms, revision, position, history, key_files = map(flags.pop, TARGET_FLAGS)
     if sum(value is not None for value in (at_ms, revision, position)) > 1:
-        raise bad_arguments("--at, --revision and --position exclude each other")
+        raise bad_arguments("--at, --revision and --position are mutually exclusive")
     try:
         position = None if position is None else Position.parse(position)
     except ValueError as error:

@@ -111,12 +111,14 @@ def _plan(
     from kvstore.backup.point_in_time import replayed
     from kvstore.backup.recover_keys import archived_pairs, compare
 
-    folder = temp_dir or tempfile.gettempdir()
+    directory = temp_dir or tempfile.gettempdir()
     try:
         with _sigterm_interrupts(), contextlib.ExitStack() as stack:
             with progress() as advance:
                 machine, reached = stack.enter_context(
-                    replayed(moment, folder, lambda done, total: advance("Reading the archive", done, total))
+                    replayed(
+                        moment, directory, lambda done, total: advance("Reading the archive", done, total)
+                    )
                 )
             for line in describe(reached):
                 click.echo(line, err=True)
@@ -142,7 +144,7 @@ def _plan(
         if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
             raise
         raise CommandFailed(
-            f"{folder} has no room for a temporary copy of the database ({error.strerror}): "
+            f"{directory} does not have enough space for a temporary copy of the database ({error.strerror}): "
             "choose another directory with --temp-dir"
         ) from None
     return plan, reached

@@ -34,8 +34,8 @@ _WORDS = {"copy": "Copying", "follow": "Following", "compare": "Comparing"}
 @switch("--follow", "Keep copying changes from the running source until SIGINT or SIGTERM.")
 @switch(
     "--cutover",
-    "When the target is equal, make the source read-only, copy its last writes, and exit. The source must be "
-    "kvstore. Its members then forward all clients to the address in the file `successor` in their data directory, "
+    "Once the target matches the source, make the source read-only, copy its last writes, and exit. The source must "
+    "be kvstore. Its members then forward all clients to the address in the file `successor` in their data directory, "
     "which is first verified to be the target. Without that file they stay read-only until `kvctl alarm disarm`.",
 )
 @switch("--force", "Migrate into a cluster that has data. Keys that the source does not have are DELETED.")
@@ -43,7 +43,7 @@ _WORDS = {"copy": "Copying", "follow": "Following", "compare": "Comparing"}
 @flag("--from-cacert FILE", "Verify the source's certificate with this CA.")
 @flag("--from-cert FILE", "Client certificate for the source.")
 @flag("--from-key FILE", "Private key of --from-cert.")
-@flag("--from-user NAME[:PASSWORD]", "User for the source; it needs the role root.")
+@flag("--from-user NAME[:PASSWORD]", "User for the source; must have the root role.")
 @restore_flags
 @click.option("--no-ttl", is_flag=True, hidden=True)
 @click.option("--transformer", hidden=True)
@@ -52,28 +52,28 @@ _WORDS = {"copy": "Copying", "follow": "Following", "compare": "Comparing"}
 def migrate(settings: Settings, /, arguments: tuple[str, ...], source: str, **flags: Any) -> None:
     """Migrate from etcd.
 
-    From a snapshot, or the directory of a stopped etcd: creates a data directory, like `kvctl snapshot restore`, with
-    all users, passwords, revisions and history.
+    If --from is a snapshot or the data directory of a stopped etcd, the command creates a data directory with all
+    users, passwords, revisions and history, like `kvctl snapshot restore`.
 
-    From a running cluster to the running cluster at --endpoints: copies keys and leases, follows their changes, and
-    compares both clusters at the end. Exits with 0 only if they are equal."""
+    If --from is a running cluster, the command copies keys and leases to the running cluster at --endpoints, follows
+    their changes, and finally compares the two clusters. It exits with status 0 only if they are equal."""
     for name in ("no_ttl", "transformer", "wal_dir"):
         if flags.pop(name):
             raise bad_arguments(
-                f"--{name.replace('_', '-')} is for stores of etcd 2, which etcdctl 3.4 moves to version 3: "
-                "do that first, then use kvctl migrate --from"
+                f"--{name.replace('_', '-')} applies to etcd v2 stores: convert the store to v3 with etcdctl 3.4 "
+                "first, then use kvctl migrate --from"
             )
     if arguments or not source:
         raise bad_arguments("migrate needs --from and no arguments")
     if settings.write_out != "simple":
-        raise CommandFailed("migrate has no other output format than simple", BAD_FEATURE)
+        raise CommandFailed("migrate supports only the output format simple", BAD_FEATURE)
     if "://" not in source and (os.path.exists(source) or ":" not in source):
         restored = run_restore(source, flags)
         click.echo("\n".join(summary(source, flags, restored)))
         return
     if flags["data_dir"]:
         raise bad_arguments(
-            "--data-dir is for a snapshot; a running source goes to the cluster at --endpoints"
+            "--data-dir is for a snapshot; a running source is copied to the cluster at --endpoints"
         )
     _live(settings, source, flags)
 
@@ -134,21 +134,24 @@ async def _migrate(source: Client, target: Client, flags: dict[str, Any]) -> boo
         )
     if flags["cutover"] and await from_store.is_etcd():
         raise MigrationFailed(
-            "--cutover needs a source that is kvstore. To replace an etcd, start kvstore in its data directory"
+            "--cutover needs a source that is kvstore. To replace etcd, start kvstore in etcd's data directory"
         )
     kept = KeptLeases(from_store, to_store)
-    async with kept.renewed():  # those of a restored target end soon, and comparing it takes a while
+    async with kept.renewed():  # a restored target's leases would expire during the comparison
         path = flags["state"] or f"migrate-{source_id:x}-{target_id:x}.json"
         journal = Journal(path, source_id, target_id)
         if not journal.resumed and (revision := await snapshot_revision(from_store, to_store)):
             journal.note(revision=revision, copied=True, continues=True)
-            click.echo(f"The target has the source's data as of revision {revision}: revisions go on")
+            click.echo(
+                f"The target has the source's data as of revision {revision}: revision numbers are preserved"
+            )
         elif not journal.resumed and not flags["force"]:
             keys, leases = await to_store.count(), len(await to_store.lease_ids())
             if keys or leases:
                 raise MigrationFailed(
-                    f"the target has {keys} keys and {leases} leases: with --force it is made equal to the source, "
-                    "and what the source does not have is deleted. To keep revisions, restore it from a new snapshot"
+                    f"the target has {keys} keys and {leases} leases: pass --force to make it equal to the source, "
+                    "which deletes the keys that the source does not have. To keep revision numbers, restore the "
+                    "target from a new snapshot"
                 )
         click.echo(f"{'Resuming' if journal.resumed else 'Migrating'} from {source_id:x} to {target_id:x}")
         with progress(of_bytes=False) as advance:
@@ -163,8 +166,8 @@ async def _migrate(source: Client, target: Client, flags: dict[str, Any]) -> boo
 
 
 async def _run_until_signal(migration: Migration, *, follow: bool, cutover: bool) -> Comparison:
-    """Runs the migration. With follow, the first signal stops following changes and starts the comparison. A signal
-    before that, or a second one, cancels the migration."""
+    """Runs the migration. With `follow`, the first signal stops following changes and starts the comparison. A signal
+    during the initial copy, or a second signal, cancels the migration."""
     stop, task = asyncio.Event(), asyncio.current_task()
     loop = asyncio.get_running_loop()
 
@@ -183,17 +186,17 @@ async def _run_until_signal(migration: Migration, *, follow: bool, cutover: bool
             loop.remove_signal_handler(number)
 
 
-def _summary(migration: Migration, found: Comparison) -> list[str]:
+def _summary(migration: Migration, comparison: Comparison) -> list[str]:
     copied = migration.auth
     lines = [
         f"Copied {migration.copied_keys} keys, followed {migration.followed_revisions} revisions",
-        f"  source at revision {found.revision}: {found.source_keys} keys, sha256 {found.source_hash}",
-        f"  target: {found.target_keys} keys, sha256 {found.target_hash}",
-        f"  {found.source_leases} leases, {len(found.missing_leases)} of them missing on the target",
+        f"  source at revision {comparison.revision}: {comparison.source_keys} keys, sha256 {comparison.source_hash}",
+        f"  target: {comparison.target_keys} keys, sha256 {comparison.target_hash}",
+        f"  {comparison.source_leases} leases, {len(comparison.missing_leases)} of them missing on the target",
     ]
-    if found.differing:
-        shown = ", ".join(repr(key)[1:] for key in found.differing)
-        lines.append(f"  differing, the first of them: {shown}")
+    if comparison.differing:
+        shown = ", ".join(repr(key)[1:] for key in comparison.differing)
+        lines.append(f"  first differing keys: {shown}")
     if copied.roles or copied.users:
         names = f": {', '.join(copied.users)}" if copied.users else ""
         lines.append(
@@ -202,11 +205,11 @@ def _summary(migration: Migration, found: Comparison) -> list[str]:
     if copied.users:
         lines.append(
             "  The API does not return password hashes, so these users have no password yet: set each with "
-            "`kvctl user passwd`, then `kvctl auth enable`. A snapshot contains them."
+            "`kvctl user passwd`, then run `kvctl auth enable`. Migrating from a snapshot preserves passwords."
         )
     if copied.problem:
         lines.append(f"  users and roles: {copied.problem}")
     if migration.forwards_clients:
         lines.append("  The source now forwards all clients to the target.")
-    lines.append("Equal: keys, values and leases." if found.equal else "NOT equal.")
+    lines.append("Equal: keys, values and leases." if comparison.equal else "NOT equal.")
     return lines

@@ -30,7 +30,7 @@ _NAME = re.compile(r"kvstore-\d{8}T\d{6}Z\.db")
 
 @click.group("snapshot", cls=CommandGroup)
 def snapshot() -> None:
-    """Save, check and restore snapshots. The file format is etcd's: each can restore the other's."""
+    """Save, check and restore snapshots. kvstore and etcd use the same format and can restore each other's files."""
 
 
 @snapshot.command(
@@ -42,28 +42,27 @@ def snapshot() -> None:
 @takes("FILE", "snapshot save expects one argument")
 @flag(
     "--data-dir DIR",
-    "Read the data directory of a stopped etcd, or of a kvstore that cannot start, instead of asking a server.",
+    "Read the data directory of a stopped etcd, or of a kvstore that cannot start, instead of contacting a server.",
     default=None,
 )
 @flag("--wal-dir DIR", "Write-ahead log directory of that etcd.  [default: in --data-dir]")
 @flag(
     "--keep COUNT",
-    "FILE is a directory: name the snapshot after the time, and keep the newest COUNT of them.",
+    "Treat FILE as a directory: save a timestamped snapshot in it, and keep only the newest COUNT snapshots.",
     type=click.IntRange(min=1),
 )
 def save(settings: Settings, path: str, data_dir: str | None, wal_dir: str, keep: int | None) -> None:
     """Save a snapshot of one server to FILE.
 
-    With several --endpoints it is the first that has every write acknowledged until now, and the next one
-    if the connection breaks.
-    FILE is created only when the snapshot is complete and its checksum is right. There is no time limit
-    unless you give --command-timeout.
+    With several --endpoints, kvctl uses the first server that has every write acknowledged so far, and switches to the
+    next server if the connection breaks. FILE is created only when the snapshot is complete and its checksum is
+    verified. There is no time limit unless you pass --command-timeout.
     """
     if keep is None:
         _save(settings, path, data_dir, wal_dir)
         return
     if not os.path.isdir(path):
-        raise CommandFailed(f"{path} is no directory, which --keep needs", INTERRUPTED)
+        raise CommandFailed(f"{path} is not a directory, which --keep requires", INTERRUPTED)
     _save(settings, next_path(path, datetime.now(UTC)), data_dir, wal_dir)
     try:
         for removed in remove_old(path, keep):
@@ -73,13 +72,13 @@ def save(settings: Settings, path: str, data_dir: str | None, wal_dir: str, keep
 
 
 def next_path(directory: str, now: datetime) -> str:
-    """The path of a snapshot taken at now (with a time zone)."""
+    """Returns the path for a snapshot taken at `now`, which must have a time zone."""
     return os.path.join(directory, f"{now.astimezone(UTC):kvstore-%Y%m%dT%H%M%SZ}.db")
 
 
 def remove_old(directory: str, keep: int) -> list[str]:
-    """Removes all snapshots but the newest `keep` (at least 1), and returns their paths. Other files stay. Raises
-    OSError."""
+    """Removes all snapshots except the newest `keep` (at least 1), and returns the removed paths. Other files are left
+    alone. Raises OSError."""
     names = sorted(name for name in os.listdir(directory) if _NAME.fullmatch(name))
     old = [os.path.join(directory, name) for name in names[:-keep]]
     for path in old:
@@ -142,7 +141,7 @@ async def _receive(client: aio.Client, path: str, advance: Advance) -> None:
     def chosen(endpoint: Endpoint, is_current: bool) -> None:
         if not is_current:
             click.echo(
-                f"Warning: {endpoint.name} reaches no majority of the members: acknowledged writes may be missing",
+                f"Warning: {endpoint.name} cannot reach a quorum of members: acknowledged writes may be missing",
                 err=True,
             )
 
@@ -161,17 +160,27 @@ def status(settings: Settings, path: str) -> None:
         with progress() as advance:
             etcd_files.verify_digest(path, lambda done: advance("Checking", done, size))
         with progress(of_bytes=False) as advance:
-            found = etcd_files.status(path, lambda done: advance("Reading", done, 0))
+            summary_values = etcd_files.status(path, lambda done: advance("Reading", done, 0))
     except BadDatabase as error:
         raise CommandFailed(str(error)) from None
     except OSError as error:
         raise CommandFailed(f"stat {path}: {(error.strerror or str(error)).lower()}") from None
-    numbers = (found.hash, found.revision, found.total_keys, found.total_size)
+    numbers = (
+        summary_values.hash,
+        summary_values.revision,
+        summary_values.total_keys,
+        summary_values.total_size,
+    )
     if settings.write_out == "fields":
         names = ("Hash", "Revision", "Keys", "Size")
         write("".join(f'"{name}" : {number}\n' for name, number in zip(names, numbers)).encode())
         return
-    row = [f"{found.hash:x}", str(found.revision), str(found.total_keys), human_bytes(found.total_size)]
+    row = [
+        f"{summary_values.hash:x}",
+        str(summary_values.revision),
+        str(summary_values.total_keys),
+        human_bytes(summary_values.total_size),
+    ]
     write(printer.rows(COLUMNS, [row], dict(zip(("hash", "revision", "totalKey", "totalSize"), numbers))))
 
 
@@ -189,7 +198,7 @@ restore_flags = all_of(
         "Peer URLs of this member.  [default: http://localhost:2380]",
         default="http://localhost:2380",
     ),
-    switch("--skip-hash-check", "Accept a file with a wrong checksum or none, such as member/snap/db."),
+    switch("--skip-hash-check", "Accept a file with a wrong or missing checksum, such as member/snap/db."),
     flag(
         "--bump-revision N",
         "Increase the revision by N, so that no client sees a revision twice.  [default: 1000000000]",
@@ -250,7 +259,7 @@ def restore(
         source = arguments[0]
     if initial_memory_map_size is not None:
         click.echo(
-            "--initial-memory-map-size has no meaning here and is ignored: the database grows by itself",
+            "--initial-memory-map-size is ignored: the database grows automatically",
             err=True,
         )
     restored = run_restore(source, flags)
@@ -280,7 +289,7 @@ def run_restore(source: str | point_in_time.Moment, flags: dict[str, Any]) -> re
 
 
 def _choices(flags: dict[str, Any]) -> restoring.Choices:
-    """--mark-compacted and --bump-revision need each other, as in etcdutl 3.6."""
+    """Returns the restore options. --mark-compacted and --bump-revision require each other, as in etcdutl 3.6."""
     bump = restoring.BUMP_REVISIONS if flags["bump_revision"] is None else flags["bump_revision"]
     mark = flags["mark_compacted"]
     if mark is None:
@@ -298,7 +307,7 @@ def _choices(flags: dict[str, Any]) -> restoring.Choices:
 
 
 def summary(path: str, flags: dict[str, Any], restored: restoring.Restored) -> list[str]:
-    """The lines to print: what was restored, what was not, and what to do next."""
+    """Returns the lines to print: what was restored, what was not, and what to do next."""
     loaded = restored.loaded
     lines = [f"Restored {path} to {flags['data_dir']}"]
     if restored.reached is not None:
@@ -318,26 +327,26 @@ def summary(path: str, flags: dict[str, Any], restored: restoring.Restored) -> l
         lines.append(f"  revision {restored.revision}, history from {restored.compact_revision} on")
     else:
         lines.append(
-            f"  revision {loaded.revision} became {restored.revision}; what came before it is compacted, so "
-            "watches and reads at older revisions fail, and clients read again"
+            f"  revision {loaded.revision} became {restored.revision}; the earlier history is compacted, so "
+            "watches and reads at older revisions fail, and clients must read the current state again"
         )
     lines.append(
         f"  member {restored.member_id:x} of cluster {restored.cluster_id:x}; the old cluster's "
-        f"{loaded.members} members and {loaded.alarms} alarms are left out"
+        f"{loaded.members} members and {loaded.alarms} alarms were not restored"
     )
     if restored.state_bytes > LARGE_STATE_BYTES:
         lines.append(
             f"The state takes {human_bytes(restored.state_bytes)} of the quota, which is 2 GiB by default: start "
-            f"members with --quota-backend-bytes={2 * restored.state_bytes} or so."
+            f"members with --quota-backend-bytes={2 * restored.state_bytes} or more."
         )
     if restored.reached is not None:
         lines.append(
             f"Restore the other members of the new cluster with --position {restored.reached.position}"
         )
-    lines.append("Leases start again with their whole time to live.")
+    lines.append("Leases restart with their full time to live.")
     if os.geteuid() == os.stat(flags["data_dir"]).st_uid == 0:
         lines.append(
-            f"The files belong to root. For a member of another user: chown -R USER {flags['data_dir']}"
+            f"The files belong to root. If the member runs as another user: chown -R USER {flags['data_dir']}"
         )
     if restored.warning:
         lines.append(f"Warning: {restored.warning}.")

@@ -45,20 +45,19 @@ DATASCALE = {
     )
 }
 ALIASES = {"small": "s", "medium": "m", "large": "l", "xLarge": "xl"}
-# What the cluster needs to pass, as in etcdctl.
-MIN_THROUGHPUT = 0.9  # share of the load's rate
+# The thresholds that the cluster must meet, as in etcdctl.
+MIN_THROUGHPUT = 0.9  # as a fraction of the load's rate
 MAX_LATENCY_S = 0.5
 MAX_DEVIATION_S = 0.1
-PUTS_PER_PROCESS = 2000  # that one process can send in a second
-MAX_LAG_S = 0.005  # above it, kvctl itself may be the bottleneck
+PUTS_PER_PROCESS = 2000  # puts per second that one process can send
+MAX_LAG_S = 0.005  # with more event-loop lag, kvctl itself may be the bottleneck
 LONG_TIMEOUT_S = 30.0
 MEMORY_METRIC = "process_resident_memory_bytes"
 
 
 @click.group("check", cls=CommandGroup)
 def check() -> None:
-    """Check whether the cluster can handle a load, and keeps its guarantees under it. The checks write keys and delete
-    them afterwards."""
+    """Check the cluster's performance and guarantees under load. The checks write keys and delete them afterwards."""
 
 
 GUARANTEES_EXAMPLE = """\b
@@ -66,25 +65,31 @@ Examples:
   kvctl check guarantees
   kvctl check guarantees --endpoints n1:2379,n2:2379,n3:2379 --for 5m --rate 1000
 
-Name all members with --endpoints: the clients are spread over them. The check causes no faults, and finds most when
-there are some. Restart members meanwhile, or kill one, cut it off, or move the leader (kvctl move-leader). All members
-should run again at the end. A violation ends with exit status 1."""
+List all members in --endpoints, so that the clients are spread over them. The check injects no faults itself, but is
+most effective when faults occur: while it runs, restart, kill or partition a member, or transfer leadership (kvctl
+move-leader). All members should be running again at the end. The exit status is 1 if a guarantee is violated."""
 
 
 @check.command("guarantees", epilog=GUARANTEES_EXAMPLE)
-@flag("--for", "How long.", to="duration_s", type=DURATION, default="60s", show_default=True)
-@flag("--rate", "Calls a second, about.", type=click.IntRange(1, 10_000), default=200, show_default=True)
+@flag("--for", "How long to run the check.", to="duration_s", type=DURATION, default="60s", show_default=True)
+@flag(
+    "--rate",
+    "Approximate requests per second.",
+    type=click.IntRange(1, 10_000),
+    default=200,
+    show_default=True,
+)
 @flag(
     "--prefix", "Prefix of the keys that are written.", default="/kvctl-check-guarantees/", show_default=True
 )
-@switch("--compact", "Also compact the history meanwhile, which other clients lose, too.")
+@switch("--compact", "Also compact the history during the check. This removes history for all clients.")
 @click.pass_obj
 def guarantees(settings: Settings, /, duration_s: float, rate: int, prefix: str, compact: bool) -> None:
-    """Test whether the cluster keeps its guarantees. Clients write, read, watch, lock and hold leases, and all that
-    they are told is checked: linearizability, complete watches, and leases that last as long as they should.
+    """Test whether the cluster keeps its guarantees. Clients write, read, watch, lock and hold leases, and every
+    response is checked: operations must be linearizable, watches complete, and leases must last as long as promised.
 
-    Prints the shortest history that shows a violation. Works with every store that has etcd's v3 API. Other clients may
-    use the cluster meanwhile; it writes at most some 200 keys at a time."""
+    Prints the shortest history that shows a violation. Works with any store that has etcd's v3 API. Other clients may
+    use the cluster during the check, which keeps at most about 200 keys at a time."""
     from kvstore.cli.commands.check.guarantees import GuaranteeCheck
 
     run = GuaranteeCheck(settings, duration_s, rate, prefix_of(prefix), compact)
@@ -93,10 +98,10 @@ def guarantees(settings: Settings, /, duration_s: float, rate: int, prefix: str,
 
 
 def prefix_of(text: str) -> bytes:
-    """Raises CommandFailed for the prefix of all keys."""
+    """Returns --prefix as bytes. Raises CommandFailed if it is empty, which would select all keys."""
     if not text:
         raise CommandFailed(
-            "--prefix is empty, and the check deletes all keys below it at the end", INVALID_INPUT
+            "--prefix is empty, and the check deletes all keys under it at the end", INVALID_INPUT
         )
     return as_bytes(text)
 
@@ -104,7 +109,7 @@ def prefix_of(text: str) -> bytes:
 def _takes_load(
     prefix: str, loads: dict[str, Load]
 ) -> Callable[[Callable[[Check], None]], Callable[..., None]]:
-    """A decorator for a command that writes one of these loads. prefix: the default."""
+    """Returns a decorator for a command that writes one of `loads`. `prefix` is the default of --prefix."""
 
     def decorate(function: Callable[[Check], None]) -> Callable[..., None]:
         @takes("")
@@ -120,10 +125,10 @@ def _takes_load(
         @switch("--auto-defrag", "Defragment the servers afterwards.")
         @functools.wraps(function)
         def checked(settings: Settings, load: str, prefix: str, **flags: bool) -> None:
-            found = loads.get(ALIASES.get(load, load))
-            if found is None:
+            selected = loads.get(ALIASES.get(load, load))
+            if selected is None:
                 raise CommandFailed(f"unknown load option {load}", BAD_FEATURE)
-            function(Check(settings, found, prefix_of(prefix), **flags))
+            function(Check(settings, selected, prefix_of(prefix), **flags))
 
         return checked
 
@@ -135,7 +140,8 @@ Examples:
   kvctl check perf
   kvctl check perf --load m --auto-compact
 
-For 60 seconds s writes 150 keys a second from 50 clients, m 1000 from 200, l 8000 from 500, xl 15000 from 1000."""
+Each load runs for 60 seconds. Load s writes 150 keys per second from 50 clients; m, 1000 from 200 clients; l, 8000 from
+500 clients; and xl, 15000 from 1000 clients."""
 
 
 @check.command("perf", epilog=PERF_EXAMPLE)
@@ -146,7 +152,7 @@ def perf(run: Check) -> None:
     outcome = with_client(run.settings, run.perform)
     if not judge(outcome, run.load):
         if outcome.lag_s > MAX_LAG_S:
-            click.echo("kvctl was too slow on this machine; the cluster may be faster", err=True)
+            click.echo("kvctl was too slow on this host; the cluster may be faster", err=True)
         raise CommandFailed(None, ERROR)
 
 
@@ -155,14 +161,13 @@ Examples:
   kvctl check datascale
   kvctl check datascale --load m --auto-compact --auto-defrag
 
-s writes 10,000 keys of 1 KiB, m 100,000, l a million, xl three million."""
+Load s writes 10,000 keys of 1 KiB; m, 100,000 keys; l, one million; and xl, three million."""
 
 
 @check.command("datascale", epilog=SCALE_EXAMPLE)
 @_takes_load("/etcdctl-check-datascale/", DATASCALE)
 def datascale(run: Check) -> None:
-    """Write many keys and print how much the memory of the first endpoint grows. Needs access to its
-    /metrics."""
+    """Write many keys and print how much the first endpoint's memory use grows. Requires access to its /metrics."""
 
     async def measure(client: aio.Client) -> tuple[Outcome, float]:
         await require_empty_prefix(client, run.prefix)
@@ -261,7 +266,7 @@ def _print_errors(outcome: Outcome) -> None:
 
 
 async def _memory(settings: Settings, when: str) -> float:
-    """Resident memory of the server at the first endpoint, in bytes."""
+    """Returns the resident memory of the server at the first endpoint, in bytes."""
     target = parse_endpoints(settings.endpoints[0])[0]
     url = f"{'https' if target.secure else 'http'}://{target.target}/metrics"
     try:

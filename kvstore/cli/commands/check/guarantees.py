@@ -1,4 +1,4 @@
-"""kvctl check guarantees: test whether the cluster keeps what etcd's API promises."""
+"""kvctl check guarantees: tests whether the cluster provides the guarantees of etcd's API."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from kvstore.guarantees.traffic import Traffic
 
 CALLS_AT_A_TIME = 80
 QUIET_LIMIT_S = 30.0
-"""After the load, watches and members must have everything within this time."""
+"""Seconds within which all watches and members must catch up after the load has stopped."""
 VIOLATIONS_SHOWN = 3
 
 
@@ -57,13 +57,13 @@ class GuaranteeCheck:
         )
 
     def _client(self, number: int) -> aio.Client:
-        """Clients ask the endpoints in the given order: each begins with another one."""
+        """Returns a client with a rotated list of endpoints, so that the clients start at different members."""
         endpoints = self.settings.endpoints
         at = number % len(endpoints)
         return self._connect(*endpoints[at:], *endpoints[:at])
 
     async def _run(self, session: Session) -> list[Violation]:
-        """Returns the violation that shows before the history is complete, if any."""
+        """Runs the load, and returns the violation that was detected while it ran, if any."""
         clock = asyncio.get_running_loop().time
         begun = clock()
         try:
@@ -72,7 +72,7 @@ class GuaranteeCheck:
                 while (elapsed_s := clock() - begun) < self.duration_s:
                     session.check()
                     calls = len(session.recording.operations)
-                    advance(f"{calls:,} calls, seconds", int(elapsed_s), int(self.duration_s))
+                    advance(f"{calls:,} requests, seconds", int(elapsed_s), int(self.duration_s))
                     await asyncio.sleep(min(1.0, self.duration_s - elapsed_s))
                 advance("reading the history again", 0, 0)
                 await session.end(await self._reachable(), QUIET_LIMIT_S)
@@ -81,41 +81,44 @@ class GuaranteeCheck:
         return []
 
     async def _reachable(self) -> list[str]:
-        """The endpoints that answer. Names the others."""
-        found = []
+        """Returns the endpoints that respond, and reports the others on stderr."""
+        reachable = []
         for endpoint in self.settings.endpoints:
             try:
                 async with self._connect(endpoint) as client:
                     await client.get(self.prefix)
-                found.append(endpoint)
+                reachable.append(endpoint)
             except aio.ClientError as error:
                 click.echo(
-                    f"{endpoint} does not answer, and is left out at the end: {error.message}", err=True
+                    f"{endpoint} does not respond, and is excluded from the final check: {error.message}",
+                    err=True,
                 )
-        return found
+        return reachable
 
     async def _clean_up(self, client: aio.Client) -> None:
         try:
             await until_done(lambda: client.delete(self.prefix, prefix=True), QUIET_LIMIT_S)
         except aio.ClientError as error:
             shown = self.prefix.decode("utf-8", "replace")
-            text = f"the keys of the check are still there ({error.message}): kvctl del --prefix {shown}"
+            text = f"cannot delete the keys of the check ({error.message}); run kvctl del --prefix {shown}"
             click.echo(text, err=True)
 
-    def _report(self, history: History, found: list[Violation], elections: int) -> bool:
+    def _report(self, history: History, violations: list[Violation], elections: int) -> bool:
         counts = Counter[str]()
-        found = [*found, *find_violations(history, counts)]
-        for violation in found[:VIOLATIONS_SHOWN]:
+        violations = [*violations, *find_violations(history, counts)]
+        for violation in violations[:VIOLATIONS_SHOWN]:
             click.echo(f"VIOLATION: {violation}")
             lines = shortest(history, violation)
             if lines:
                 click.echo(
-                    "The shortest history that shows it; numbers in brackets are moments, in their order:"
+                    "The shortest history that shows it; numbers in brackets give the order of events:"
                 )
                 click.echo("".join(f"  {line}\n" for line in lines))
         answered = sum(each.succeeded for each in history.operations)
         if not answered:
-            raise CommandFailed("no call succeeded, so nothing was checked")
-        outcome = f"{len(found)} violation{'s' * (len(found) > 1)}" if found else "no violation"
+            raise CommandFailed("no request succeeded, so nothing was checked")
+        outcome = (
+            f"{len(violations)} violation{'s' * (len(violations) > 1)}" if violations else "no violation"
+        )
         click.echo(f"{answered:,} operations, {elections} election{'s' * (elections != 1)}, {outcome}")
-        return not found
+        return not violations

@@ -83,7 +83,7 @@ class Schedule:
         self._scheduled = 0  # puts so far
 
     def next_at(self, now: float) -> float | None:
-        """Event-loop time in seconds at which to send the next put; None if the load is complete."""
+        """Returns the event-loop time in seconds at which to send the next put, or None if the load is complete."""
         load = self._load
         if load.puts and self._scheduled >= load.puts:
             return None
@@ -103,7 +103,7 @@ async def put_under_load(
     clock = asyncio.get_running_loop().time
     outcome = Outcome()
     async with contextlib.AsyncExitStack() as stack:
-        # load.clients puts run at the same time, over a few connections. A single one would be a bottleneck, and so
+        # load.clients puts run concurrently over a few connections. A single connection would be a bottleneck, and so
         # would a thousand.
         connections = min(load.clients, MAX_CONNECTIONS)
         clients = [await stack.enter_async_context(settings.client()) for _ in range(connections)]
@@ -122,7 +122,7 @@ async def put_under_load(
 async def put_from_processes(
     settings: Settings, prefix: bytes, load: Load, count: int, progress: Callable[[int, float], None]
 ) -> Outcome:
-    """put_under_load() from several processes, for loads that one process cannot generate."""
+    """Runs put_under_load() in several processes, for loads that one process cannot generate."""
     loop = asyncio.get_running_loop()
     outcome = Outcome()
     with ProcessPoolExecutor(count, multiprocessing.get_context("spawn")) as pool:
@@ -151,7 +151,7 @@ async def _run_client(
     progress: Callable[[int, float], None],
     started: float,
 ) -> None:
-    """One client: sends a put, waits for the answer, sends the next when the schedule says so."""
+    """Runs one client, which sends a put, waits for the response, and sends the next put when it is scheduled."""
     clock = asyncio.get_running_loop().time
     while (at := schedule.next_at(clock())) is not None:
         if at > clock():
@@ -168,7 +168,7 @@ async def _run_client(
 
 
 async def _measure_lag(outcome: Outcome) -> None:
-    """Keeps outcome.lag_s up to date until cancelled: how much longer than asked a short sleep takes."""
+    """Updates outcome.lag_s, the mean time by which a short sleep overruns, until the task is canceled."""
     clock = asyncio.get_running_loop().time
     count, late_s = 0, 0.0
     while True:

@@ -1,4 +1,4 @@
-"""Names the author of a change, and matches authors against the --user and --address filters of `kvctl log`."""
+"""Formats the author of a change, and matches authors against the --user and --address filters of `kvctl log`."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class AuthorFilter:
     addresses: Addresses | None = None
 
     def narrow(self, request: changes_pb.ChangesListRequest) -> None:
-        """Lets the member filter where its exact comparison selects the same changes, which transfers less."""
+        """Filters on the member if its exact comparison selects the same changes, so that less data is transferred."""
         if re.fullmatch(r"[A-Za-z][\w@.-]*", self.user) and self.user not in (UNKNOWN, MEMBER, UNIX):
             request.user = self.user
 

@@ -23,7 +23,7 @@ LOGIN_HINT = (
     "--user is a filter here: log in with KVCTL_USER=NAME:PASSWORD, or with --user before the command"
 )
 NEWEST = 100
-"""Changes that `kvctl log` shows without --since and --limit."""
+"""The number of changes that `kvctl log` shows without --since and --limit."""
 HISTORY_HEAD = ("REVISION", "TIME", "WHO", "CALL", "VALUE")
 LOG_HEAD = ("REVISION", "TIME", "WHO", "CALL", "KEY")
 
@@ -32,14 +32,14 @@ LOG_HEAD = ("REVISION", "TIME", "WHO", "CALL", "KEY")
     "history",
     cls=Command,
     epilog="\b\nExamples:\n  kvctl history app/db\n"
-    "  kvctl get app/db --rev 12            # the whole value of a revision\n\n"
+    "  kvctl get app/db --rev 12            # the full value at a revision\n\n"
     "Guide: docs/how-to/history.md.",
 )
 @takes("KEY", "history command needs one key as its argument")
 def history(settings: Settings, name: str) -> None:
-    """Show all versions of KEY, the newest last: when it was written or deleted, and by whom.
+    """Show all versions of KEY, oldest first: when each was written or deleted, and by whom.
 
-    Versions that are compacted have no value any more, but are still named.
+    Compacted versions are still listed, but without their values.
     """
     printer = settings.printer(fields=False, protobuf=False)
     key = as_bytes(name)
@@ -50,31 +50,31 @@ def history(settings: Settings, name: str) -> None:
         table = Columns(HISTORY_HEAD)
         table.write([*_start(each.change), _value(each)] for each in versions)
     else:
-        click.echo(f"no change of {shown(key)} is known", err=True)
+        click.echo(f"no changes are recorded for {shown(key)}", err=True)
 
 
 async def _versions(client: aio.Client, key: bytes) -> list[changes_pb.Version]:
     """Returns the stored versions and the compacted ones that the change log still has, the oldest first."""
-    found: list[changes_pb.Version] = []
+    versions: list[changes_pb.Version] = []
     request = changes_pb.ChangesVersionsRequest(key=key)
     while True:
         page = await client.caller.read(methods.CHANGES_VERSIONS, request)
-        found += page.versions
-        if found:
-            request.max_revision = found[-1].change.revision - 1
+        versions += page.versions
+        if versions:
+            request.max_revision = versions[-1].change.revision - 1
         if not page.more:
             break
     older = changes_pb.ChangesListRequest(key=key, max_revision=request.max_revision)
     # The change log is searched even if the oldest version created the key: the key may have existed before.
     logged = await _search(client, older, AuthorFilter(), 0)
-    found += [changes_pb.Version(change=change) for change in reversed(logged.changes)]
+    versions += [changes_pb.Version(change=change) for change in reversed(logged.changes)]
     if page.compacted:
         logged.explain()
-    return found[::-1]
+    return versions[::-1]
 
 
 class LogCommand(Command):
-    """--user is a filter here. To log in, it is given before the command."""
+    """The command `kvctl log`, whose --user is a filter. To log in, --user must come before the command name."""
 
     def add_flags(self, *, hidden: bool) -> None:
         super().add_flags(hidden=hidden)
@@ -116,9 +116,9 @@ def log(
     limit: int,
     follow: bool,
 ) -> None:
-    """Show who changed which key, when and how, the newest last."""
+    """Show who changed which key, when and how, oldest first."""
     if follow and until is not None:
-        raise bad_arguments("--follow and --until exclude each other")
+        raise bad_arguments("--follow and --until are mutually exclusive")
     if limit < 0:
         raise bad_arguments(f"invalid limit {limit}: expected a positive number")
     if since is not None and until is not None and since > until:
@@ -246,7 +246,7 @@ def _value(version: changes_pb.Version) -> str:
 
 
 class Columns:
-    """Prints rows below a head. Columns become wider where needed, so that rows can follow one by one."""
+    """Prints rows under a header. Columns widen as needed, so that rows can be printed as they arrive."""
 
     def __init__(self, head: Sequence[str]) -> None:
         self._head: Sequence[str] | None = head

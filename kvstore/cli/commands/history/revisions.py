@@ -21,7 +21,7 @@ PROGRESS_S = 0.5
 
 @dataclass(frozen=True)
 class Scope:
-    """The keys below a prefix that the user may read, and the revision of the store when the command started."""
+    """The keys under a prefix that the user may read, and the revision of the store when the command started."""
 
     prefix: bytes
     ranges: list[tuple[bytes, bytes]]
@@ -113,19 +113,19 @@ async def changed_keys(
     client: aio.Client, scope: Scope, revisions: list[range], until: int
 ) -> dict[bytes, Changed]:
     """Returns the keys that the ascending revisions changed, in key order, with their state at `until` as `after`."""
-    found: dict[bytes, Changed] = {}
+    changed: dict[bytes, Changed] = {}
     starts = [each.start for each in revisions]
     async for event in events(client, scope, starts[0] - 1, until):
         revision, pair = event.kv.mod_revision, event.kv if event.type == "PUT" else None
         is_named = revision in revisions[bisect_right(starts, revision) - 1]
-        if known := found.get(event.kv.key):
+        if known := changed.get(event.kv.key):
             known.after = pair
             known.other_revision = known.other_revision if is_named else revision
         elif is_named:
             if event.prev_kv is None and (pair is None or pair.version > 1):
                 raise ValuesCompacted(revision)
-            found[event.kv.key] = Changed(event.prev_kv, pair)
-    return dict(sorted(found.items()))
+            changed[event.kv.key] = Changed(event.prev_kv, pair)
+    return dict(sorted(changed.items()))
 
 
 async def revision_at(client: aio.Client, scope: Scope, at_ms: int) -> int:

@@ -78,7 +78,7 @@ def diff(settings: Settings, revisions: tuple[int, ...], times: tuple[int, ...],
     multiple=True,
 )
 @prefix_option
-@switch("--skip-changed", "Leave keys alone that other revisions have changed since.")
+@switch("--skip-changed", "Skip keys that other revisions have changed since.")
 @switch("--overwrite", "Also revert keys that other revisions have changed since.")
 @switch("--yes", "Write without asking for confirmation.")
 @click.pass_obj
@@ -96,17 +96,17 @@ def undo(
     """
     revisions = _revisions(named)
     if skip_changed and overwrite:
-        raise bad_arguments("--skip-changed and --overwrite exclude each other")
+        raise bad_arguments("--skip-changed and --overwrite are mutually exclusive")
     settings.printer(fields=False, protobuf=False)
     settings = review.with_password(settings)
-    wanted = with_client(
+    changes = with_client(
         settings, lambda client: _plan(client, as_bytes(prefix), revisions, skip_changed, overwrite)
     )
-    review.show(settings, wanted)
-    if not wanted:
+    review.show(settings, changes)
+    if not changes:
         click.echo("Nothing to write.", err=True)
     elif yes or review.is_confirmed():
-        with_client(settings, lambda client: _write_back(client, settings, wanted))
+        with_client(settings, lambda client: _write_back(client, settings, changes))
     else:
         raise CommandFailed("canceled: nothing was written")
 
@@ -130,31 +130,31 @@ async def _plan(
     from kvstore.backup.guarded_writes import Change, Leases, denied_keys
 
     scope = await readable_scope(client, prefix)
-    found = await changed_keys(client, scope, revisions, max(scope.revision, revisions[-1][-1]))
+    changed = await changed_keys(client, scope, revisions, max(scope.revision, revisions[-1][-1]))
     within = f" --prefix {review.shell_word(prefix)}" if prefix else ""
-    if not found:
+    if not changed:
         raise CommandFailed(
             f"revision {format_revisions(revisions)} changed none of the selected keys: "
             f"see `kvctl log --revision {revisions[0].start}{within}`"
         )
-    wanted, expired, leases = [], [], Leases(client)
-    for key, each in found.items():
+    writes, expired, leases = [], [], Leases(client)
+    for key, each in changed.items():
         if not _differ(each.before, each.after):
             continue  # for example, because an interrupted undo has already restored the key
         if each.before and await leases.has_expired(each.before.lease):
             expired.append(key)
         else:
-            wanted.append(Change(key, each.after, each.before))
-    denied = set(await denied_keys(client, wanted))
+            writes.append(Change(key, each.after, each.before))
+    denied = set(await denied_keys(client, writes))
     conflicts = [
-        key for key, _, _ in wanted if found[key].other_revision and not overwrite and key not in denied
+        key for key, _, _ in writes if changed[key].other_revision and not overwrite and key not in denied
     ]
     if conflicts and not skip_changed:
         if len(conflicts) > 1:
             review.list_keys("Other revisions have changed {} since:", conflicts)
         flags = f"--revision {format_revisions(revisions)}{within}"
         raise CommandFailed(
-            f"{shown(conflicts[0])} was changed again in revision {found[conflicts[0]].other_revision}, so nothing "
+            f"{shown(conflicts[0])} was changed again in revision {changed[conflicts[0]].other_revision}, so nothing "
             f"was written. To undo that, too: {flags} --overwrite; to keep later changes: {flags} --skip-changed"
         )
     review.list_keys("Skipping {} that changed since:", conflicts)
@@ -163,14 +163,14 @@ async def _plan(
         "Skipping {} that the user may not write, or not attach to the previous lease:", sorted(denied)
     )
     skipped = denied.union(conflicts)
-    wanted = [change for change in wanted if change.key not in skipped]
-    if (expired or denied) and not wanted:
+    writes = [change for change in writes if change.key not in skipped]
+    if (expired or denied) and not writes:
         raise CommandFailed("no key can be restored, and nothing was written")
-    return wanted
+    return writes
 
 
-async def _write_back(client: aio.Client, settings: Settings, wanted: Sequence[Change]) -> None:
-    """Writes the changes. Raises CommandFailed, which says how many keys were written, unless all were."""
+async def _write_back(client: aio.Client, settings: Settings, changes: Sequence[Change]) -> None:
+    """Writes the changes. If any are not written, raises CommandFailed with the number of keys that were."""
     from kvstore.backup.guarded_writes import TOO_LARGE, Outcome, write
     from kvstore.cli.signals import stopping
 
@@ -180,23 +180,23 @@ async def _write_back(client: aio.Client, settings: Settings, wanted: Sequence[C
         with progress(of_bytes=False) as advance:
 
             def proceed() -> bool:
-                advance("Writing", outcome.written, len(wanted))
+                advance("Writing", outcome.written, len(changes))
                 return not stop.is_set()
 
             try:
-                await write(client, wanted, outcome, proceed, skip=False)
+                await write(client, changes, outcome, proceed, skip=False)
             except aio.ClientError as error:
                 problem = explain(error, settings)
     written = format_revisions(range(each, each + 1) for each in outcome.revisions)
-    if outcome.written == len(wanted):
+    if outcome.written == len(changes):
         click.echo(f"undone in revision{'s' * (len(outcome.revisions) > 1)} {written}", err=True)
         return
     for key, reason in outcome.rejected.items():
         subject = review.abbreviated(key) if reason == TOO_LARGE else "a key"
         problem = f"cannot write {subject} because {reason}"
-    state = f"{outcome.written} of {len(wanted)} keys were written" if written else "nothing was written"
+    state = f"{outcome.written} of {len(changes)} keys were written" if written else "nothing was written"
     if outcome.unknown:
-        state = f"{outcome.written} of {len(wanted)} keys were written, and possibly {outcome.unknown} more"
+        state = f"{outcome.written} of {len(changes)} keys were written, and possibly {outcome.unknown} more"
     raise CommandFailed(
         f"{problem}; {state}. Repeating the command is safe", 128 + stop.received if stop.received else 1
     )

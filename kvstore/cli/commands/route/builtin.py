@@ -1,4 +1,4 @@
-"""kvctl route builtin: runs the builtin reverse proxy."""
+"""kvctl route builtin: runs the built-in reverse proxy."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ ALL_ADDRESSES = "0.0.0.0"
 @flag("--tls-cert FILE", "Serve HTTPS with this certificate chain (PEM).", default=None)
 @flag(
     "--tls-key FILE",
-    "Private key of --tls-cert. Changes of both files are picked up without a restart.",
+    "Private key of --tls-cert. Both files are reloaded when they change, without a restart.",
     default=None,
 )
 @setting(
@@ -52,56 +52,60 @@ ALL_ADDRESSES = "0.0.0.0"
 )
 @flag(
     "--zone NAME",
-    "Prefer the instances of this zone while their total weight is at least half of an average zone's.",
+    "Prefer instances in this availability zone while their total weight is at least half of an average zone's.",
 )
-@duration("--connect-timeout", "1s", "Time limit for connecting to an instance; then another one is tried.")
-@duration("--timeout", "60s", "Time limit for the start of an answer, and between two parts of a body.")
+@duration(
+    "--connect-timeout", "1s", "Time limit for connecting to an instance before another instance is tried."
+)
+@duration("--timeout", "60s", "Time limit for the start of a response, and between two chunks of a body.")
 @duration(
     "--stop-timeout",
     "10s",
-    "Time that requests in progress get after SIGTERM. Then they are cut off, and websockets are closed with code "
-    "1001.",
+    "How long requests in progress may continue after SIGTERM. They are then aborted, and WebSockets are closed with "
+    "code 1001.",
 )
 @duration(
-    "--drain-limit", "60s", "Time that websockets stay open when their instance drains or is withdrawn."
+    "--drain-limit", "60s", "How long WebSockets stay open after their instance is drained or deregistered."
 )
 @setting(
     "--eject-after N",
     click.IntRange(0),
     5,
-    "Eject an instance after N failed requests in a row: connection broken, no answer in time, 502, 503 or 504; 0: "
-    "never. One that refuses connections is ejected at once.",
+    "Eject an instance after N consecutive failed requests (broken connection, timeout, 502, 503 or 504); 0: never. "
+    "An instance that refuses connections is ejected immediately.",
 )
-@duration("--eject-time", "1s", "First ejection time. It doubles each time, up to 30 times this.")
+@duration(
+    "--eject-time", "1s", "Initial ejection period. It doubles with each ejection, up to 30 times this value."
+)
 @setting(
     "--eject-share",
     PERCENT,
     "50%",
-    "Eject at most this share of the instances at a time, not counting those that refuse connections.",
+    "Eject at most this percentage of the instances at a time, not counting those that refuse connections.",
 )
 @setting(
     "--retry-share",
     PERCENT,
     "20%",
-    "Retry at most this share of the requests of the last 10 s, in addition to --retry-min.",
+    "Retry at most this percentage of the requests in the last 10 s, in addition to --retry-min.",
 )
 @setting("--retry-min RATE", click.FloatRange(0), 10.0, "Retries per second that are always allowed.")
 @flag(
     "--trust NETWORK",
-    "Keep the X-Forwarded-* headers of proxies in this network, for example 10.0.0.0/8; can be repeated. Those "
-    "of other clients are replaced.",
+    "Keep the X-Forwarded-* headers from proxies in this network, for example 10.0.0.0/8; can be repeated. The "
+    "headers from other clients are replaced.",
     multiple=True,
 )
 @setting(
     "--max-header BYTES",
     click.IntRange(1024, 1024 * 1024),
     16384,
-    "Largest header or request line; longer ones are answered with 400.",
+    "Maximum size of a header or request line; larger requests are rejected with 400.",
 )
 @switch(
     "--take-over",
-    "Listen although another proxy of this user has the address, to replace it without a failed request. Stop "
-    "the other one afterwards.",
+    "Listen even if another proxy run by the same user is listening on the address, to replace it without failed "
+    "requests. Stop the old proxy afterwards.",
 )
 @flag(
     "--status-listen [HOST]:PORT",
@@ -109,7 +113,7 @@ ALL_ADDRESSES = "0.0.0.0"
     default=None,
 )
 async def builtin(settings: Settings, /, **options: Any) -> int:
-    """Run the builtin proxy for HTTP/1.1 and websockets. It needs no configuration file."""
+    """Run the built-in reverse proxy for HTTP/1.1 and WebSockets. It needs no configuration file."""
     from kvstore.services.routing.builtin.balance import Algorithm
     from kvstore.services.routing.builtin.certificates import Certificates
     from kvstore.services.routing.builtin.ejection import EjectionPolicy
@@ -130,7 +134,7 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
     check_key_pair(options, "tls_cert", "tls_key")
     for name in ("timeout", "connect_timeout"):
         if options[name] <= 0:
-            refuse(f"--{name.replace('_', '-')}", "more than 0")
+            refuse(f"--{name.replace('_', '-')}", "must be more than 0")
     eject_s = options["eject_time"]
     try:
         trusted = TrustedProxies(options["trust"])

@@ -31,8 +31,8 @@ async def caddy(
     listens on the resolver address that is configured there. Otherwise kvctl changes "upstreams" through
     Caddy's admin API.
 
-    Caddy has no weights. With DNS, instances get their share one after another. In "upstreams" all get the same,
-    except those of weight 0, which get nothing.
+    Caddy has no weights. With DNS, the instances take turns according to their weights. With "upstreams", all instances
+    receive equal traffic, except that instances of weight 0 receive none.
     """
     if not re.fullmatch(r"https?://[^/\s]+/?|unix:///\S+", admin):
         refuse("--admin", f"{admin!r} is not http://HOST:PORT or unix:///PATH")

@@ -1,6 +1,6 @@
 """kvctl route: updates a proxy so that it sends traffic to the ready instances.
 
-The module of a subcommand is imported only when that is used, to keep kvctl's start short.
+A subcommand's module is imported only when the subcommand is used, to keep kvctl's startup fast.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ COMMANDS = (
 
 
 class Routes(CommandGroup):
+    """The group `kvctl route`, which imports each subcommand on first use."""
+
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
 

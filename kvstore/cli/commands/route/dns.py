@@ -31,7 +31,7 @@ def _ttl_s(text: str) -> int:
 )
 @services_option
 @keep_empty_option
-@flag("--zone NAME", "DNS zone to answer for. The name of a service is SERVICE.NAME.", required=True)
+@flag("--zone NAME", "DNS zone to serve. The DNS name of a service is SERVICE.NAME.", required=True)
 @flag("--listen HOST:PORT", "Address to listen on, UDP and TCP. Port 0: any free port.", required=True)
 @setting(
     "--ttl",
@@ -45,7 +45,7 @@ async def dns(
     """Answer DNS queries (A, AAAA, SRV) with the instances that are ready.
 
     While the store is unavailable, it answers with the last known instances. --listen 0.0.0.0:PORT listens on
-    every IPv4 address of the machine, [::]:PORT on every IPv6 address as well.
+    every IPv4 address of the host, and [::]:PORT on every IPv6 address as well.
     """
     from kvstore.services.routing.dns_server import DnsServer
     from kvstore.services.routing.dns_zone import Zone

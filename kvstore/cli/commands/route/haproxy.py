@@ -24,8 +24,8 @@ from kvstore.cli.options import DURATION, Settings, duration, flag, setting
 @duration("--interval", "1s", "How often HAProxy's servers are checked and corrected.")
 @flag(
     "--drain",
-    "Cut connections to a withdrawn instance after this time; 0: at once. Without a limit they end by "
-    "themselves or by HAProxy's timeouts.  [default: no limit, like HAProxy's hard-stop-after]",
+    "Close connections to a deregistered instance after this time; 0: immediately. Without a limit, they stay open "
+    "until they finish or HAProxy's timeouts expire.  [default: no limit, like HAProxy's hard-stop-after]",
     type=DURATION,
 )
 @flag("--server-options", "Options for added servers, for example 'check inter 1s'.")

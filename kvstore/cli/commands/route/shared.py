@@ -1,4 +1,4 @@
-"""What the commands of `kvctl route` share: options, listening, and following the store until a signal comes."""
+"""Code shared by the `kvctl route` commands: options, listening, and following the store until a signal arrives."""
 
 from __future__ import annotations
 
@@ -34,12 +34,13 @@ log = logging.getLogger(__name__)
 def route_command(
     name: str, epilog: str
 ) -> Callable[[Callable[..., Coroutine[Any, Any, int]]], click.Command]:
-    """Makes a command of a coroutine, which gets the settings and the options, and returns the exit status."""
+    """Turns a coroutine function into a command. The function receives the settings and the options, and returns the
+    exit status."""
 
     def decorate(route: Callable[..., Coroutine[Any, Any, int]]) -> click.Command:
         @functools.wraps(route)
         def run(settings: Settings, /, **options: Any) -> int:
-            import uvloop  # a request through the builtin proxy takes a fifth less CPU with it
+            import uvloop  # reduces the CPU time per request of the built-in proxy by a fifth
 
             # `kvctl announce` cannot use it: uvloop handles SIGCHLD itself, and announce has to reap its children.
             console.configure(settings.debug)
@@ -67,14 +68,16 @@ def check_services(
 def _check_only_service(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> str:
     names = check_services(context, parameter, values)
     if len(names) > 1:
-        raise click.BadParameter(f"this proxy has one service: run one {context.command_path} for each")
+        raise click.BadParameter(
+            f"this proxy supports only one service: run one {context.command_path} for each"
+        )
     return names[0]
 
 
 keep_empty_option = duration(
     "--keep-empty",
     f"{DEFAULT_KEEP_S:g}s",
-    "If the last instances, two or more, disappear at the same moment, keep them for this long; 0: never.",
+    "If all remaining instances (two or more) disappear at the same time, keep routing to them for this long; 0: off.",
 )
 services_option = flag(
     "--service",
@@ -87,10 +90,11 @@ service_option = flag(
     "--service", "Service to route to.", required=True, multiple=True, callback=_check_only_service
 )
 zone_option = flag(
-    "--zone", "Use only the instances of this zone while one of them is ready.  [default: all zones]"
+    "--zone",
+    "Use only instances in this availability zone while at least one of them is ready.  [default: all zones]",
 )
 proxy_options = all_of(keep_empty_option, service_option, zone_option)
-"""For each command that updates another program."""
+"""The flags of every command that updates an external proxy."""
 
 
 def refuse(option: str, reason: str) -> NoReturn:
@@ -99,8 +103,8 @@ def refuse(option: str, reason: str) -> NoReturn:
 
 
 def listen_address(option: str, text: str, default_host: str = "") -> tuple[str, int]:
-    """(host, port) of the value of a --listen option, the host without brackets. default_host: used for :PORT; "" if
-    the host must be given. Raises click.BadParameter."""
+    """Parses the value of a --listen option into (host, port), with the host unbracketed. `default_host` is used for
+    :PORT; if it is "", the host is required. Raises click.BadParameter."""
     host, _, port = text.rpartition(":")
     host = host.strip("[]") or default_host
     if not host or not (port.isascii() and port.isdigit()) or int(port) > 65535:
@@ -109,10 +113,10 @@ def listen_address(option: str, text: str, default_host: str = "") -> tuple[str,
 
 
 def check_key_pair(options: Mapping[str, Any], cert: str, key: str) -> None:
-    """Raises click.UsageError if only one of the two options is given. cert, key: their names as parameters."""
+    """Raises click.UsageError if only one of two options is given. `cert` and `key` are their parameter names."""
     if bool(options[cert]) != bool(options[key]):
         flags = " and ".join(f"--{name.replace('_', '-')}" for name in (cert, key))
-        raise click.UsageError(f"{flags} belong together: give both or neither")
+        raise click.UsageError(f"{flags} must be used together: give both or neither")
 
 
 class Server(Protocol):
@@ -124,7 +128,7 @@ class Server(Protocol):
 
 
 async def start_server(server: Server, where: str, label: str = "listening on") -> None:
-    """Starts the server and prints its address. where: the address as the user gave it. Raises CommandFailed."""
+    """Starts the server and prints its address. `where` is the address as the user gave it. Raises CommandFailed."""
     try:
         await server.start()
     except OSError as error:
@@ -142,8 +146,8 @@ async def run_updater(
     keep_empty: float,
     needs_ip: bool = False,
 ) -> int:
-    """Keeps a proxy up to date until a signal comes. others: see following(). service, zone, keep_empty: the values of
-    proxy_options. needs_ip: the proxy does not accept host names."""
+    """Keeps a proxy up to date until a signal arrives. `others` is passed to following(). `service`, `zone` and
+    `keep_empty` are the values of proxy_options. `needs_ip` means that the proxy does not accept host names."""
     from kvstore.services.routing.host_names import ResolvedAddresses
     from kvstore.services.routing.routed_reporter import RoutedReporter
 
@@ -151,7 +155,7 @@ async def run_updater(
         while True:
             try:
                 await updater.run()
-            except Exception:  # the proxy would keep its instances for ever
+            except Exception:  # otherwise the proxy would keep stale instances forever
                 log.exception("internal error; updating the proxy again")
             await asyncio.sleep(RESTART_S)
 
@@ -168,9 +172,12 @@ async def run_updater(
 async def following(
     settings: Settings, updates: Mapping[str, Update], keep_s: float, *others: Work
 ) -> AsyncIterator[Stop]:
-    """Gives the instances of each service to its function while the block runs. That begins when all have their first
-    set, or after FIRST_SET_TIMEOUT_S. Yields what is set when the process is told to stop. keep_s: the value of
-    --keep-empty. others: what else runs meanwhile, with the same client."""
+    """Passes the instances of each service to its update function while the block runs.
+
+    The block starts when every service has its first set of instances, or after FIRST_SET_TIMEOUT_S. Yields an event
+    that is set by SIGINT or SIGTERM. `keep_s` is the value of --keep-empty. `others` are further tasks that run
+    concurrently with the same client.
+    """
     from kvstore.services.routing.instance_watcher import InstanceWatcher
 
     async with stopping() as stopped:
@@ -188,7 +195,7 @@ async def following(
                 yield stopped
                 for task in tasks:
                     task.cancel()
-        except ExceptionGroup as failed:  # of the tasks
+        except ExceptionGroup as failed:  # raised by the task group
             raise failed.exceptions[0] from None
         except ValueError as error:  # an endpoint that cannot be parsed
             raise CommandFailed(str(error)) from None

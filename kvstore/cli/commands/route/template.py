@@ -32,11 +32,11 @@ Example, for nginx:
       --check 'nginx -t' --reload 'nginx -s reload'
 
 \b
-For a program that has its configuration in the store:
+For an application that keeps its configuration in the store:
   kvctl route template app.ini.j2 --output app.ini --keys app/ --reload 'systemctl reload app'
 
 \b
-As a step before the program starts:
+To write the file once, before the application starts:
   kvctl route template app.ini.j2 --output app.ini --keys app/ --once
 
 \b
@@ -52,10 +52,10 @@ web.conf.j2 is a Jinja2 template:
 An instance has the fields id, address, protocol, weight, zone, tags and ip_address, which is the address with an IP
 address in place of a host name. The filters `host` and `port` return the parts of an address: `one.address | port`.
 `draining` is the list of draining instances: they should finish their requests and get no new ones. With several
-services, `services.web` or `services['web']` is the list of one, and each instance has the field service.
+services, `services.web` or `services['web']` lists the instances of one service, and each has the field service.
 
 `keys['app/url']` is the value of a key, and `keys.get('app/url', 'http://localhost')` has a default. The filter
-`parse_json` reads a value that is JSON."""
+`parse_json` parses a JSON value."""
 
 
 @route_command("template", EPILOG)
@@ -64,20 +64,22 @@ services, `services.web` or `services['web']` is the list of one, and each insta
 @zone_option
 @flag(
     "--keys PREFIX",
-    "Keys with this prefix are given to the template, too; can be repeated.",
+    "Make the keys with this prefix available to the template; can be repeated.",
     to="prefixes",
     multiple=True,
 )
 @click.argument("template_path", metavar="TEMPLATE")
-@flag("--output FILE", "File to write. It is replaced in one step.", required=True)
+@flag("--output FILE", "File to write. It is replaced atomically.", required=True)
 @flag(
     "--check COMMAND",
     "Command that checks the new file; if it fails, the old file is kept. {} stands for a temporary copy; "
     "without {}, the file is checked in place.",
 )
 @flag("--reload COMMAND", "Command that makes the proxy read the file.")
-@duration("--debounce", "50ms", "Combine changes that come within this time.")
-@switch("--once", "Write the file once and end: with status 1 if a key is missing, or a command fails.")
+@duration("--debounce", "50ms", "Combine changes that arrive within this time.")
+@switch(
+    "--once", "Write the file once and exit. The exit status is 1 if a key is missing or a command fails."
+)
 async def template(
     settings: Settings,
     /,
@@ -90,7 +92,7 @@ async def template(
     once: bool,
     **options: Any,
 ) -> int:
-    """Write a configuration file from a template when the ready instances or keys change, and reload its program."""
+    """Render a configuration file from a template whenever the ready instances or keys change, and run --reload."""
     if not service and not prefixes:
         raise click.UsageError("nothing to follow: give --service or --keys")
     try:
@@ -100,15 +102,15 @@ async def template(
     from kvstore.services.readiness.retry_backoff import RetryBackoff
 
     path = os.path.realpath(output)
-    folder = os.path.dirname(path)
-    if not os.path.isdir(folder):
-        raise CommandFailed(f"{output}: there is no folder {folder}")
-    if not os.access(folder, os.W_OK) and not os.access(path, os.W_OK):
+    directory = os.path.dirname(path)
+    if not os.path.isdir(directory):
+        raise CommandFailed(f"{output}: the directory {directory} does not exist")
+    if not os.access(directory, os.W_OK) and not os.access(path, os.W_OK):
         raise CommandFailed(f"{output}: no permission to write it")
     try:
         updater = TemplateUpdater(template_path, output, service, prefixes, **options)
-        if not prefixes:  # else the keys would be missing
-            render(load(template_path), service, [], {})  # reports a mistake before the start
+        if not prefixes:  # with --keys, a trial rendering would fail on the missing keys
+            render(load(template_path), service, [], {})  # reports template errors at startup
     except TemplateFailed as error:
         raise CommandFailed(str(error)) from None
 

@@ -24,7 +24,7 @@ from kvstore.cli.options import Settings, flag, switch
 if TYPE_CHECKING:
     from kvstore.services.routing.xds.resources import EnvoyListener
 
-MISSING = "this needs xds-protos: pip install grpcio xds-protos"
+MISSING = "this command requires xds-protos: pip install grpcio xds-protos"
 EPILOG = """\b
 Examples:
   kvctl route xds --service web --listen 127.0.0.1:18000 --envoy-listener web=127.0.0.1:10000
@@ -51,10 +51,12 @@ log = logging.getLogger("kvstore.services.routing.xds")
     to="listeners",
     multiple=True,
 )
-@switch("--prefer-zone", "Send clients that have a zone to the instances of that zone while one is ready.")
+@switch(
+    "--prefer-zone", "Send a client that has a zone to instances in that zone while at least one is ready."
+)
 @flag("--cert-file FILE", "Serve TLS with this certificate.")
 @flag("--key-file FILE", "Private key of --cert-file.")
-@flag("--client-ca-file FILE", "Require client certificates of this CA.")
+@flag("--client-ca-file FILE", "Require client certificates signed by this CA.")
 async def xds(settings: Settings, /, **options: Any) -> int:
     """Run an xDS control plane (ADS) for Envoy and gRPC clients.
 
@@ -78,14 +80,15 @@ async def xds(settings: Settings, /, **options: Any) -> int:
     if options["cert_file"]:
         tls = Tls(options["cert_file"], options["key_file"], options["client_ca_file"])
     server = XdsServer(catalogue, host, port, tls)
-    # First: clients may connect while the store cannot be reached.
+    # The server starts first, so that clients can connect while the store is unreachable.
     await start_server(server, options["listen"])
     try:
         updates = {name: ResolvedAddresses(partial(catalogue.put, name)).update for name in names}
         async with following(settings, updates, options["keep_empty"]) as stopped:
             if catalogue.unknown_services:
                 log.warning(
-                    "the instances of %s are not known yet; until then clients get no answer and keep what they have",
+                    "the instances of %s are not known yet; until then clients get no response and keep their "
+                    "current configuration",
                     ", ".join(catalogue.unknown_services),
                 )
             await stopped.wait()
@@ -97,7 +100,7 @@ async def xds(settings: Settings, /, **options: Any) -> int:
 def _listeners(options: dict[str, Any], services: list[str]) -> list[EnvoyListener]:
     from kvstore.services.routing.xds.resources import parse_listener
 
-    found: dict[str, EnvoyListener] = {}  # by address
+    by_address: dict[str, EnvoyListener] = {}  # by address
     for text in options["listeners"]:
         try:
             listener = parse_listener(text)
@@ -106,8 +109,8 @@ def _listeners(options: dict[str, Any], services: list[str]) -> list[EnvoyListen
         address = listener.name.partition("@")[2]
         if listener.service not in services:
             refuse("--envoy-listener", f"{text!r}: there is no --service {listener.service}")
-        if address in found:
-            other = found[address].service
+        if address in by_address:
+            other = by_address[address].service
             refuse("--envoy-listener", f"{text!r}: {address} is already the listener of {other}")
-        found[address] = listener
-    return list(found.values())
+        by_address[address] = listener
+    return list(by_address.values())

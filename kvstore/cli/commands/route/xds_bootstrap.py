@@ -14,7 +14,7 @@ from kvstore.shared.instance import InvalidInstance, split_address
 
 
 def _check_addresses(_: click.Context, __: click.Parameter, value: Any) -> Any:
-    """value: one address or several; "" if it is not given."""
+    """Validates `value`, which is one address, several addresses, or "" if the flag is not given."""
     try:
         for address in filter(None, [value] if isinstance(value, str) else value):
             split_address(address)
