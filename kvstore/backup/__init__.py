@@ -15,17 +15,17 @@ Reading an archive
   recover_keys.py      plans the recovery of archived keys into a running cluster
   guarded_writes.py    writes such a plan, or that of `kvctl undo`, without overwriting concurrent changes
 
-Taking the place of an etcd, in its data directory
-  etcd_directory.py    opens the directory, or says what is in the way
-  take_over.py         creates kvstore's beside etcd's files, from its database
-  follow_etcd.py       copies its log until it has stopped
+Taking over from etcd, in its data directory
+  etcd_directory.py    opens the directory, or explains what prevents the takeover
+  take_over.py         creates kvstore's data directory next to etcd's files, from etcd's database
+  follow_etcd.py       copies etcd's log until etcd has stopped
   replay_etcd.py       translates the entries of that log
 
 Migration from a running cluster, for `kvctl migrate`
   live.py              copies, follows and compares
   live_auth.py         copies users and roles
   live_successor.py    verifies the target of a cutover
-  migration_stores.py  the requests to source and target
-  journal.py           the progress, in a file
-  mirror.py            copies a prefix without an end, for `kvctl make-mirror`
+  migration_stores.py  sends the requests to the source and the target
+  journal.py           records the progress in a file
+  mirror.py            continuously copies a prefix, for `kvctl make-mirror`
 """

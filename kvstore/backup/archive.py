@@ -1,4 +1,4 @@
-"""Opens an archive (kvstore/member/archive) for reading, and chooses the history that a command means."""
+"""Opens an archive (kvstore/member/archive) for reading, and chooses the history that a command refers to."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Unreadable(NotArchived):
 
 @dataclass(frozen=True)
 class Archive:
-    """The location of an archive and the keys to it.
+    """The location of an archive and its encryption keys.
 
     `history` limits it to the history with that ID, or with that unique ID prefix. So does a URL that ends in an ID.
     `on_retry` is called with the reason whenever a request is retried."""
@@ -74,15 +74,15 @@ def store_errors() -> Iterator[None]:
 
 def only(catalog: Mapping[str, Described], prefix: str, *, is_whole: bool = False) -> dict[str, Described]:
     """Returns a catalog of the one history whose ID starts with `prefix`, or equals it. Raises NotArchived."""
-    found = {
+    matches = {
         each.id: each
         for each in catalog.values()
         if each.id.startswith(prefix) and not (is_whole and each.id != prefix)
     }
-    if len(found) != 1:
-        what = "several histories start with" if found else "the archive has no history"
+    if len(matches) != 1:
+        what = "several histories start with" if matches else "the archive has no history"
         raise NotArchived(f"{what} {prefix}:\n{_listing([*catalog.values()])}")
-    return found
+    return matches
 
 
 def choose(
@@ -90,7 +90,7 @@ def choose(
 ) -> Described:
     """Returns the history that a target refers to. Raises NotArchived if more than one could be meant.
 
-    Nothing in an archive tells a drill from the real thing, so the only store that is ruled out is one that did not
+    An archive does not distinguish a test restore from a production cluster, so a store is ruled out only if it did not
     exist at the requested time."""
     left = superseded(catalog)
     stores = [[each, *_predecessors(catalog, each, left)] for each in catalog.values() if each.id not in left]

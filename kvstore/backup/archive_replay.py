@@ -106,18 +106,18 @@ class Replay:
 
 def _one_revision_each(commands: Sequence[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
     """Returns the same commands, with a separate command for each lease that expires."""
-    found: list[tuple[int, bytes]] = []
+    result: list[tuple[int, bytes]] = []
     for kind, payload in commands:
         if kind != Kind.LEASE_EXPIRE:
-            found.append((kind, payload))
+            result.append((kind, payload))
             continue
         request = LeaseExpire.FromString(payload)
         for at, lease_id in enumerate(request.IDs):
-            one = LeaseExpire(
+            single = LeaseExpire(
                 term=request.term,
                 IDs=[lease_id],
                 sessions=request.sessions[at : at + 1],
                 grant_indexes=request.grant_indexes[at : at + 1],
             )
-            found.append((kind, one.SerializeToString()))
-    return found
+            result.append((kind, single.SerializeToString()))
+    return result

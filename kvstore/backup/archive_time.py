@@ -97,6 +97,6 @@ class _Search:
         self._previous_ms = time_ms
 
     def _check_last_cut(self, later_ms: int) -> None:
-        """Doubts the last cut if a later timestamp shows that the clock was ahead when it passed the time."""
+        """Marks the last cut as uncertain if a later timestamp shows that the clock was ahead at that cut."""
         if self.cuts and (next_ms := self.cuts[-1].next_ms) and later_ms < next_ms - CLOCK_TOLERANCE_MS:
             self.cuts[-1].is_certain = False

@@ -1,4 +1,4 @@
-"""Opens a data directory that holds the files of an etcd. kvstore takes its place, also if it is one of several.
+"""Opens a data directory that holds etcd's files, so that kvstore replaces that etcd member, even in a cluster.
 
 The procedure is a state machine (take_over.Phase, docs/explanation/decisions/0008-taking-etcds-place.md). This module
 decides what a start does in each phase:
@@ -7,7 +7,7 @@ decides what a start does in each phase:
     FOLLOWING, ELECTING  continues with etcd's log (follow_etcd.py)
     SERVING              verifies that etcd has not continued its own history
 
-If a start is refused, nothing is changed, and the error contains the commands that solve the problem.
+If a start is rejected, nothing is changed, and the error contains the commands that solve the problem.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from kvstore.member.settings.data_dir import DataDir, acquire, owner_of
 
 PROGRESS_EVERY_S = 5.0
 SAVED = "snapshot.db"
-"""In etcd's data directory: what `etcdctl snapshot save` wrote."""
+"""The name of the file in etcd's data directory to which the operator saves a snapshot with etcdctl."""
 
 
 def open_beside(config: Config) -> tuple[DataDir, Predecessor | None]:
-    """Locks kvstore's directory beside etcd's files. The first start creates it from them, and then raises StartAnew.
-    Raises DataDirError, MemberFailed."""
+    """Locks kvstore's directory next to etcd's files. The first start creates the directory from those files, and then
+    raises StartAnew. Raises DataDirError and MemberFailed."""
     path = os.path.abspath(config.data_dir)
-    folder = take_over.kvstore_dir(path)
+    kvstore_dir = take_over.kvstore_dir(path)
     try:
         record, etcd = take_over.load_record(path), member_dir.find(path, config.wal_dir)
         if record is None or record.phase is not Phase.SERVING:
@@ -49,14 +49,14 @@ def open_beside(config: Config) -> tuple[DataDir, Predecessor | None]:
             if record is None:
                 _take_over(config, etcd)
                 raise StartAnew
-            directory = acquire(folder)
+            directory = acquire(kvstore_dir)
             if take_over.load_record(path) != record:  # the previous owner of the lock has advanced
                 raise StartAnew
             return directory, _follower(config, etcd, record)
         if config.dry_run:
-            raise MemberFailed("--dry-run: kvstore has taken the place of this etcd already")
+            raise MemberFailed("--dry-run: kvstore has already taken over from this etcd")
         if etcd is None or not etcd.has_database:
-            return acquire(folder), None
+            return acquire(kvstore_dir), None
         lock = etcd.lock()
         _check_unchanged(etcd, record)
     except EtcdIsRunning as error:
@@ -71,9 +71,9 @@ def open_beside(config: Config) -> tuple[DataDir, Predecessor | None]:
     log.info(
         "etcd's files are in the data directory as well; they are not used, and are kept until you remove them",
         etcd=os.path.join(path, "member"),
-        kvstore=folder,
+        kvstore=kvstore_dir,
     )
-    directory = acquire(folder)
+    directory = acquire(kvstore_dir)
     return DataDir(directory.path, directory.lock_fd, etcd_lock_fd=lock), None
 
 
@@ -88,8 +88,8 @@ def _complete(path: str, files: EtcdFiles | None, record: TakeoverRecord | None)
     if record is None:
         raise MemberFailed(_incomplete(path, what))
     raise MemberFailed(
-        f"the takeover of etcd's data in {path} is not finished, and {what}. kvstore's copy may lack writes: bring "
-        "etcd's files back, or replace this member, or save what the copy has with "
+        f"the takeover of etcd's data in {path} is not finished, and {what}. kvstore's copy may lack writes: restore "
+        "etcd's files, replace this member, or save the copy's data with "
         f"`kvctl snapshot save FILE --data-dir {shlex.quote(take_over.kvstore_dir(path))}`"
     )
 
@@ -117,7 +117,7 @@ def _take_over(config: Config, files: EtcdFiles) -> None:
         if not os.path.exists(saved):
             raise MemberFailed(
                 f"another process, such as a running etcd, has the database in {path} open. Stop it, and start "
-                "kvstore again; or let kvstore copy the data while etcd serves, and take its place within a moment",
+                "kvstore again; or, to minimize downtime, let kvstore copy the data while etcd keeps serving",
                 advice=_save_command(config, saved),
             ) from None
     try:
@@ -134,13 +134,13 @@ def _take_over(config: Config, files: EtcdFiles) -> None:
             os.close(lock)
 
 
-def _unfit(config: Config, saved: str, problem: Exception) -> MemberFailed:
-    """The refusal of a snapshot that lies beside a running etcd, with the command that mends it."""
-    if isinstance(problem, PermissionError) and problem.filename == saved:  # root has saved it
+def _unfit(config: Config, saved: str, error: Exception) -> MemberFailed:
+    """Returns the error for an unusable snapshot of a running etcd, with the command that fixes the problem."""
+    if isinstance(error, PermissionError) and error.filename == saved:  # root probably saved the snapshot
         command = f"chown --reference={shlex.quote(config.data_dir)} {shlex.quote(saved)}"
         return MemberFailed(f"{saved} may not be read by the user that kvstore runs as", advice=command)
     return MemberFailed(
-        f"{saved} does not fit what etcd has now: {problem}. Save it again",
+        f"{saved} does not match etcd's current state: {error}. Save it again",
         advice=_save_command(config, saved),
     )
 
@@ -149,7 +149,7 @@ def _save_command(config: Config, saved: str) -> str:
     url = next(map(str, config.advertise_client_urls), "http://127.0.0.1:2379")
     secure = " --cacert=… --cert=… --key=…" if url.startswith("https:") else ""
     return f"""\
-# Save a snapshot where kvstore looks for it, and start kvstore again, with etcd's flags. It says when to stop etcd.
+# Save a snapshot to this path, and restart kvstore with etcd's flags. kvstore logs when you can stop etcd.
 etcdctl --endpoints={url}{secure} snapshot save {shlex.quote(saved)}"""
 
 
@@ -184,7 +184,7 @@ def _copy_database(config: Config, files: EtcdFiles, etcd: EtcdMember, saved: st
     if etcd.has_v2_keys:
         log.warn(
             "keys of etcd's v2 API are not taken over",
-            advice="start etcd 3.4 here again, and move them first: `etcdctl migrate` of that version",
+            advice="restart etcd 3.4 in this directory, and first convert the keys with its `etcdctl migrate`",
         )
     log.info(
         "copied the database of etcd",
@@ -220,7 +220,7 @@ class _ProgressLog:
 
 
 def _check_unchanged(files: EtcdFiles, mark: TakeoverRecord) -> None:
-    """Refuses the start if etcd has written after the takeover. The two histories cannot be merged, so the operator has
+    """Rejects the start if etcd has written after the takeover. The two histories cannot be merged, so the operator has
     to choose one."""
     path, kept = files.data_dir, shlex.quote(take_over.kvstore_dir(files.data_dir))
     try:
@@ -233,10 +233,10 @@ def _check_unchanged(files: EtcdFiles, mark: TakeoverRecord) -> None:
     suffix = time.strftime("%Y%m%d-%H%M%S")
     member = shlex.quote(os.path.join(path, "member"))
     raise MemberFailed(
-        f"{what}. kvstore's own data is in {take_over.kvstore_dir(path)}, and the two cannot be merged: put one aside",
-        advice=f"""# To go on with what etcd has, taken over anew:
+        f"{what}. kvstore's own data is in {take_over.kvstore_dir(path)}, and the two cannot be merged: move one aside",
+        advice=f"""# To continue with etcd's data, and take it over again:
 mv {kept} {kept}-{suffix}
-# or, to go on with what kvstore had:
+# or, to continue with kvstore's data:
 #   mv {member} {member}-etcd-{suffix}
 # In a cluster, stop kvstore on all members and make the same choice on each. Then start kvstore again.""",
     )
@@ -244,8 +244,8 @@ mv {kept} {kept}-{suffix}
 
 def _incomplete(path: str, what: str) -> str:
     return (
-        f"{path} holds etcd's data, but not all of it: {what}. Bring it back, or move what is there into a new "
-        f"directory with `kvctl migrate --from FILE --data-dir DIR`, or start with another --data-dir"
+        f"{path} holds etcd's data, but not all of it: {what}. Restore the missing files, migrate the remaining data "
+        f"to a new directory with `kvctl migrate --from FILE --data-dir DIR`, or start with another --data-dir"
     )
 
 
@@ -255,6 +255,6 @@ def _cannot_write(path: str, files: EtcdFiles, problem: OSError) -> str:
         needed = 32 + (2 * os.path.getsize(files.database) >> 20)
         why += f" (up to {needed} MiB are needed, about twice the size of etcd's database)"
     return (
-        f"cannot take over etcd's data in {path}: {why}. Nothing of it was changed. Another disk will do: "
+        f"cannot take over etcd's data in {path}: {why}. etcd's files are unchanged. To use another disk, run "
         f"`kvctl migrate --from {shlex.quote(path)} --bump-revision=0 --data-dir DIR`, then start with that directory"
     )

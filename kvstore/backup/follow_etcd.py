@@ -1,10 +1,10 @@
-"""Copies etcd's log to a member of kvstore, while etcd runs and until it has stopped. Then the member takes its place.
+"""Copies etcd's log to a kvstore member until etcd has stopped. The member then takes etcd's place.
 
     etcd ─► its write-ahead log ─► translate (replay_etcd.py) ─► driver ─► kvstore's log and state
 
-The member gets the entries as a follower gets them from its leader: with their index, their term, and the index up to
-which etcd knows them to be committed. What is not known to be committed when etcd stops is decided by the election that
-follows, in which the members vote for the newest log, as etcd's would have.
+The member receives the entries as a follower receives them from its leader: with their index, their term, and etcd's
+commit index. Entries that are not known to be committed when etcd stops are decided by the following election, in which
+the members vote for the most up-to-date log, as etcd's members would have.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from raft import AppendEntries, EntryKind, Heartbeat, RawNode, membership
 from raft import Entry as RaftEntry
 
 ETCD = 1
-"""Stands for etcd, as the leader that sends the entries. No member has this id."""
+"""The member ID that represents etcd as the leader that sends the entries. No real member has this ID."""
 LOOK_EVERY_S = 0.02
 TELL_EVERY_S = 5.0
 UNAPPLIED_MAX = 5_000
@@ -55,8 +55,9 @@ class EtcdFollower:
         max_learners: int = DEFAULT_MAX_LEARNERS,
         rehearsal: Rehearsal | None = None,
     ) -> None:
-        """folder: kvstore's data directory. alone: the new cluster has this member only (--force-new-cluster). advice:
-        how to save a snapshot. rehearsal: ends this when the copy is level with etcd."""
+        """`folder` is kvstore's data directory. `alone` means that this is the only member of the new cluster
+        (--force-new-cluster). `advice` tells the operator how to save a snapshot. If `rehearsal` is given, it stops the
+        takeover once the copy has caught up with etcd."""
         self._files = files
         self._record = record
         self._folder = folder
@@ -65,8 +66,8 @@ class EtcdFollower:
         self._alone = alone
         self._advice = advice
         self._rehearsal = rehearsal
-        self._lock = -1  # on etcd's database: keeps etcd from starting again, as long as this process runs
-        self._state = HardState()  # as etcd has written it last
+        self._lock = -1  # a lock on etcd's database, which keeps etcd from restarting while this process runs
+        self._state = HardState()  # the last one that etcd wrote
         self._memberships: list[tuple[int, Membership]] = []  # (log index, membership from there on)
         self._is_on_dead_branch = False
         self._told_at = time.monotonic()
@@ -160,14 +161,14 @@ class EtcdFollower:
         return True
 
     async def _copy(self, reader: wal.LogReader, driver: Driver, *, is_growing: bool) -> None:
-        """Passes on what the log has, and returns when it is applied."""
+        """Passes the new entries of etcd's log to the driver, and returns when they are applied."""
         for entries in self._batches(reader, driver, is_growing=is_growing):
             self._pass_on(entries, driver)
             await asyncio.sleep(0)
-            while driver.unapplied > UNAPPLIED_MAX:  # noqa: ASYNC110  the driver is at work
+            while driver.unapplied > UNAPPLIED_MAX:  # noqa: ASYNC110  the driver is applying entries
                 await asyncio.sleep(0.001)
             self._tell(driver, is_level=False)
-        self._send([], driver)  # etcd may have learned since that more is committed
+        self._send([], driver)  # etcd's commit index may have advanced in the meantime
         await _applied(driver)
 
     def _batches(self, reader: wal.LogReader, driver: Driver, *, is_growing: bool) -> Iterator[list[Entry]]:
@@ -213,7 +214,8 @@ class EtcdFollower:
             else:
                 translated = translate(entry, self._lease_ttl_min_s)
             batch.append(translated)
-            # Raft takes entries of equal index and term to be equal, but `etcd --force-new-cluster` rewrites them.
+            # Raft assumes that entries with the same index and term are equal, but `etcd --force-new-cluster` rewrites
+            # them.
             own = driver.node.log
             if entry.index > own.stored and own.term(entry.index) == entry.term:
                 if own.entry(entry.index).data != translated.data:

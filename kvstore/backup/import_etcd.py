@@ -1,7 +1,7 @@
 """Loads etcd's database into an empty LMDB database. Reads the history once, in batches, to use little memory.
 
-Loaded: all versions of keys with their revisions and leases, the leases, users, roles and the authentication state,
-and the progress of compaction. Not loaded: members and alarms, which belong to the old cluster.
+All versions of keys with their revisions and leases are loaded, as are the leases, users, roles, authentication state
+and compaction progress. Members and alarms are not loaded, because they belong to the old cluster.
 
 The links between versions of a key (kvstore/member/state/encoding/records.py) are created as for new writes. A version
 whose predecessor was compacted has no link, as after a compaction by kvstore.
@@ -55,8 +55,8 @@ class Loaded:
 
     revision: int = 1
     compact_revision: int = 0  # the last compaction, finished or not
-    finished_compaction: int = 0  # the last one whose versions have all been deleted
-    versions: int = 0  # of all keys
+    finished_compaction: int = 0  # the last compaction whose versions have all been deleted
+    versions: int = 0  # summed over all keys
     keys: int = 0
     leases: int = 0
     attached: int = 0  # keys with a lease
@@ -80,7 +80,7 @@ def load(database: Database, env: Any, tables: list[Any], progress: Progress | N
 
 
 class _Loading:
-    """One call of load()."""
+    """Holds the state of one call of load()."""
 
     def __init__(self, database: Database, env: Any, tables: list[Any], progress: Progress | None) -> None:
         self._database = database
@@ -146,7 +146,7 @@ class _Loading:
         self.loaded.revision = main
 
     def _store(self, records: list[bytes], operations: dict[tuple[int, bytes], bytes | None]) -> None:
-        """Commits versions and rows to LMDB. operations: (table, key) -> value, or None to delete the row."""
+        """Commits versions and rows to LMDB. `operations` maps (table, key) to a value, or to None to delete it."""
         self._generation += 1
         frame = encode_frame(self._generation, records, [], [], operations)
         commit(self._env, self._tables, memoryview(frame))
@@ -162,7 +162,7 @@ class _Loading:
         for _, value in self._database.values(schema.LEASE):
             lease = Lease.FromString(value)
             if not lease.ID or lease.TTL <= 0:
-                raise BadDatabase(f"lease {lease.ID} of {lease.TTL} s")
+                raise BadDatabase(f"invalid lease {lease.ID} with a TTL of {lease.TTL} s")
             leases.add(lease.ID)
             record = LeaseRecord.FromString(lease.kvstore)
             if not lease.kvstore:
@@ -178,23 +178,23 @@ class _Loading:
         return leases
 
     def _quotas(self) -> Quotas:
-        """Only snapshots of kvstore have quotas."""
+        """Loads the prefix quotas, which only kvstore's snapshots contain."""
         quotas = Quotas()
         for prefix, value in self._database.values(schema.QUOTAS):
             record = QuotaRecord.FromString(value)
             if not 0 < len(prefix) <= PREFIX_BYTES_MAX or record.prefix != prefix:
-                raise BadDatabase(f"a quota on {prefix[:64]!r} that is invalid")
+                raise BadDatabase(f"invalid quota on {prefix[:64]!r}")
             quotas.put_in(Quota(prefix, record.bytes_max, record.keys_max, record.qps_max))
         self.loaded.quotas = len(quotas)
         return quotas
 
     def _users(self) -> None:
-        found = users.from_etcd(
+        auth = users.from_etcd(
             *map(self._database.values, (schema.AUTH, schema.AUTH_ROLES, schema.AUTH_USERS))
         )
-        self._store([], found.operations)
+        self._store([], auth.operations)
         loaded = self.loaded
-        loaded.users, loaded.roles, loaded.auth_enabled = found.users, found.roles, found.enabled
+        loaded.users, loaded.roles, loaded.auth_enabled = auth.users, auth.roles, auth.enabled
 
     def _count_and_attach(self, leases: set[int], quotas: Quotas) -> None:
         """Counts keys, and attaches each to the lease of its latest version, as etcd does at its start. Uses a separate
@@ -225,7 +225,7 @@ class _Loading:
 
 
 def _links(before: bytes | None, tombstone: bool) -> bytes:
-    """The fields previous, anchor, depth and flags of the version that follows `before`."""
+    """Returns the encoded fields previous, anchor, depth and flags of the version that follows `before`."""
     if before is None:
         return NO_REVISION + NO_REVISION + DEPTH_AND_FLAGS[0][tombstone]
     depth, own = before[DEPTH_AT], before[: REVISION.size]

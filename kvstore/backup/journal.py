@@ -14,39 +14,43 @@ class BadJournal(ValueError):
 
 
 class Journal:
+    """The progress of one migration, which is saved to a file after each step."""
+
     def __init__(self, path: str, source: int, target: int) -> None:
-        """Reads the file if it exists. path "": keep the progress in memory only. source, target: cluster ids. Raises
-        BadJournal."""
+        """Reads the file if it exists. If `path` is "", the progress is kept in memory only. `source` and `target` are
+        cluster IDs. Raises BadJournal."""
         self._path = path
         self._clusters = {"source": f"{source:x}", "target": f"{target:x}"}
         self._is_written = False
         self.revision = 0
-        """Of the source: during the copy, the one that is copied; then the last one that was followed."""
+        """The source revision that is being copied, or after the copy, the last revision that was followed."""
         self.next_key = b""  # where the copy resumes
         self.copied = False
-        self.continues = False  # the target has the source's revisions, and gets its next ones
+        self.continues = False  # whether the target has the source's revision numbers, and must keep them
         self.resumed = bool(path) and os.path.exists(path)
         if not self.resumed:
             return
         try:
             with open(path, encoding="utf-8") as file:
-                found = json.load(file)
-            clusters = {name: found[name] for name in self._clusters}
-            self.revision, self.copied = found["revision"], found["copied"]
-            self.continues = found.get("continues", False)
-            self.next_key = base64.b64decode(found["next_key"], validate=True)
+                saved = json.load(file)
+            clusters = {name: saved[name] for name in self._clusters}
+            self.revision, self.copied = saved["revision"], saved["copied"]
+            self.continues = saved.get("continues", False)
+            self.next_key = base64.b64decode(saved["next_key"], validate=True)
         except (ValueError, TypeError, KeyError) as error:
-            raise BadJournal(f"{path} is not the state of a migration: {error}") from None
+            raise BadJournal(f"{path} is not a migration state file: {error}") from None
         if clusters != self._clusters:
             raise BadJournal(
-                f"{path} is of a migration from cluster {clusters['source']} to {clusters['target']}, "
+                f"{path} belongs to a migration from cluster {clusters['source']} to {clusters['target']}, "
                 f"not from {source:x} to {target:x}"
             )
 
     def note(self, **progress: Any) -> None:
-        """Sets some of the four, and replaces the file in one step. No fsync: steps that a crash loses are repeated. So
-        are those that cannot be written, because the disk is full or there is no file descriptor. Raises OSError for
-        the first."""
+        """Updates `revision`, `next_key`, `copied` or `continues`, and replaces the file atomically.
+
+        The file is not synced, because steps that are lost in a crash can be repeated. For the same reason a failed
+        write, as on a full disk, is ignored, except that the first write raises OSError.
+        """
         vars(self).update(progress)
         if not self._path:
             return

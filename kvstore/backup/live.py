@@ -2,18 +2,18 @@
 
     copy      reads source and target in key order at fixed revisions, writes the keys that differ, and deletes those
               that the source does not have
-    follow    applies the later revisions of the source, each as a whole
+    follow    applies the later revisions of the source, each atomically
     compare   compares every key, value and lease of the target with the source, at the last revision that was followed
-    cut over  if wanted: verifies the source's successor, makes the source read-only, follows what was written
-              meanwhile, and has the source forward its clients (docs/how-to/from-etcd.md lists the states)
+    cut over  if requested: verifies the source's successor, makes the source read-only, follows its last writes, and
+              makes the source forward its clients (docs/how-to/from-etcd.md lists the states)
 
-The copy only writes differences, so it can be repeated at any time: after an interruption, after a compaction of the
-source that was faster than this, or after a lease was lost. The target assigns its own revisions and versions.
+The copy only writes differences, so it can be repeated at any time: after an interruption, after the source compacted
+revisions that were still needed, or after a lease was lost. The target assigns its own revisions and versions.
 
-A target that was restored from a snapshot of the source has the source's revisions. Then nothing is copied, and each
-later revision of the source is one of the target, with the same number.
+A target that was restored from a snapshot of the source has the source's revisions. In that case nothing is copied, and
+each later revision of the source becomes a revision of the target with the same number.
 
-Nobody else may write to the target during the migration.
+No other client may write to the target during the migration.
 
 Leases keep their id and their granted TTL (live_leases.py).
 """
@@ -53,12 +53,12 @@ FLUSH_CHANGES = 2000
 FLUSH_BYTES = 8 << 20
 ATTEMPTS = 3
 RETRY_PAUSE_S = 0.25
-LEVEL_S, CATCH_UP_ROUNDS = 0.1, 10  # before the source becomes read-only
-LOOK_EVERY_S = 0.25  # whether to stop
+LEVEL_S, CATCH_UP_ROUNDS = 0.1, 10  # limits for catching up before the source becomes read-only
+LOOK_EVERY_S = 0.25  # how often to check for a request to stop
 
 log = logging.getLogger(__name__)
 Report = Callable[[str, int, int], object]
-"""(step: "copy", "follow" or "compare"; number of keys or revisions done; total)."""
+"""Called with the step ("copy", "follow" or "compare"), the number of keys or revisions done, and the total."""
 
 
 @dataclass
@@ -70,7 +70,7 @@ class Comparison:
     target_keys: int = 0
     source_hash: str = ""
     target_hash: str = ""
-    differing: list[bytes] = field(default_factory=list)  # the first few
+    differing: list[bytes] = field(default_factory=list)  # the first few keys that differ
     source_leases: int = 0
     missing_leases: list[int] = field(default_factory=list)
 
@@ -104,9 +104,9 @@ class Migration:
         self._window = IN_FLIGHT_REVISIONS_MAX  # how many revisions may be in flight
 
     async def run(self, stop: asyncio.Event, *, follow: bool, cutover: bool = False) -> Comparison:
-        """Runs all steps. follow: keep following until stop is set; otherwise until the target has caught up. Once it
-        follows, it waits for a cluster that does not answer. Raises MigrationFailed and ClientError; another run then
-        resumes from the journal."""
+        """Runs all steps. With `follow`, it follows the source until `stop` is set, and otherwise until the target has
+        caught up. After the first copy, it waits for a cluster that does not respond. Raises MigrationFailed and
+        ClientError; another run then resumes from the journal."""
         async with self._leases.copied():
             attempts = followed = 0
             while attempts < ATTEMPTS:
@@ -145,7 +145,7 @@ class Migration:
                     await asyncio.sleep(RETRY_PAUSE_S)
             raise MigrationFailed(
                 f"{ATTEMPTS} attempts failed because the source compacted its history too early, or leases expired: "
-                "run this closer to both clusters, or pause compaction meanwhile"
+                "run the command on a host closer to both clusters, or pause compaction during the migration"
             )
 
     # Copying
@@ -154,7 +154,7 @@ class Migration:
         journal, self._leases.is_lost, self._leases.followed = self._journal, False, 0
         if journal.continues:
             raise self._diverged(
-                "the source has compacted revisions that the target does not have yet, or a lease has ended on the "
+                "the source has compacted revisions that the target does not have yet, or a lease has expired on the "
                 "target only"
             )
         if not journal.revision:
@@ -181,7 +181,7 @@ class Migration:
         journal.note(next_key=b"", copied=True)
 
     def _difference(self, source: KeyValue | None, target: KeyValue | None) -> Change | None:
-        """The change that makes the target's pair equal to the source's; None if they are equal."""
+        """Returns the change that makes the target's pair equal to the source's, or None if they are equal."""
         if source is None:
             assert target is not None, "merged() yields at least one"
             return Change(target.key, None)
@@ -192,7 +192,7 @@ class Migration:
     # Following
 
     async def _follow(self, stop: asyncio.Event, *, follow: bool) -> None:
-        """Applies later revisions of the source until the target has caught up. follow: not before stop is set."""
+        """Applies later revisions of the source until the target has caught up and, with `follow`, `stop` is set."""
         journal, self.following = self._journal, True
         self._leases.followed = journal.revision
         goal = (await self._source.header()).revision
@@ -212,8 +212,8 @@ class Migration:
         has_successor = await verify_successor(self._source, self._target)
         copied_auth = await auth_revision(self._source)
         await copy_auth(self._source, self._target, self.auth)
-        # What was written during the comparison may be much, and what is written while that is followed, too. It grows
-        # for ever if programs write faster than the target can.
+        # Many writes may have arrived during the comparison, and more arrive while those are followed. The number of
+        # rounds is limited, because the backlog grows forever if clients write faster than the target can.
         clock, behind = asyncio.get_running_loop().time, math.inf
         for _ in range(CATCH_UP_ROUNDS):
             began, revision, before = clock(), self._journal.revision, behind
@@ -228,7 +228,7 @@ class Migration:
                 await copy_auth(self._source, self._target, self.auth)
             await self._leases.copy()
             if self._leases.is_lost:
-                raise MigrationFailed("a lease has ended on the target only: run the same command again")
+                raise MigrationFailed("a lease has expired on the target only: run the same command again")
             await self._leases.renew_short()
         except BaseException:
             await asyncio.shield(self._source.set_read_only(False))
@@ -261,7 +261,7 @@ class Migration:
             }
             await self._write(revisions, follow=True)
             self.followed_revisions += len(revisions)
-        if batch.revision > self._journal.revision:  # not of a member that lags
+        if batch.revision > self._journal.revision:  # a lagging member may report an older revision
             self._journal.note(revision=batch.revision)
             self._leases.followed = batch.revision
 
@@ -300,25 +300,25 @@ class Migration:
             revisions = revisions[in_order:]
 
     async def _write_revision(self, revision: Revision, after: bytes) -> bool:
-        """Returns False if the one before is not there yet."""
+        """Writes one revision. Returns False if the target does not have the preceding revision yet."""
         number, changes = revision
         try:
-            made = await self._target.write_revision(number, changes, after)
+            written = await self._target.write_revision(number, changes, after)
         except TooManyOperations:
             count = len(changes)
             raise MigrationFailed(
                 f"revision {number} has {count} changes: start the target with --max-txn-ops={count}"
             ) from None
-        if made not in (0, number):
+        if written not in (0, number):
             raise self._diverged(
-                f"the target is at revision {made}, where the source is at {number}: somebody else has written "
-                "to the target, or one of its leases has ended"
+                f"the target is at revision {written}, but the source is at {number}: another client has written "
+                "to the target, or one of its leases has expired"
             )
-        return bool(made)
+        return bool(written)
 
     def _diverged(self, why: str) -> MigrationFailed:
-        """Of a target that has the source's revisions."""
-        self._journal.remove()  # of no use for the next one
+        """Returns the error for a target whose revision numbers can no longer match the source's."""
+        self._journal.remove()  # the journal does not apply to a newly restored target
         return MigrationFailed(f"{why}. Restore it again from a new snapshot")
 
     # Comparing
@@ -327,7 +327,7 @@ class Migration:
         """Compares the target with the source at the last followed revision, so later writes to the source do not
         matter."""
         revision = self._journal.revision
-        found = Comparison(revision=revision)
+        comparison = Comparison(revision=revision)
         digests = hashlib.sha256(), hashlib.sha256()
         target_revision = (await self._target.header()).revision
         total = await self._source.count()
@@ -336,18 +336,18 @@ class Migration:
             for digest, kv in zip(digests, (source, target)):
                 if kv is not None:
                     digest.update(KeyValue(key=kv.key, value=kv.value, lease=kv.lease).SerializeToString())
-            found.source_keys += source is not None
-            found.target_keys += target is not None
-            if self._difference(source, target) is not None and len(found.differing) < 10:
-                found.differing.append((source or target or KeyValue()).key)
-            self._report("compare", found.source_keys, total)
-        found.source_hash, found.target_hash = (digest.hexdigest() for digest in digests)
+            comparison.source_keys += source is not None
+            comparison.target_keys += target is not None
+            if self._difference(source, target) is not None and len(comparison.differing) < 10:
+                comparison.differing.append((source or target or KeyValue()).key)
+            self._report("compare", comparison.source_keys, total)
+        comparison.source_hash, comparison.target_hash = (digest.hexdigest() for digest in digests)
         copied = await self._leases.copy()
         on_target = await self._target.lease_ids()
-        on_source = copied & await self._source.lease_ids()  # without those that have ended since
-        found.source_leases = len(on_source)
-        found.missing_leases = sorted(on_source - on_target)
-        return found
+        on_source = copied & await self._source.lease_ids()  # excludes leases that have expired since
+        comparison.source_leases = len(on_source)
+        comparison.missing_leases = sorted(on_source - on_target)
+        return comparison
 
 
 def _change(event: Event) -> Change:

@@ -18,17 +18,17 @@ class Copied:
 
     roles: list[str] = field(default_factory=list)
     users: list[str] = field(default_factory=list)
-    problem: str = ""  # why not everything was copied; "": everything was
+    problem: str = ""  # why the copy is incomplete, or "" if it is complete
 
 
 async def auth_revision(store: MigrationStore) -> int:
-    """It rises with each change of a user or a role."""
+    """Returns the authentication revision, which increases with each change of a user or a role."""
     return (await store.client.auth_status()).revision
 
 
 async def copy_auth(source: MigrationStore, target: MigrationStore, found: Copied) -> None:
-    """Adds missing roles with their permissions, and missing users with their roles. Leaves authentication off, because
-    nobody could log in without a password. May be repeated. Raises ClientError if a cluster does not answer."""
+    """Adds missing roles with their permissions, and missing users with their roles. Authentication stays off, because
+    no user could log in without a password. Safe to repeat. Raises ClientError if a cluster does not respond."""
     client, to_target = source.client, target.client.caller.read
     try:
         roles = {name: await client.role_get(name) for name in await client.roles()}
@@ -44,7 +44,7 @@ async def copy_auth(source: MigrationStore, target: MigrationStore, found: Copie
         for name, permissions in roles.items():
             if name not in existing:
                 await to_target(ROLE_ADD, pb.AuthRoleAddRequest(name=name))
-            for permission in permissions if name != ROOT else ():  # which always has all permissions
+            for permission in permissions if name != ROOT else ():  # the root role always has all permissions
                 perm = {"permType": permission.kind, "key": permission.key, "range_end": permission.range_end}
                 await to_target(
                     ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name=name, perm=perm)
@@ -59,4 +59,4 @@ async def copy_auth(source: MigrationStore, target: MigrationStore, found: Copie
     except ClientError as error:
         if may_pass(error):
             raise
-        found.problem = f"the target refused them: {error.message}"
+        found.problem = f"the target rejected them: {error.message}"

@@ -1,7 +1,7 @@
 """Keeps the source's leases alive on the target, until their owners have switched to it.
 
-A lease that has ended on the source stays here until all that ended with it has been followed. If it ended by itself,
-the target would delete its keys at another moment, and in a revision that the source does not have.
+A lease that has ended on the source is kept on the target until the deletion of its keys has been followed. If it
+expired there, the target would delete the keys at another time, and in a revision that the source does not have.
 """
 
 from __future__ import annotations
@@ -15,21 +15,26 @@ from kvstore.client.errors import ClientError, LeaseNotFound
 
 POLL_S = 0.5
 SHORT_S = 10
-MAX_TTL_S = 9_000_000_000  # etcd's
+MAX_TTL_S = 9_000_000_000  # etcd's maximum TTL
 
 
 class KeptLeases:
-    """followed: the revision of the source up to which the target has everything; 0 until the first copy is complete.
-    is_lost: a lease has ended on the target only, which deleted its keys there."""
+    """Grants, renews and revokes the target's copies of the source's leases.
+
+    `followed` is the source revision up to which the target has every change, or 0 until the first copy is complete.
+    `is_lost` means that a lease has expired on the target only, which deleted its keys there.
+    """
 
     def __init__(self, source: MigrationStore, target: MigrationStore) -> None:
         self.followed = 0
         self.is_lost = False
         self._source = source
         self._target = target
-        self._ttls_s: dict[int, int] = {}  # of the leases on the target
+        self._ttls_s: dict[int, int] = {}  # by ID, for the leases on the target
         self._renew_at: dict[int, float] = {}
-        self._ended: dict[int, int] = {}  # on the source, with a revision by which its keys were deleted
+        self._ended: dict[
+            int, int
+        ] = {}  # leases gone from the source -> a revision by which their keys were deleted
         self._copying = asyncio.Lock()
 
     def __contains__(self, lease_id: int) -> bool:
@@ -37,36 +42,39 @@ class KeptLeases:
 
     @contextlib.asynccontextmanager
     async def renewed(self) -> AsyncIterator[None]:
-        """Renews the leases of the target within the block, from those on that it has at the beginning."""
+        """Renews the target's leases while the block runs, including those that the target already has."""
         await few_at_once(self._adopt, await self._target.lease_ids())
         async with _repeated(self._renew_due):
             yield
 
     @contextlib.asynccontextmanager
     async def copied(self) -> AsyncIterator[None]:
-        """Grants and revokes leases as the source does, too."""
+        """Mirrors the source's lease grants and revocations to the target while the block runs."""
         await self.copy()
         async with _repeated(self.copy):
             yield
 
     async def copy(self) -> set[int]:
-        """Returns those of the source."""
+        """Grants and revokes leases on the target to match the source, and returns the source's lease IDs."""
         async with self._copying:
-            wanted = await self._source.lease_ids()
-            for lease_id in wanted & self._ended.keys():
+            on_source = await self._source.lease_ids()
+            for lease_id in on_source & self._ended.keys():
                 del self._ended[lease_id]  # granted again
-            if ended := self._ttls_s.keys() - wanted - self._ended.keys():
+            if ended := self._ttls_s.keys() - on_source - self._ended.keys():
                 self._ended.update(dict.fromkeys(ended, (await self._source.header()).revision))
             for lease_id in [each for each, revision in self._ended.items() if revision <= self.followed]:
-                if not await self._target.has_keys(lease_id):  # as a lease that etcd has lost may have
+                if not await self._target.has_keys(
+                    lease_id
+                ):  # a lease that etcd has lost may still have keys
                     del self._ended[lease_id]
                     self._ttls_s.pop(lease_id, None)
                     await self._target.revoke(lease_id)
-            await few_at_once(self.grant, wanted - self._ttls_s.keys())
-            return wanted
+            await few_at_once(self.grant, on_source - self._ttls_s.keys())
+            return on_source
 
     async def grant(self, lease_id: int) -> None:
-        """If it has ended on the source, its keys come with it all the same, as their deletion does later."""
+        """Grants a lease on the target, even if it has ended on the source: its keys are still copied, and are deleted
+        when the migration reaches their deletion."""
         ttl_s = await self._source.granted_ttl(lease_id)
         if not ttl_s:
             self._ended[lease_id] = (await self._source.header()).revision
@@ -81,11 +89,11 @@ class KeptLeases:
         self._ttls_s[lease_id], self._renew_at[lease_id] = ttl_s, 0.0
 
     async def renew(self) -> None:
-        """All, at once."""
+        """Renews all leases now."""
         await few_at_once(self._renew, [*self._ttls_s])
 
     async def renew_short(self) -> None:
-        """Those whose owners may need most of the TTL to switch."""
+        """Renews the leases with a short TTL, whose owners may need most of that time to switch to the target."""
         await few_at_once(self._renew, [each for each, ttl_s in self._ttls_s.items() if ttl_s < SHORT_S])
 
     async def _renew_due(self) -> None:
@@ -105,7 +113,7 @@ class KeptLeases:
 
 @contextlib.asynccontextmanager
 async def _repeated(work: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
-    """Does the work again and again within the block, POLL_S after it has ended."""
+    """Runs `work` repeatedly while the block runs, with a pause of POLL_S between runs."""
 
     async def repeat() -> None:
         while True:

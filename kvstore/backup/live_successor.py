@@ -36,28 +36,28 @@ Relay = Stream[BytesValue, BytesValue]
 
 
 async def verify_successor(source: MigrationStore, target: MigrationStore) -> bool:
-    """Returns True if the members of the source lead to the target, and False if none of them has the file `successor`.
+    """Returns True if the source's members forward to the target, and False if none of them has the file `successor`.
     Logs a warning for each member or address that could not be checked. Raises MigrationFailed and ClientError."""
     clock = asyncio.get_running_loop().time
-    deadline, told = clock() + WAIT_S, set[str]()
+    deadline, reported = clock() + WAIT_S, set[str]()
     while True:
         async with target.probe_lease() as lease_id:
-            found = _Check(source.client, target.client, lease_id)
-            await found.run()
-        if not found.verified and not found.pending:
-            if found.without_file:
+            check = _Check(source.client, target.client, lease_id)
+            await check.run()
+        if not check.verified and not check.pending:
+            if check.without_file:
                 return False
             raise Unreachable("no member of the source responds")
-        pending = [*found.pending, *found.without_file]
+        pending = [*check.pending, *check.without_file]
         if not pending:
-            for text in found.skipped:
+            for text in check.skipped:
                 log.warning("not verified: %s", text)
             return True
         if clock() >= deadline:
             raise _refusal("; ".join(pending))
-        for text in sorted(set(pending) - told):
+        for text in sorted(set(pending) - reported):
             log.warning("waiting for the successor: %s", text)
-        told.update(pending)
+        reported.update(pending)
         await asyncio.sleep(RETRY_PAUSE_S)
 
 
@@ -75,20 +75,20 @@ class _Check:
     source: Client
     target: Client
     lease_id: int
-    verified: int = 0  # members
-    pending: list[str] = field(default_factory=list)  # prevents the cutover, but may pass
+    verified: int = 0  # the number of verified members
+    pending: list[str] = field(default_factory=list)  # prevents the cutover, but may be temporary
     without_file: list[str] = field(default_factory=list)
     skipped: list[str] = field(default_factory=list)  # does not prevent the cutover
 
     async def run(self) -> None:
-        # The probes show a token, so that no password goes to an unverified address. The token must be new, because
+        # The probes present a token, so that no password goes to an unverified address. The token must be new, because
         # etcd lets it expire on the members where it is not used.
         caller = self.target.caller
         await caller.renewed(
             caller.choice.pinned, InvalidAuthToken(), caller.token, caller.settings.timeout_s
         )
-        given = self.source.caller.choice.endpoints
-        known = dict(zip(await gathered([self._member_id(each) for each in given]), given))
+        endpoints = self.source.caller.choice.endpoints
+        known = dict(zip(await gathered([self._member_id(each) for each in endpoints]), endpoints))
 
         async def check(member_id: int, name: str, urls: list[str]) -> None:
             endpoint = known.get(member_id)
@@ -145,7 +145,7 @@ class _Check:
 
     async def _check_address(self, name: str, member: Endpoint, address: Endpoint) -> str:
         """Returns "" if the address leads to the target, or else why it was skipped. Raises MigrationFailed if it leads
-        to another cluster, and ClientError if whatever accepts the connection does not respond."""
+        to another cluster, and ClientError if the server that accepts the connection does not respond."""
         caller, what = self.target.caller, f"the successor of member {name}, {address.name},"
         tls = caller.settings.tls or self.source.caller.settings.tls
         is_secure = caller.is_secure(caller.choice.pinned) if address.secure is None else address.secure

@@ -34,7 +34,7 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 
 Item = TypeVar("Item")
 
-FIRST_PAGE_KEYS, MAX_PAGE_KEYS = 16, 20_000  # values may have a megabyte
+FIRST_PAGE_KEYS, MAX_PAGE_KEYS = 16, 20_000  # the first page is small because a value may be 1 MB
 PAGE_BYTES = 4 << 20
 MAX_TXN_OPS = 128  # etcd's default limit
 MAX_TXN_BYTES = 5 << 18  # a little below etcd's 1.5 MiB; a single larger pair is sent alone
@@ -48,7 +48,7 @@ REQUEST_OVERHEAD_BYTES = (
 
 
 class MigrationFailed(Exception):
-    """The text is one line, for the user."""
+    """The migration cannot continue. The message is one line for the user."""
 
 
 class TooLarge(MigrationFailed):
@@ -78,25 +78,25 @@ Revision = tuple[int, Sequence[Change]]
 
 @dataclass
 class MigrationStore:
-    """One of the two clusters. Methods raise ClientError.
+    """The source or target cluster of a migration. Its methods raise ClientError.
 
-    Writes go through caller.read(), which also repeats calls with an unknown outcome. Here that does no harm.
+    Writes use caller.read(), which also retries requests with an unknown outcome. These writes are safe to repeat.
     """
 
     client: Client
 
     async def header(self) -> pb.ResponseHeader:
-        """The header of a linearizable read: current revision and cluster id."""
+        """Returns the header of a linearizable read, which has the current revision and the cluster ID."""
         return (await self.client.caller.read(RANGE, pb.RangeRequest(key=b"\0", count_only=True))).header
 
     async def count(self) -> int:
-        """Of the keys that there are now."""
+        """Returns the current number of keys."""
         return (await self.client.get("", prefix=True, count_only=True)).count
 
     async def pages(
         self, revision: int, start: bytes = b"\0", end: bytes = b"\0"
     ) -> AsyncIterator[Sequence[KeyValue]]:
-        """The pairs of a range at a revision, in key order, a few megabytes at a time. Raises Compacted."""
+        """Yields the pairs of a range at a revision, in key order, a few megabytes at a time. Raises Compacted."""
         request = pb.RangeRequest(key=start, range_end=end, revision=revision)
         failed_at = b""
         while True:
@@ -113,23 +113,24 @@ class MigrationStore:
                 failed_at = request.key
         request.limit = FIRST_PAGE_KEYS
         while True:
-            found = await self.client.caller.read(RANGE, request)
-            yield found.kvs
-            if not found.more:
+            response = await self.client.caller.read(RANGE, request)
+            yield response.kvs
+            if not response.more:
                 return
-            request.key = found.kvs[-1].key + b"\0"
-            request.limit = fitting_limit(found.ByteSize(), len(found.kvs))
+            request.key = response.kvs[-1].key + b"\0"
+            request.limit = fitting_limit(response.ByteSize(), len(response.kvs))
 
     async def _streamed(self, request: pb.RangeRequest) -> AsyncIterator[Sequence[KeyValue]]:
-        """Unlike Range, it does not count all further keys for each page, which takes seconds for millions."""
+        """Yields pages from RangeStream. Range counts all remaining keys for each page, which takes seconds if there
+        are millions."""
         caller = self.client.caller
         endpoint = await caller.take(caller.order())
         await caller.connect(endpoint, caller.settings.dial_timeout_s)
         stream = caller.open_server_stream(endpoint, RANGE_STREAM, request)
         try:
-            while (piece := await stream.next(caller.settings.timeout_s)) is not None:
-                if piece.range_response.kvs:
-                    yield piece.range_response.kvs
+            while (chunk := await stream.next(caller.settings.timeout_s)) is not None:
+                if chunk.range_response.kvs:
+                    yield chunk.range_response.kvs
         finally:
             stream.cancel()
 
@@ -149,8 +150,9 @@ class MigrationStore:
             await self.write_at_once(batch)
 
     async def write_revision(self, revision: int, changes: Sequence[Change], after: bytes = b"") -> int:
-        """Writes the changes in one transaction, once, also if it is repeated. after: a key that was put in the
-        revision before. Returns the revision that the changes have; 0 if the one before is not there yet."""
+        """Writes the changes in one transaction, which takes effect only once even if it is retried. `after` is a key
+        that the preceding revision put. Returns the revision of the changes, or 0 if the preceding revision is
+        missing."""
         key = checked_key(changes)
         request = pb.TxnRequest(success=[change.op() for change in changes])
         request.compare.add(result=pb.Compare.LESS, target=pb.Compare.MOD, key=key, mod_revision=revision)
@@ -168,7 +170,7 @@ class MigrationStore:
         return min(reply.header.revision, revision) if is_repeated else reply.header.revision
 
     async def write_at_once(self, changes: Sequence[Change]) -> None:
-        """In one transaction."""
+        """Writes the changes in one transaction."""
         request = pb.TxnRequest(success=[change.op() for change in changes])
         await self._txn(request, changes)
 
@@ -191,7 +193,7 @@ class MigrationStore:
         return set(await self.client.leases())
 
     async def granted_ttl(self, lease_id: int) -> int:
-        """The TTL in seconds that the lease was granted with; 0 if the lease does not exist."""
+        """Returns the TTL in seconds that the lease was granted with, or 0 if the lease does not exist."""
         found = await self.client.lease_time_to_live(lease_id)
         return found.granted_ttl_s if found.ttl_s >= 0 else 0
 
@@ -206,8 +208,9 @@ class MigrationStore:
             return
 
     async def clusters(self, lease_id: int) -> set[tuple[int, bool]]:
-        """Of all endpoints that answer: the cluster's ID, and whether it has the lease. The ID alone does not tell
-        clusters apart: it is made of peer URLs and token, so all that are started with the defaults have the same."""
+        """Returns (cluster ID, whether the lease exists) for all endpoints that respond. The ID alone does not
+        distinguish clusters: it is derived from the peer URLs and token, so clusters started with the defaults share
+        one."""
         caller, request = self.client.caller, pb.LeaseTimeToLiveRequest(ID=lease_id)
         answers = await asyncio.gather(
             *(caller.at(endpoint, LEASE_TIME_TO_LIVE, request) for endpoint in caller.choice.endpoints),
@@ -248,7 +251,7 @@ class MigrationStore:
             await self.client.caller.read(CUTOVER, request)
 
     async def is_etcd(self) -> bool:
-        """An etcd would end at an alarm that it does not know."""
+        """Returns whether the cluster is etcd, which would crash on an alarm type that it does not recognize."""
         try:
             await self.client.quotas()
         except Unimplemented:
@@ -263,18 +266,22 @@ class MigrationStore:
 
 
 async def are_one_cluster(source: MigrationStore, target: MigrationStore) -> bool:
-    """Raises MigrationFailed if the endpoints of one side are of several clusters."""
+    """Returns whether source and target are the same cluster. Raises MigrationFailed if the endpoints of one side
+    belong to several clusters."""
     async with target.probe_lease() as lease_id:
         sides = await gathered([side.clusters(lease_id) for side in (source, target)])
-    for side, found in zip((source, target), sides, strict=True):
-        if len(found) > 1:
+    for side, clusters in zip((source, target), sides, strict=True):
+        if len(clusters) > 1:
             names = ", ".join(endpoint.name for endpoint in side.client.caller.choice.endpoints)
-            raise MigrationFailed(f"{names} are of {len(found)} clusters: give the endpoints of one")
+            raise MigrationFailed(
+                f"{names} belong to {len(clusters)} clusters: specify the endpoints of only one"
+            )
     return sides[0] == sides[1]
 
 
 async def snapshot_revision(source: MigrationStore, target: MigrationStore) -> int:
-    """The revision of the source from whose snapshot the target was restored, with its revisions. 0: from none."""
+    """Returns the revision of the source snapshot that the target was restored from with its revision numbers intact,
+    or 0 if the target was not restored that way."""
     revision = (await target.header()).revision
     if not await target.count() or revision > (await source.header()).revision:
         return 0
@@ -294,8 +301,9 @@ async def side_by_side(
     target_revision: int,
     start: bytes = b"\0",
 ) -> AsyncIterator[tuple[KeyValue | None, KeyValue | None]]:
-    """The pairs of both from a key on, each at its revision. etcd counts all further keys of a range for each page,
-    which takes minutes for millions. So it is asked for no more than what a page of the other one covers."""
+    """Yields the pairs of both clusters from the key `start`, each at its revision. etcd counts all remaining keys of a
+    range for each page, which takes minutes if there are millions, so each request to etcd is limited to the range that
+    one page of the other cluster covers."""
     by_source = not await source.is_etcd()
     first, second = (source, revision), (target, target_revision)
     (leader, at_revision), (other, other_revision) = (first, second) if by_source else (second, first)
@@ -332,12 +340,12 @@ async def merged(
 
 
 def fitting_limit(page_bytes: int, keys: int) -> int:
-    """How many keys to request for a page of PAGE_BYTES, judging by the size of the last one."""
+    """Returns how many keys to request for a page of PAGE_BYTES, based on the size of the last page."""
     return max(1, min(MAX_PAGE_KEYS, keys * PAGE_BYTES // max(page_bytes, 1)))
 
 
 def checked_key(changes: Sequence[Change]) -> bytes:
-    """The key that tells whether the changes are there: one that is put, if there is one."""
+    """Returns the key that shows whether the changes were applied, preferring a key that is put."""
     return next((change.key for change in changes if change.value is not None), changes[0].key)
 
 
@@ -354,8 +362,8 @@ def at_once(revisions: Sequence[Revision], most: int = IN_FLIGHT_REVISIONS_MAX) 
 
 
 def packed(revisions: Sequence[Sequence[Change]]) -> list[list[Change]]:
-    """Groups whole revisions into as few transactions as possible. No key is twice in one, which etcd does not
-    allow."""
+    """Groups whole revisions into as few transactions as possible. No key appears twice in a transaction, because etcd
+    does not allow that."""
     batches: list[list[Change]] = []
     size, keys = 0, set[bytes]()
     for changes in revisions:
@@ -385,14 +393,14 @@ def chunked(changes: Sequence[Change], max_ops: int = MAX_TXN_OPS) -> list[list[
 
 
 async def few_at_once(request: Callable[[Item], Coroutine[Any, Any, Any]], items: Iterable[Item]) -> None:
-    """Makes a request for each."""
+    """Calls `request` for each item, with at most CONCURRENT_REQUESTS running concurrently."""
     left = iter(items)
     while part := list(islice(left, CONCURRENT_REQUESTS)):
         await gathered(list(map(request, part)))
 
 
 async def gathered(work: Sequence[Coroutine[Any, Any, Item]]) -> list[Item]:
-    """asyncio.gather() that cancels the rest after the first error, and waits for them."""
+    """Works like asyncio.gather(), but cancels the remaining tasks after the first error and waits for them."""
     tasks = [asyncio.ensure_future(each) for each in work]
     try:
         return list(await asyncio.gather(*tasks))

@@ -1,7 +1,7 @@
 """Copies keys with a prefix and their changes to another cluster, for `kvctl make-mirror`.
 
-Each revision of the source becomes one transaction at the destination, unless that accepts fewer operations. All are
-puts and deletes, which can be repeated, so a transaction whose outcome is unknown is sent again.
+Each revision of the source becomes one transaction at the destination, unless it exceeds the destination's limits. Puts
+and deletes are idempotent, so a transaction whose outcome is unknown is sent again.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ EXPIRED = "the copies have expired at the destination"
 
 
 class CopyAgain(Exception):
-    """All keys have to be copied again, under a new lease. The old one ends those that are gone."""
+    """All keys must be copied again under a new lease. Stale copies are deleted when the old lease expires."""
 
 
 class Mirror:
-    """Copies keys and their changes. run() goes on until it is cancelled."""
+    """Copies keys and their changes. run() continues until it is canceled."""
 
     def __init__(
         self,
@@ -45,9 +45,10 @@ class Mirror:
         ttl_s: int,
         warn: Callable[[str], object],
     ) -> None:
-        """dest_prefix: takes the place of prefix. ttl_s: of the lease that the copies are under; 0: none."""
-        self.count = 0  # of copied operations
-        # The first one not copied; 0 during the first copy, which cannot be resumed.
+        """`dest_prefix` replaces `prefix` at the destination. `ttl_s` is the TTL of the copies' lease, or 0 for
+        none."""
+        self.count = 0  # the number of copied operations
+        # The first revision that is not copied yet. It is 0 during the first copy, which cannot be resumed.
         self.next_revision = next_revision
         self._source = source
         self._target = target
@@ -59,8 +60,8 @@ class Mirror:
         self._lease_id = 0
 
     async def run(self) -> None:
-        """Raises ClientError, MigrationFailed."""
-        # Also fails at once if the destination is wrong.
+        """Runs the mirror until it is canceled. Raises ClientError and MigrationFailed."""
+        # This check also fails early if the destination is wrong.
         one_cluster = await are_one_cluster(MigrationStore(self._source), MigrationStore(self._target))
         if one_cluster and self._dest_prefix.startswith(self._prefix):
             raise MigrationFailed(
@@ -84,7 +85,7 @@ class Mirror:
                 await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _renew(self) -> None:
-        """Keeps the lease. Raises CopyAgain when it is gone."""
+        """Keeps the lease alive. Raises CopyAgain if it has expired."""
         while True:
             await asyncio.sleep(self._ttl_s / 3)
             try:
@@ -96,8 +97,8 @@ class Mirror:
                     raise
 
     async def _follow_for_good(self) -> NoReturn:
-        """Goes on where it was when the source can be reached again."""
-        warned_at = -1  # the revision; an outage is reported once
+        """Follows the source indefinitely, and resumes after an outage."""
+        warned_at = -1  # the revision of the last warning, so that each outage is reported once
         while True:
             try:
                 await self._follow()
@@ -107,7 +108,7 @@ class Mirror:
                 if not may_pass(error) or not (self._ttl_s or self.next_revision):
                     raise
                 if warned_at != self.next_revision:
-                    self._warn(f"the source does not answer ({error.message}); trying again")
+                    self._warn(f"the source does not respond ({error.message}); trying again")
                     warned_at = self.next_revision
                 await asyncio.sleep(RETRY_PAUSE_S)
 
@@ -144,7 +145,7 @@ class Mirror:
                     if not (may_pass(error) if self.count else error.elsewhere):
                         raise MigrationFailed(f"destination: {error.message}") from None
                     if not has_warned:
-                        self._warn(f"the destination does not answer ({error.message}); trying again")
+                        self._warn(f"the destination does not respond ({error.message}); trying again")
                         has_warned = True
                 await asyncio.sleep(RETRY_PAUSE_S)
             self.count += len(part)

@@ -41,10 +41,12 @@ def write_state(
     removed: Iterable[int] = (),
     follows_etcd: bool = False,
 ) -> Loaded:
-    """Creates the LMDB database below `folder` from etcd's database file `source`. position: returns the log index,
-    term and revisions to store for the loaded state. progress: called with (bytes done, total bytes). removed: the IDs
-    of former members. follows_etcd: the member's log continues that of the etcd whose database this is. Raises
-    BadDatabase, OSError."""
+    """Creates the LMDB database under `folder` from etcd's database file `source`. Raises BadDatabase and OSError.
+
+    `position` returns the log index, term and revisions to store for the loaded state. `progress` is called with the
+    bytes done and the total bytes. `removed` holds the IDs of former members. `follows_etcd` means that the member's
+    log continues the log of the etcd that wrote the database.
+    """
     os.makedirs(database_dir(folder), mode=0o700)
     file = os.path.join(database_dir(folder), DATABASE)
     env = open_environment(file, map_bytes=MAP_BYTES, sync=False)
@@ -76,8 +78,9 @@ def write_state(
 def create_log(
     folder: str, cluster_id: int, member_id: int, conf: ConfState, *, wal_dir: str = ""
 ) -> tuple[tables.Applied, int]:
-    """Creates the log, which starts at the log index of the state, and syncs everything to disk. Returns (position of
-    the state, its size in bytes). wal_dir: an empty directory for the log; "": in `folder`."""
+    """Creates the log, which starts at the log index of the state, and syncs everything to disk. Returns the position
+    of the state and its size in bytes. `wal_dir` is an empty directory for the log, or "" to keep the log in
+    `folder`."""
     file = os.path.join(database_dir(folder), DATABASE)
     env = open_environment(file, map_bytes=MAP_BYTES, sync=True)
     try:

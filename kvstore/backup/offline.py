@@ -1,5 +1,8 @@
-"""Makes a snapshot from the data directory of a stopped etcd: its database, and the entries that are only in its log.
-Or from that of a kvstore whose log is damaged: its database."""
+"""Makes a snapshot from a data directory that is not in use.
+
+For a stopped etcd, the snapshot contains the database and the entries that are only in the log. For a kvstore member
+whose log is corrupt, it contains only the database.
+"""
 
 from __future__ import annotations
 
@@ -21,42 +24,45 @@ from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.shared.scheduler import STEP_BULK_ITEMS
 
-MIN_LEASE_TTL_S = 2  # etcd's with its default election timeout
+MIN_LEASE_TTL_S = 2  # etcd's minimum with its default election timeout
 
 
 class SaveFailed(Exception):
-    """The text is one line, for the user."""
+    """The snapshot could not be saved. The message is one line for the user."""
 
 
 def save(
     data_dir: str, path: str, wal_dir: str = "", progress: Progress = lambda what, done, whole: None
 ) -> str:
-    """Creates the file `path` in one step. wal_dir: the value of etcd's --wal-dir. Equal directories give equal
-    snapshots. The directory's files are not changed. Returns a warning if later writes may be elsewhere, or "". Raises
-    SaveFailed."""
+    """Creates the snapshot file `path` atomically, without changing the data directory. `wal_dir` is the value of
+    etcd's --wal-dir. Equal directories give equal snapshots. Returns a warning if later writes may exist elsewhere, or
+    "". Raises SaveFailed."""
     data_dir = os.path.abspath(data_dir)
     files = member_dir.find(data_dir, wal_dir)
     folder = os.path.dirname(os.path.abspath(path))
     lock = -1
     try:
-        with tempfile.TemporaryDirectory(prefix=".kvctl-snapshot-", dir=folder) as made, lmdb_errors(folder):
+        with (
+            tempfile.TemporaryDirectory(prefix=".kvctl-snapshot-", dir=folder) as temp_dir,
+            lmdb_errors(folder),
+        ):
             if files is not None and files.has_database and files.has_log:
                 lock = files.lock()
                 etcd = member_dir.read(files)
-                write_base(files.database, etcd, made, progress)
+                write_base(files.database, etcd, temp_dir, progress)
                 if etcd.entries:
-                    _replay(made, etcd, progress)
-                source, warning = made, _later_writes(data_dir, etcd)
+                    _replay(temp_dir, etcd, progress)
+                source, warning = temp_dir, _later_writes(data_dir, etcd)
             elif os.path.exists(os.path.join(database_dir(data_dir), DATABASE)):
                 lock = acquire(data_dir).lock_fd
                 source = data_dir
                 warning = (
-                    f"{data_dir} was read without its write-ahead log: what was written in the last seconds before "
-                    "the member ended may be missing. If it can still be started, save from the running member"
+                    f"{data_dir} was read without its write-ahead log: writes from the last seconds before the member "
+                    "stopped may be missing. If the member can still be started, save a snapshot while it runs"
                 )
             else:
-                raise SaveFailed(f"{data_dir} is no data directory of etcd or kvstore")
-            written = os.path.join(made, "snapshot")
+                raise SaveFailed(f"{data_dir} is not a data directory of etcd or kvstore")
+            written = os.path.join(temp_dir, "snapshot")
             export_process.save(os.path.join(database_dir(source), DATABASE), MAP_BYTES, written)
             os.replace(written, path)
         sync_directory(folder)
@@ -93,7 +99,7 @@ def _replay(folder: str, etcd: EtcdMember, progress: Progress) -> None:
 
 
 def _later_writes(data_dir: str, etcd: EtcdMember) -> str:
-    """Where writes may be that etcd's files in this directory do not have; "" if there are none."""
+    """Returns a warning about where writes that are missing from etcd's files may be, or "" if there are none."""
     record = take_over.load_record(data_dir)
     if record is not None and record.phase is not Phase.FOLLOWING:
         return (
@@ -104,6 +110,6 @@ def _later_writes(data_dir: str, etcd: EtcdMember) -> str:
         return ""
     return (
         f"{data_dir} is from one of {len(etcd.members)} members, and its log ends at {etcd.log_end}. If another "
-        "member's ends in a higher term, or at a higher entry of the same term, use that one: only it has every "
-        "acknowledged write"
+        "member's log ends in a higher term, or at a higher entry of the same term, use that member: only the most "
+        "recent log has every acknowledged write"
     )

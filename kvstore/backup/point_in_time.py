@@ -1,7 +1,7 @@
 """Reconstructs a past state from an archive: resolves the target to a log position, and replays the log up to it.
 
-The archive may change meanwhile, because the leader merges segments, and files may turn out to be corrupt. Both are
-handled in the same way: the file is ruled out, and the rest of the work is planned again.
+The archive may change during a restore because the leader merges segments, and files may turn out to be corrupt. Both
+cases are handled in the same way: the file is ruled out, and the rest of the work is planned again.
 """
 
 from __future__ import annotations
@@ -55,13 +55,13 @@ class Position(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Position:
         """Raises ValueError."""
-        found = re.fullmatch(r"([0-9]+)(?:\.([0-9]+))?:([0-9A-Za-z-]+)", text)
-        if found is None:
+        match = re.fullmatch(r"([0-9]+)(?:\.([0-9]+))?:([0-9A-Za-z-]+)", text)
+        if match is None:
             raise ValueError(
                 f'invalid position "{text}": expected the value that an earlier restore printed, '
                 "such as 1234:9f3c2a7be01d4c55"
             )
-        return cls(found[3], int(found[1]), None if found[2] is None else int(found[2]))
+        return cls(match[3], int(match[1]), None if match[2] is None else int(match[2]))
 
 
 @dataclass(frozen=True)

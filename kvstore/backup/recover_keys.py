@@ -76,11 +76,11 @@ async def compare(
     Only the differences are kept in memory. `progress` receives the number of keys compared so far.
     """
     plan, leases, compared = Plan(), Leases(client), 0
-    async for key, live, wanted in _joined(_live_pairs(client, selection), archived):
+    async for key, live, archived_kv in _joined(_live_pairs(client, selection), archived):
         compared += 1
         if compared % PAGE_KEYS == 0:
             progress(compared)
-        if wanted is None:
+        if archived_kv is None:
             if not selection.delete_extra:
                 plan.extra.append(key)
             elif live and live.lease:
@@ -89,15 +89,15 @@ async def compare(
                 plan.changes.append(Change(key, live, None))
             continue
         plan.archived += 1
-        same_value = live is not None and live.value == wanted.value
-        if live and same_value and live.lease == wanted.lease:
+        same_value = live is not None and live.value == archived_kv.value
+        if live and same_value and live.lease == archived_kv.lease:
             continue
-        if not await leases.has_expired(wanted.lease):
-            plan.changes.append(Change(key, live, wanted))
+        if not await leases.has_expired(archived_kv.lease):
+            plan.changes.append(Change(key, live, archived_kv))
         elif same_value:
             continue  # The owner has registered the key again with a new lease, or it was already made permanent.
         elif selection.make_permanent and not (live and live.lease):
-            plan.changes.append(Change(key, live, replace(wanted, lease=0)))
+            plan.changes.append(Change(key, live, replace(archived_kv, lease=0)))
         else:
             plan.expired.append(key)
     return plan

@@ -1,4 +1,5 @@
-"""`kvstore --dry-run` beside a running etcd: what would happen if etcd stopped at this moment. etcd is only read."""
+"""Implements `kvstore --dry-run` next to a running etcd: reports what would happen if etcd stopped now. It only reads
+from etcd."""
 
 from __future__ import annotations
 
@@ -21,11 +22,14 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 
 @dataclass
 class Rehearsal:
+    """Compares kvstore's copy with the running etcd, and produces the report of a dry run."""
+
     config: Config
-    folder: str  # with the copy
+    folder: str  # the data directory that holds the copy
 
     async def report(self, driver: Driver, behind_s: float) -> Rehearsed:
-        """behind_s: how long it took to copy what etcd wrote meanwhile. Raises MemberFailed if the data differ."""
+        """Returns the report. `behind_s` is how long it took to copy etcd's latest writes. Raises MemberFailed if the
+        copy differs from etcd's data."""
         machine = driver.machine
         assert isinstance(machine, StateMachine)
         revision = machine.revision
@@ -34,20 +38,20 @@ class Rehearsal:
             if await self._hash_of_etcd(revision) != _etcd_hash(machine):
                 raise MemberFailed(
                     f"the copy differs from etcd's data at revision {revision}. If etcd is older than 3.5.3, save the "
-                    f"snapshot while nobody writes: remove {self.folder}, and begin anew"
+                    f"snapshot while no client writes: remove {self.folder}, and start over"
                 )
         except ClientError as error:
             compared = f"not compared with etcd's ({error.message})"
         return Rehearsed(
             f"""\
 {machine.keyspace.key_count} keys and {len(machine.lessor.leases())} leases at revision {revision}: {compared}.
-This member is {1000 * behind_s:.0f} ms behind etcd. When etcd stops, writes pause for that, and for an election.
-Nothing of etcd's was changed. Start kvstore without --dry-run to take its place; {self.folder} is used again.
-Settings of etcd without effect here are warned of above."""
+This member is {1000 * behind_s:.0f} ms behind etcd. When etcd stops, writes pause for that long plus one election.
+etcd's data was not changed. Start kvstore without --dry-run to take over; it will reuse {self.folder}.
+Any etcd settings that have no effect in kvstore are listed in the warnings above."""
         )
 
     async def _hash_of_etcd(self, revision: int) -> int:
-        """Raises ClientError."""
+        """Returns the running etcd's HashKV at a revision. Raises ClientError."""
         url, files = self.config.advertise_client_urls[0], self.config.client_tls
         tls = Tls("", files.cert_file, files.key_file, insecure_skip_verify=True) if url.is_secure else None
         async with Client(str(url), tls=tls, timeout_s=30.0) as client:
@@ -56,8 +60,8 @@ Settings of etcd without effect here are warned of above."""
 
 
 def _etcd_hash(machine: StateMachine) -> int:
-    """What etcd's HashKV returns for these data. Of the versions up to the last compaction it covers those that are
-    still the newest of their key."""
+    """Returns the hash that etcd's HashKV would return for this state. Versions up to the last compaction are included
+    only if they are still the newest version of their key."""
     machine.flush()
     reader, compacted = machine.storage.reader, machine.compact_revision if machine.keyspace.key_count else 0
     value: int = google_crc32c.value(schema.KEY)

@@ -1,8 +1,8 @@
 """Translates entries of etcd's log into those of kvstore, one for one.
 
 Each request becomes the command that kvstore would log for it, with the user who made it, so it has the same effect and
-revision. Every member of a cluster makes the same of the same entry, whatever it has applied: so members that come from
-etcd one by one still have equal logs, and Raft goes on from where etcd ended.
+revision. The translation depends only on the entry, not on what a member has applied. Members that migrate from etcd
+one at a time therefore have equal logs, and Raft continues from where etcd stopped.
 
 Login tokens and the remaining time of leases are not in the log: every lease starts with its full TTL, as after a
 restart of etcd.
@@ -52,15 +52,15 @@ WITHOUT_EFFECT = frozenset(
         *("cluster_version_set", "cluster_member_attr_set", "downgrade_info_set", "downgrade_version_test"),
     )
 )
-"""Reads, and requests about etcd's own members and versions."""
-MAX_PASSWORD_BYTES = 72  # of bcrypt
+"""The requests that change no user data: reads, and requests about etcd's own members and versions."""
+MAX_PASSWORD_BYTES = 72  # bcrypt's limit
 MAX_LEASE_TTL_S = 9_000_000_000  # as in etcd
 BCRYPT_COST = b"$2b$10$"  # etcd's default
 
 
 def decode(entry: Entry) -> tuple[str, bytes, RequestHeader] | None:
-    """(name of the request, its bytes, its header with the user); None if the entry changes no user data. Raises BadLog
-    for an unknown request."""
+    """Returns the name, bytes and header (with the user) of an entry's request, or None if the entry changes no user
+    data. Raises BadLog for an unknown request."""
     if entry.type != wal.REQUEST or not entry.data:
         return None
     try:
@@ -79,13 +79,13 @@ def decode(entry: Entry) -> tuple[str, bytes, RequestHeader] | None:
 
 def translate(entry: Entry, lease_ttl_min_s: int) -> RaftEntry:
     """Translates a request. A membership change becomes an empty entry: see translate_change(). Raises BadLog."""
-    found = decode(entry)
-    if found is None and (published := published_by(entry)):
+    decoded = decode(entry)
+    if decoded is None and (published := published_by(entry)):
         return _command(entry, Kind.MEMBER_PUBLISH, MemberRecord(member=published).SerializeToString())
-    payload = b"" if found is None else _normalized(entry.index, found[0], found[1], lease_ttl_min_s)
-    if found is None or payload is None:
+    payload = b"" if decoded is None else _normalized(entry.index, decoded[0], decoded[1], lease_ttl_min_s)
+    if decoded is None or payload is None:
         return RaftEntry(entry.index, entry.term, b"")
-    name, _, header = found
+    name, _, header = decoded
     command = AuthorizedCommand(
         user=header.username, revision=header.auth_revision, kind=COMMANDS[name], payload=payload
     )
@@ -117,7 +117,7 @@ def raft_conf(members: Membership) -> ConfState:
 
 
 def _normalized(index: int, name: str, payload: bytes, lease_ttl_min_s: int) -> bytes | None:
-    """The request with the changes that etcd makes when it applies it; None if etcd refuses it."""
+    """Returns the request with the adjustments that etcd makes when it applies it, or None if etcd rejects it."""
     if name == "lease_grant":
         lease = pb.LeaseGrantRequest.FromString(payload)
         lease.TTL = max(lease.TTL, lease_ttl_min_s)
@@ -134,7 +134,7 @@ def _normalized(index: int, name: str, payload: bytes, lease_ttl_min_s: int) -> 
 
 
 def _hashed(password: bytes, place: str) -> str:
-    """The salt follows from the place in the log, since all members must store the same."""
+    """Hashes a password with a salt derived from its position in the log, so that all members store the same hash."""
     import bcrypt
 
     digest = base64.b64encode(hashlib.sha256(place.encode()).digest(), b"./")

@@ -43,16 +43,16 @@ from raft import membership
 
 BUMP_REVISIONS = 1_000_000_000
 INDEX = TERM = 1
-"""Where the log starts. It is not 0, so that members that join later are sent a snapshot: no log entry contains the
-state."""
+"""The index and term at which the log starts. They are not 0, so that members that join later are sent a snapshot: no
+log entry contains the restored state."""
 _TEMPORARY = ".restoring-"
 
 Progress = Callable[[str, int, int], object]
-"""(step: "replay", "check" or "load"; bytes done; total bytes)."""
+"""Called with the step ("replay", "check" or "load"), the bytes done and the total bytes."""
 
 
 class RestoreFailed(Exception):
-    """The text is one line, for the user."""
+    """The restore failed. The message is one line for the user."""
 
 
 @dataclass(frozen=True)
@@ -67,6 +67,8 @@ class Choices:
 
 @dataclass(frozen=True)
 class Restored:
+    """The result of a restore, for the summary that kvctl prints."""
+
     loaded: Loaded
     revision: int
     compact_revision: int
@@ -74,7 +76,7 @@ class Restored:
     member_id: int
     state_bytes: int  # size of the database, which counts towards the member's quota
     warning: str = ""
-    reached: Reached | None = None  # of a moment in an archive
+    reached: Reached | None = None  # set if the source was an archive
 
 
 def restore(
@@ -83,9 +85,9 @@ def restore(
     choices: Choices,
     progress: Progress = lambda what, done, whole: None,
 ) -> Restored:
-    """Creates the data directory of `settings` in one step; if it contains etcd's data, in a subdirectory
-    (take_over.py). source: a snapshot, the data directory of a stopped etcd, or a moment in an archive. settings: the
-    flags of the member. Raises RestoreFailed."""
+    """Creates the data directory of `settings`, the member's configuration, atomically. If that directory contains
+    etcd's data, a subdirectory is used (take_over.py). `source` is a snapshot, the data directory of a stopped etcd, or
+    a point in time in an archive. Raises RestoreFailed."""
     target, warning, reached = os.path.abspath(settings.data_dir), "", None
     path = source if isinstance(source, str) else ""
     try:
@@ -93,8 +95,8 @@ def restore(
             if isinstance(source, Moment) or os.path.isdir(source):
                 folder = os.path.dirname(target)
                 os.makedirs(folder, exist_ok=True)
-                made = tempfile.TemporaryDirectory(prefix=_TEMPORARY, dir=folder)
-                snapshot = os.path.join(stack.enter_context(made), "snapshot")
+                temp_dir = tempfile.TemporaryDirectory(prefix=_TEMPORARY, dir=folder)
+                snapshot = os.path.join(stack.enter_context(temp_dir), "snapshot")
                 if isinstance(source, Moment):
                     reached = point_in_time.save(
                         source, snapshot, lambda done, whole: progress("replay", done, whole)
@@ -104,12 +106,12 @@ def restore(
                         path, snapshot, progress=lambda what, done, whole: progress("load", done, whole)
                     )
                 path = snapshot
-            made_dir, wal_dir = stack.enter_context(_new_directory(target, settings))
-            stack.enter_context(lmdb_errors(os.path.dirname(made_dir)))
+            staging_dir, wal_dir = stack.enter_context(_new_directory(target, settings))
+            stack.enter_context(lmdb_errors(os.path.dirname(staging_dir)))
             digest = _check(path, choices, progress)
             if reached is not None:
-                _record_parent(made_dir, reached.position.history)
-            restored = _create_files(path, made_dir, wal_dir, settings, choices, digest, progress)
+                _record_parent(staging_dir, reached.position.history)
+            restored = _create_files(path, staging_dir, wal_dir, settings, choices, digest, progress)
         return replace(restored, warning=warning, reached=reached)
     except (BadDatabase, BadLog) as error:
         named = str(error).startswith(path)
@@ -137,58 +139,60 @@ def _new_directory(target: str, settings: Config) -> Iterator[tuple[str, str]]:
     """Yields (a temporary directory, the directory for the log or ""). When the block ends, the temporary directory
     becomes the data directory. If the block fails, it is removed."""
     if not os.path.lexists(target):
-        made = f"{target}{_TEMPORARY}{os.getpid()}"
+        staging_dir = f"{target}{_TEMPORARY}{os.getpid()}"
         try:
-            os.makedirs(made, mode=0o700)
-            yield made, settings.wal_dir
-            _hand_over(made)
-            os.rename(made, target)
+            os.makedirs(staging_dir, mode=0o700)
+            yield staging_dir, settings.wal_dir
+            _hand_over(staging_dir)
+            os.rename(staging_dir, target)
             sync_directory(os.path.dirname(target))
         finally:
-            shutil.rmtree(made, ignore_errors=True)
+            shutil.rmtree(staging_dir, ignore_errors=True)
         return
     etcd = member_dir.find(target, settings.wal_dir) if os.path.isdir(target) else None
     if etcd is not None and not os.path.lexists(take_over.kvstore_dir(target)):
         lock = etcd.lock()
         try:
-            with _new_directory(take_over.kvstore_dir(target), settings) as (made, wal_dir):
-                yield made, take_over.new_log_dir(wal_dir)
-                found = member_dir.read(etcd)
-                record = take_over.new_record(etcd, found.cluster_id, found.last_index, found.last_term)
-                take_over.write_record(made, record)
+            with _new_directory(take_over.kvstore_dir(target), settings) as (staging_dir, wal_dir):
+                yield staging_dir, take_over.new_log_dir(wal_dir)
+                etcd_member = member_dir.read(etcd)
+                record = take_over.new_record(
+                    etcd, etcd_member.cluster_id, etcd_member.last_index, etcd_member.last_term
+                )
+                take_over.write_record(staging_dir, record)
         finally:
             os.close(lock)
         return
     if not os.path.isdir(target) or not _is_empty(target):
         raise RestoreFailed(f'data-dir "{settings.data_dir}" not empty or could not be read')
     # The directory may be a mount point, which cannot be replaced. So the files are made inside it, and moved.
-    made = os.path.join(target, f"{_TEMPORARY}{os.getpid()}")
-    os.mkdir(made, mode=0o700)
-    handle = os.open(made, os.O_RDONLY | os.O_DIRECTORY)
+    staging_dir = os.path.join(target, f"{_TEMPORARY}{os.getpid()}")
+    os.mkdir(staging_dir, mode=0o700)
+    handle = os.open(staging_dir, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(handle, fcntl.LOCK_EX)
-        yield made, settings.wal_dir
-        _hand_over(made)
-        os.rename(os.path.join(made, "member"), os.path.join(target, "member"))
+        yield staging_dir, settings.wal_dir
+        _hand_over(staging_dir)
+        os.rename(os.path.join(staging_dir, "member"), os.path.join(target, "member"))
         sync_directory(target)
     finally:
         os.close(handle)
-        shutil.rmtree(made, ignore_errors=True)
+        shutil.rmtree(staging_dir, ignore_errors=True)
 
 
-def _hand_over(made: str) -> None:
-    """Gives what root has made to the owner of the directory around it, as whom the member runs."""
-    around = os.stat(os.path.dirname(made))
-    if os.geteuid() == 0 != around.st_uid:
-        log = os.path.realpath(os.path.join(made, "member", "wal"))  # --wal-dir may be elsewhere
-        for top in (made, log):
+def _hand_over(directory: str) -> None:
+    """If running as root, gives the new files to the owner of the parent directory, which is the member's user."""
+    parent = os.stat(os.path.dirname(directory))
+    if os.geteuid() == 0 != parent.st_uid:
+        log = os.path.realpath(os.path.join(directory, "member", "wal"))  # --wal-dir may be elsewhere
+        for top in (directory, log):
             for folder, _, names in os.walk(top):
                 for path in (folder, *(os.path.join(folder, name) for name in names)):
-                    os.chown(path, around.st_uid, around.st_gid, follow_symlinks=False)
+                    os.chown(path, parent.st_uid, parent.st_gid, follow_symlinks=False)
 
 
 def _is_empty(folder: str) -> bool:
-    """Ignores lost+found, and removes the files of interrupted restores."""
+    """Returns whether a directory is empty. Ignores lost+found, and removes the files of interrupted restores."""
     for name in os.listdir(folder):
         path = os.path.join(folder, name)
         if name.startswith(_TEMPORARY) and os.path.isdir(path):
@@ -208,15 +212,15 @@ def _is_empty(folder: str) -> bool:
 def configuration(
     *, name: str, data_dir: str, initial_cluster: str, token: str, peer_urls: str, wal_dir: str = ""
 ) -> Config:
-    """The configuration of a member with these flags. Raises RestoreFailed if a member would reject them."""
-    words = [f"--name={name}", f"--data-dir={data_dir}", f"--initial-cluster-token={token}"]
-    words.append(f"--initial-advertise-peer-urls={peer_urls}")
+    """Returns the configuration of a member with these flags. Raises RestoreFailed if a member would reject them."""
+    argv = [f"--name={name}", f"--data-dir={data_dir}", f"--initial-cluster-token={token}"]
+    argv.append(f"--initial-advertise-peer-urls={peer_urls}")
     if wal_dir:
-        words.append(f"--wal-dir={wal_dir}")
+        argv.append(f"--wal-dir={wal_dir}")
     if initial_cluster:
-        words.append(f"--initial-cluster={initial_cluster}")
+        argv.append(f"--initial-cluster={initial_cluster}")
     try:
-        settings = config.load(words, {})
+        settings = config.load(argv, {})
         settings.check_initial_cluster()
         return settings
     except (config.FlagError, config.ConfigError) as error:
@@ -236,7 +240,7 @@ def _check(path: str, choices: Choices, progress: Progress) -> bytes:
     if stored is not None:
         return stored
     if not choices.skip_hash_check:
-        with Database(path):  # it says so if the file is no database, or only a part of one
+        with Database(path):  # raises a more specific error if the file is not a database or is truncated
             pass
         raise RestoreFailed(
             f"snapshot missing hash but --skip-hash-check=false: {path} is a copy of a database, not a saved snapshot"
@@ -254,7 +258,7 @@ def _create_files(
     digest: bytes,
     progress: Progress,
 ) -> Restored:
-    """Creates the files of the member below `folder`. digest: of the snapshot's content."""
+    """Creates the member's files under `folder`. `digest` is the SHA-256 of the snapshot's content."""
     ids = initial_cluster.initial_members(settings.initial_cluster, settings.initial_cluster_token)
     member_id, cluster_id = ids[settings.name], initial_cluster.cluster_id(ids.values())
     if choices.new_cluster_id:
@@ -277,6 +281,7 @@ def _create_files(
 
 
 def _new_cluster_id(etcd_id: int, digest: bytes, choices: Choices) -> int:
-    """Depends only on the file and the flags, so that all members get the same. etcd_id: the id that etcd would use."""
+    """Returns a cluster ID that depends only on the file and the flags, so that all members compute the same ID.
+    `etcd_id` is the ID that etcd would use."""
     text = f"{etcd_id:x} {digest.hex()} {choices.bump_revisions} {choices.mark_compacted}"
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")

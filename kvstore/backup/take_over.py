@@ -1,10 +1,10 @@
-"""Creates kvstore's data directory beside the files of an etcd, which are not changed.
+"""Creates kvstore's data directory next to etcd's files, which are not changed.
 
     DATA_DIR/member/             etcd's files
     DATA_DIR/kvstore/            kvstore's data directory
     DATA_DIR/kvstore/etcd.json   the phase of the takeover, and the position in etcd's log at which it happened
 
-It begins with etcd's database, or with a snapshot of it while etcd runs. The member itself then copies etcd's log
+The new directory starts from etcd's database, or from a snapshot if etcd is running. The member then copies etcd's log
 (follow_etcd.py). etcd ignores unknown files in its directory, so it can be started there again.
 """
 
@@ -34,14 +34,14 @@ FOLDER = "kvstore"
 RECORD = "etcd.json"
 
 Progress = Callable[[str, int, int], object]
-"""(what is copied: "keys" or "log entries"; bytes or entries done; total)."""
+"""Called with what is being copied ("keys" or "log entries"), the bytes or entries done, and the total."""
 
 
 class Phase(enum.Enum):
     """The states of a takeover. docs/explanation/decisions/0008-taking-etcds-place.md describes them and their
     transitions."""
 
-    ABSENT = enum.auto()  # there is no data of kvstore
+    ABSENT = enum.auto()  # kvstore has no data yet
     FOLLOWING = enum.auto()  # kvstore's data is a disposable copy of etcd's
     ELECTING = enum.auto()  # etcd has stopped, the copy is complete, and this member may vote
     SERVING = enum.auto()  # kvstore's cluster has a history of its own
@@ -75,17 +75,17 @@ class TakeoverRecord:
 
 
 def kvstore_dir(data_dir: str) -> str:
-    """kvstore's data directory inside one of etcd."""
+    """Returns the path of kvstore's data directory inside etcd's data directory."""
     return os.path.join(data_dir, FOLDER)
 
 
 def new_log_dir(wal_dir: str) -> str:
-    """A new directory for kvstore's log inside etcd's --wal-dir; "" if etcd had none."""
+    """Returns a new path for kvstore's log inside etcd's --wal-dir, or "" if etcd had no --wal-dir."""
     return os.path.join(wal_dir, f"{FOLDER}-{secrets.token_hex(4)}") if wal_dir else ""
 
 
 def load_record(data_dir: str) -> TakeoverRecord | None:
-    """None if there is no data of kvstore."""
+    """Returns the takeover record, or None if kvstore has no data in the directory."""
     try:
         with open(os.path.join(kvstore_dir(data_dir), RECORD), encoding="utf-8") as file:
             return TakeoverRecord(**json.load(file))
@@ -101,9 +101,9 @@ def take_over(
     wal_dir: str = "",
     progress: Progress = lambda what, done, whole: None,
 ) -> tuple[Loaded, int]:
-    """Moves from ABSENT to FOLLOWING: creates kvstore's data directory atomically. saved: a snapshot to use in place of
-    etcd's database. wal_dir: for kvstore's log; "": in the data directory. Also returns the size of the state in bytes.
-    Raises BadDatabase, BadLog, OSError."""
+    """Moves from ABSENT to FOLLOWING by creating kvstore's data directory atomically. Returns what was loaded and the
+    size of the state in bytes. `saved` is a snapshot to use instead of etcd's database. `wal_dir` is the directory for
+    kvstore's log, or "" to keep the log in the data directory. Raises BadDatabase, BadLog and OSError."""
     target = kvstore_dir(files.data_dir)
     part = f"{target}.part"
     shutil.rmtree(part, ignore_errors=True)  # left by an interrupted takeover
@@ -127,7 +127,7 @@ def take_over(
 
 def advance(folder: str, record: TakeoverRecord, phase: Phase, *, own_term: int = 0) -> TakeoverRecord:
     """Moves kvstore's data directory `folder` to another phase, atomically and durably, and returns the new record.
-    own_term: required for ELECTING. Moving to ABSENT deletes the directory."""
+    `own_term` is required for ELECTING. Moving to ABSENT deletes the directory."""
     if phase not in TRANSITIONS[record.phase]:
         raise AssertionError(f"a takeover cannot move from {record.phase.name} to {phase.name}")
     if phase is Phase.ABSENT:
@@ -175,7 +175,7 @@ def new_record(
 
 
 def write_record(folder: str, record: TakeoverRecord) -> None:
-    """Replaces the record in one step."""
+    """Replaces the record atomically."""
     path = os.path.join(folder, RECORD)
     with open(f"{path}.part", "w", encoding="utf-8") as file:
         json.dump(asdict(record), file)

@@ -67,8 +67,8 @@ class EtcdFiles:
         return bool(wal.segments(self.wal_dir))
 
     def lock(self, *, alone: bool = False) -> int:
-        """Returns a file descriptor that keeps etcd from starting in this directory until it is closed. alone: also
-        excludes other callers of lock(). Raises EtcdIsRunning, OSError."""
+        """Returns a file descriptor that keeps etcd from starting in this directory until it is closed. With `alone`,
+        it also excludes other callers of lock(). Raises EtcdIsRunning and OSError."""
         running = EtcdIsRunning(f"another process, such as a running etcd, has {self.database} open")
         if self._log_is_locked():
             raise running
@@ -106,23 +106,23 @@ class EtcdMember:
     member_id: int
     cluster_id: int
     applied: int  # index of the last log entry that the database contains
-    applied_term: int  # of that entry
+    applied_term: int  # the term of that entry
     applied_membership: Membership  # as of that entry
     last_index: int
-    last_term: int  # of the last entry
-    entries: list[Entry]  # after `applied`, in order
+    last_term: int  # the term of the last entry
+    entries: list[Entry]  # the entries after `applied`, in order
     members: list[Member]  # as of the last entry, by ascending ID
     has_v2_keys: bool  # whether there are keys of etcd's v2 API, which are not in its database
-    is_of_cluster: bool  # whether the database names members that the log has, too
+    is_of_cluster: bool  # whether the database and the log have members in common
 
     @property
     def log_end(self) -> str:
-        """For people, who have to find the member with the latest log: it has every acknowledged write."""
+        """The end of the log as text, so that operators can find the member that has every acknowledged write."""
         return f"term {self.last_term}, entry {self.last_index}"
 
 
 def find(data_dir: str, wal_dir: str = "") -> EtcdFiles | None:
-    """Finds etcd's files; None if there are none. wal_dir: the value of etcd's --wal-dir, if it was given."""
+    """Returns etcd's files, or None if there are none. `wal_dir` is the value of etcd's --wal-dir, if it was given."""
     if not wal_dir or not wal.segments(wal_dir):
         wal_dir = os.path.join(data_dir, "member", "wal")
     files = EtcdFiles(data_dir, wal_dir)
@@ -130,8 +130,8 @@ def find(data_dir: str, wal_dir: str = "") -> EtcdFiles | None:
 
 
 def read(files: EtcdFiles, saved: str = "", max_learners: int = DEFAULT_MAX_LEARNERS) -> EtcdMember:
-    """saved: a snapshot of the cluster to read in place of the database. max_learners: etcd's --max-learners. Raises
-    BadDatabase, BadLog, OSError."""
+    """Reads the state of an etcd member from its files. `saved` is a snapshot of the cluster to read instead of the
+    database. `max_learners` is etcd's --max-learners. Raises BadDatabase, BadLog and OSError."""
     while True:
         before = wal.segments(files.wal_dir)[:1], _snapshot_names(files)[-1:]
         try:
@@ -147,7 +147,7 @@ def _read(files: EtcdFiles, saved: str, max_learners: int) -> EtcdMember:
     log is gone, the members in the database are used, which are reliable since etcd 3.5."""
     with Database(saved or files.database) as database:
         meta = dict(database.values(schema.META))
-        # After a restore with etcd 3.4 they may be those of the old cluster.
+        # After a restore with etcd 3.4, the stored members may be those of the old cluster.
         stored = [schema.decode_member(value) for _, value in database.values(schema.MEMBERS)]
         removed = frozenset(int(key, 16) for key, _ in database.values(schema.MEMBERS_REMOVED))
     named = {member.ID for member in stored}
@@ -220,14 +220,14 @@ def _membership(conf: ConfState, described: list[Member], removed: frozenset[int
 
 
 def _conf_state(value: bytes) -> ConfState:
-    """The members at the last entry that the database contains. etcd stores them since 3.5."""
+    """Decodes the configuration as of the database's last entry, which etcd has stored since 3.5."""
     found = json.loads(value)
     voters, learners = ([int(each) for each in found.get(name) or ()] for name in ("voters", "learners"))
     return ConfState(voters=voters, learners=learners)
 
 
 def _snapshot_names(files: EtcdFiles) -> list[str]:
-    """The names of the snapshot files, newest first."""
+    """Returns the names of the snapshot files, newest first."""
     return sorted(filter(_SNAPSHOT_NAME.fullmatch, os.listdir(os.path.dirname(files.database))), reverse=True)
 
 
@@ -239,16 +239,16 @@ def _newest_snapshot(files: EtcdFiles, index_max: int) -> tuple[SnapshotMetadata
             content = file.read()
         try:
             stored = SnapshotFile.FromString(content)
-            found = Snapshot.FromString(stored.data)
+            snapshot = Snapshot.FromString(stored.data)
         except DecodeError:
             continue
-        if google_crc32c.value(stored.data) == stored.crc and 0 < found.metadata.index <= index_max:
-            return found.metadata, json.loads(found.data or "{}").get("Root", {})
+        if google_crc32c.value(stored.data) == stored.crc and 0 < snapshot.metadata.index <= index_max:
+            return snapshot.metadata, json.loads(snapshot.data or "{}").get("Root", {})
     return SnapshotMetadata(), {}
 
 
 def _v2_members(root: dict[str, Any], default: list[Member]) -> tuple[list[Member], frozenset[int]]:
-    """Returns the members and the removed IDs in a v2 store. default: the members to return if the store has none."""
+    """Returns the members and the removed IDs in a v2 store. If it has no members, `default` is returned instead."""
     members = []
     for name, node in _children(root, "0", "members").items():
         fields: dict[str, Any] = {"id": int(name, 16)}

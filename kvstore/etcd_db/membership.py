@@ -1,7 +1,7 @@
 """The members of an etcd cluster, and how the entries of its log change them. Pure.
 
 etcd commits a membership change first and validates it when it applies the entry. Its log therefore also contains the
-changes that it rejected, and whoever replays the log has to reject the same ones.
+changes that it rejected, and code that replays the log has to reject the same changes.
 """
 
 from __future__ import annotations
@@ -80,17 +80,21 @@ def published_by(entry: Entry) -> Member | None:
     try:
         request = Request.FromString(entry.data)
         if request.HasField("cluster_member_attr_set"):
-            found = PublishRequest.FromString(request.cluster_member_attr_set)
+            publish = PublishRequest.FromString(request.cluster_member_attr_set)
             return Member(
-                ID=found.member_id, name=found.attributes.name, clientURLs=found.attributes.client_urls
+                ID=publish.member_id, name=publish.attributes.name, clientURLs=publish.attributes.client_urls
             )
         if request.v2 != b"PUT":  # before 3.6, the entry is a request of the v2 API
             return None
         v2 = V2Request.FromString(entry.data)
         match v2.path.split(b"/"):
             case [b"", b"0", b"members", member_id, b"attributes"]:
-                told = json.loads(v2.val)
-                return Member(ID=int(member_id, 16), name=told.get("name"), clientURLs=told.get("clientURLs"))
+                attributes = json.loads(v2.val)
+                return Member(
+                    ID=int(member_id, 16),
+                    name=attributes.get("name"),
+                    clientURLs=attributes.get("clientURLs"),
+                )
     except (DecodeError, ValueError) as error:
         raise wal.BadLog(f"entry {entry.index} cannot be read: {error}") from None
     return None

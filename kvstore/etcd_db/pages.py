@@ -31,7 +31,7 @@ MAGIC, VERSION = 0xED0CDAED, 2
 NO_FREELIST = 0xFFFF_FFFF_FFFF_FFFF
 LONG_FREELIST = 0xFFFF  # as count: the real count is stored before the page ids
 MAX_KEY_BYTES = 32768
-MAX_INLINE_BYTES = PAGE_BYTES // 4  # of a bucket that is stored in its parent's leaf
+MAX_INLINE_BYTES = PAGE_BYTES // 4  # the largest bucket that is stored in its parent's leaf
 
 HEADER = struct.Struct("<QHHI")
 ELEMENT_BYTES = 16
@@ -42,7 +42,7 @@ META_BYTES = HEADER.size + _META.size + 8
 
 
 class BadDatabase(ValueError):
-    """The file is not a bbolt database, or is damaged. The text says where."""
+    """The file is not a bbolt database, or is corrupt. The message gives the location."""
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class Meta:
 
 
 def fnv1a(data: bytes) -> int:
-    """FNV-1a of 64 bits (http://www.isthe.com/chongo/tech/comp/fnv)."""
+    """Returns the 64-bit FNV-1a hash (http://www.isthe.com/chongo/tech/comp/fnv)."""
     value = 0xCBF29CE484222325
     for byte in data:
         value = (value ^ byte) * 0x100000001B3 & 0xFFFF_FFFF_FFFF_FFFF
@@ -79,7 +79,7 @@ def encode_meta(meta: Meta, page_id: int) -> bytes:
 
 
 def decode_meta(data: bytes) -> Meta | None:
-    """Decodes the beginning of a meta page. None if it is not one, or its checksum is wrong."""
+    """Decodes the beginning of a meta page. Returns None if it is not a meta page or its checksum is wrong."""
     if len(data) < META_BYTES:
         return None
     _, kind, _, _ = HEADER.unpack_from(data)
@@ -95,7 +95,7 @@ def decode_meta(data: bytes) -> Meta | None:
 
 
 def encode_leaf(page_id: int, flags: Sequence[int], keys: Sequence[bytes], values: Sequence[Buffer]) -> bytes:
-    """Encodes a leaf page, without padding. flags: IS_BUCKET or 0 for each element."""
+    """Encodes a leaf page without padding. `flags` holds IS_BUCKET or 0 for each element."""
     parts, _ = leaf_parts(page_id, flags, keys, values)
     return b"".join(parts)
 
@@ -103,8 +103,8 @@ def encode_leaf(page_id: int, flags: Sequence[int], keys: Sequence[bytes], value
 def leaf_parts(
     page_id: int, flags: Sequence[int], keys: Sequence[bytes], values: Sequence[Buffer], pages: int = 0
 ) -> tuple[list[Buffer], int]:
-    """What a leaf page consists of, and its size. So large values need not be copied to it. pages: how many it takes;
-    by default as few as possible."""
+    """Returns the buffers that make up a leaf page, and its size, without copying the values. `pages` is the number of
+    pages that the leaf spans; the default is as few as possible."""
     count = len(keys)
     key_sizes, value_sizes = list(map(len, keys)), list(map(len, values))
     if len(set(value_sizes)) == 1 and len(set(key_sizes)) == 1 and not any(flags):
@@ -134,7 +134,7 @@ def _elements(flags: Sequence[int], key_sizes: Sequence[int], value_sizes: Seque
 
 @lru_cache(maxsize=64)
 def _equal_elements(count: int, key_bytes: int, value_bytes: int) -> bytes:
-    """Values of one size often follow one another in large stores."""
+    """Returns the elements for items of equal size. They are cached, because such runs are common in large stores."""
     return _elements([0] * count, [key_bytes] * count, [value_bytes] * count)
 
 
@@ -149,12 +149,12 @@ def encode_branch(page_id: int, keys: list[bytes], children: list[int]) -> bytes
 
 
 def encode_freelist(page_id: int) -> bytes:
-    """An empty freelist: all pages are in use."""
+    """Encodes an empty freelist, which means that all pages are in use."""
     return HEADER.pack(page_id, FREELIST, 0, 0)
 
 
 def page_span(size: int) -> int:
-    """The number of pages for this many bytes."""
+    """Returns the number of pages that `size` bytes need."""
     return -(-size // PAGE_BYTES)
 
 

@@ -1,6 +1,6 @@
 """Reads a bbolt database in key order, through a memory map, so that large files need little memory.
 
-A damaged file raises BadDatabase. Every page id, position and length is checked before it is used. Keys must be in
+A corrupt file raises BadDatabase. Every page id, position and length is checked before it is used. Keys must be in
 ascending order, which also detects cycles of pages. begin_verify() and end_verify() find pages that are used twice.
 """
 
@@ -31,21 +31,21 @@ from kvstore.etcd_db.pages import (
     decode_meta,
 )
 
-MAX_DEPTH = 64  # of pages in a tree, and of nested buckets
+MAX_DEPTH = 64  # limits both the depth of a tree and the nesting of buckets
 _RELEASE_EVERY_BYTES = 64 << 20
 _PAGE_SIZES = [512 << shift for shift in range(8)]
 
 
 class Database:
-    """An open database. size: of the database in bytes; the file may be longer."""
+    """An open bbolt database. `size` is the size of the database in bytes; the file may be longer."""
 
     def __init__(self, path: str) -> None:
         self._file = open(path, "rb")  # noqa: SIM115  closed by close()
         try:
-            found = os.fstat(self._file.fileno())
-            if stat.S_ISFIFO(found.st_mode):
-                raise BadDatabase(f"{path} is a pipe: write what it gives to a file first")
-            length = found.st_size
+            file_stat = os.fstat(self._file.fileno())
+            if stat.S_ISFIFO(file_stat.st_mode):
+                raise BadDatabase(f"{path} is a pipe: write its content to a file first")
+            length = file_stat.st_size
             if not length:
                 raise BadDatabase(f"{path} is empty")
             self._map = mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_READ)
@@ -56,7 +56,7 @@ class Database:
             self.meta = self._find_meta(path)
             self.size = self.meta.page_count * self.meta.page_bytes
             if self.size > length:
-                raise BadDatabase(f"{path} is cut off: {length} bytes of {self.size}")
+                raise BadDatabase(f"{path} is truncated: {length} bytes of {self.size}")
         except BaseException:
             self.close()
             raise
@@ -81,29 +81,31 @@ class Database:
         return Bucket(self, self.meta.root, b"", 0)
 
     def bucket(self, name: bytes) -> Bucket | None:
-        """A top-level bucket; None if it does not exist."""
+        """Returns a top-level bucket, or None if it does not exist."""
         for key, found in self.root:
             if key == name and isinstance(found, Bucket):
                 return found
         return None
 
     def values(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The items of a top-level bucket; none if it does not exist. Raises BadDatabase if there is one within."""
+        """Yields the items of a top-level bucket, if it exists. Raises BadDatabase if it contains a nested bucket."""
         for key, value in self.bucket(name) or ():
             if not isinstance(value, bytes):
                 raise BadDatabase(f"unexpected bucket within {name!r}")
             yield key, value
 
     def page(self, page_id: int) -> tuple[int, int, int, int]:
-        """(kind, number of elements, start, end) of a page; start and end are positions in bytes_."""
+        """Returns (kind, number of elements, start, end) of a page. Start and end are offsets in `bytes_`."""
         page_bytes, count = self.meta.page_bytes, self.meta.page_count
         if not 2 <= page_id < count:
-            raise BadDatabase(f"page {page_id} is not among the file's {count}")
+            raise BadDatabase(f"page {page_id} is out of range: the file has {count} pages")
         start = page_id * page_bytes
         own_id, kind, elements, overflow = HEADER.unpack_from(self._map, start)
         end = page_id + 1 + overflow
         if own_id != page_id or end > count:
-            raise BadDatabase(f"page {page_id} calls itself {own_id} and ends at {end} of {count}")
+            raise BadDatabase(
+                f"page {page_id} has an invalid header: it has ID {own_id} and ends at {end} of {count}"
+            )
         if self.claimed is not None:
             self._claim(page_id, end)
         self._touched_bytes += (1 + overflow) * page_bytes
@@ -149,12 +151,12 @@ class Database:
             _mark(self.claimed, page_id, "used")
 
     def _find_meta(self, path: str) -> Meta:
-        """The valid meta with the highest transaction number. The second one is at the end of the first page. If the
-        first meta is damaged, the page size is unknown, and all sizes are tried."""
-        found = [decode_meta(self._map[:META_BYTES])]
-        sizes = [found[0].page_bytes] if found[0] is not None else _PAGE_SIZES
-        found += [decode_meta(self._map[size : size + META_BYTES]) for size in sizes]
-        valid = [meta for meta in found if meta is not None]
+        """Returns the valid meta with the highest transaction number. The second meta follows the first page. If the
+        first meta is corrupt, the page size is unknown, so all sizes are tried."""
+        candidates = [decode_meta(self._map[:META_BYTES])]
+        sizes = [candidates[0].page_bytes] if candidates[0] is not None else _PAGE_SIZES
+        candidates += [decode_meta(self._map[size : size + META_BYTES]) for size in sizes]
+        valid = [meta for meta in candidates if meta is not None]
         if self._map[:2] == b"\x1f\x8b":
             raise BadDatabase(f"{path} is compressed: unpack it first (gunzip)")
         if not valid:
@@ -177,10 +179,10 @@ class Bucket:
         if self._root:
             return self._walk()
         if len(self._inline) < HEADER.size:
-            raise BadDatabase(f"an inline bucket of {len(self._inline)} bytes")
+            raise BadDatabase(f"an inline bucket of {len(self._inline)} bytes is too short")
         _, kind, count, _ = HEADER.unpack_from(self._inline)
         if kind != LEAF:
-            raise BadDatabase(f"an inline bucket of kind {kind}")
+            raise BadDatabase(f"an inline bucket of kind {kind} is not a leaf")
         return self._leaf(self._inline, 0, len(self._inline), count, b"")
 
     def _walk(self) -> Iterator[tuple[bytes, Element]]:
@@ -218,7 +220,7 @@ class Bucket:
         for flags, position, key_size, value_size in zip(numbers, numbers, numbers, numbers):
             middle = at + position + key_size
             if middle + value_size > end:
-                raise BadDatabase(f"an element of the leaf at byte {start} ends behind it")
+                raise BadDatabase(f"an element of the leaf at byte {start} extends past the leaf's end")
             key: bytes = data[middle - key_size : middle]
             if not before < key:
                 raise BadDatabase(f"keys do not ascend in the leaf at byte {start}: {key[:64]!r}")
@@ -229,7 +231,7 @@ class Bucket:
 
     def _nested(self, value: bytes) -> Bucket:
         if len(value) < BUCKET.size:
-            raise BadDatabase(f"a bucket's value of {len(value)} bytes")
+            raise BadDatabase(f"a bucket's value of {len(value)} bytes is too short")
         root, _ = BUCKET.unpack_from(value)
         return Bucket(self._database, root, value[BUCKET.size :], self._depth + 1)
 

@@ -43,12 +43,12 @@ _MARK, _TOMBSTONE = b"_", b"t"
 
 
 def encode_revision(main: int, sub: int) -> bytes:
-    """Of a version that is no tombstone."""
+    """Encodes the revision of a version that is not a tombstone."""
     return _REVISION.pack(main, _MARK, sub)
 
 
 def decode_revision(key: bytes) -> tuple[int, int, bool]:
-    """(main, sub, whether it is a tombstone). Raises BadDatabase."""
+    """Returns (main, sub, whether the version is a tombstone). Raises BadDatabase."""
     size = len(key)
     if size == REVISION_BYTES or (size == REVISION_BYTES + 1 and key.endswith(_TOMBSTONE)):
         main, mark, sub = _REVISION.unpack_from(key)
@@ -62,27 +62,27 @@ def member_key(member_id: int) -> bytes:
 
 
 def encode_member(member: Member) -> bytes:
-    """JSON as Go writes it: fields in order, without empty ones."""
-    found: dict[str, Any] = {"id": member.ID, "peerURLs": list(member.peerURLs)}
+    """Encodes a member as Go's JSON encoder does: with the fields in order, and without empty fields."""
+    fields: dict[str, Any] = {"id": member.ID, "peerURLs": list(member.peerURLs)}
     if member.isLearner:
-        found["isLearner"] = True
+        fields["isLearner"] = True
     if member.name:
-        found["name"] = member.name
+        fields["name"] = member.name
     if member.clientURLs:
-        found["clientURLs"] = list(member.clientURLs)
-    return json.dumps(found, separators=(",", ":"), ensure_ascii=False).encode()
+        fields["clientURLs"] = list(member.clientURLs)
+    return json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
 
 
 def decode_member(value: bytes) -> Member:
-    """Raises BadDatabase."""
+    """Decodes a member from JSON. Raises BadDatabase."""
     try:
-        found = json.loads(value)
+        fields = json.loads(value)
         return Member(
-            ID=found["id"],
-            name=found.get("name", ""),
-            peerURLs=found.get("peerURLs") or (),
-            clientURLs=found.get("clientURLs") or (),
-            isLearner=found.get("isLearner", False),
+            ID=fields["id"],
+            name=fields.get("name", ""),
+            peerURLs=fields.get("peerURLs") or (),
+            clientURLs=fields.get("clientURLs") or (),
+            isLearner=fields.get("isLearner", False),
         )
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise BadDatabase(f"{value[:64]!r} is not a member: {error}") from None
@@ -91,7 +91,7 @@ def decode_member(value: bytes) -> Member:
 def encode_conf_state(
     voters: Sequence[int], learners: Sequence[int], outgoing: Sequence[int], learners_next: Sequence[int]
 ) -> bytes:
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for name, ids in (
         ("voters", voters),
         ("learners", learners),
@@ -99,6 +99,6 @@ def encode_conf_state(
         ("learners_next", learners_next),
     ):
         if ids:
-            found[name] = list(ids)
-    found["auto_leave"] = bool(outgoing)
-    return json.dumps(found, separators=(",", ":")).encode()
+            fields[name] = list(ids)
+    fields["auto_leave"] = bool(outgoing)
+    return json.dumps(fields, separators=(",", ":")).encode()

@@ -38,12 +38,13 @@ class Status:
 
 
 def has_digest(size: int) -> bool:
-    """Whether a file of this size ends with a SHA-256 digest. Snapshots do; a copy of etcd's database file does not."""
+    """Returns whether a file of this size ends with a SHA-256 digest. A snapshot does, but a copy of etcd's database
+    file does not."""
     return size % _SECTOR_BYTES == DIGEST_BYTES
 
 
 def may_replace(path: str) -> bool:
-    """Whether a snapshot may overwrite the file: if it does not exist, is empty, or is a snapshot itself."""
+    """Returns whether a snapshot may overwrite the file, because it does not exist, is empty, or is a snapshot."""
     if not os.path.exists(path):
         return True
     if not os.path.isfile(path):
@@ -56,24 +57,24 @@ def may_replace(path: str) -> bool:
 def verify_digest(path: str, progress: Progress | None = None) -> bytes | None:
     """Verifies the SHA-256 digest at the end of a snapshot and returns it; None if there is none. Raises
     BadDatabase."""
-    left = os.path.getsize(path)
-    if not has_digest(left):
+    remaining = os.path.getsize(path)
+    if not has_digest(remaining):
         return None
-    left -= DIGEST_BYTES
+    remaining -= DIGEST_BYTES
     digest, done = hashlib.sha256(), 0
     with open(path, "rb") as file:
-        while left:
-            piece = file.read(min(left, _SLICE_BYTES))
-            if not piece:
+        while remaining:
+            chunk = file.read(min(remaining, _SLICE_BYTES))
+            if not chunk:
                 raise BadDatabase(f"{path} became shorter while it was read")
-            digest.update(piece)
-            left -= len(piece)
-            done += len(piece)
+            digest.update(chunk)
+            remaining -= len(chunk)
+            done += len(chunk)
             if progress is not None:
                 progress(done)
         stored = file.read(DIGEST_BYTES)
     if stored != digest.digest():
-        raise BadDatabase(f"{path} is damaged: expected sha256 {stored.hex()}, got {digest.hexdigest()}")
+        raise BadDatabase(f"{path} is corrupt: expected sha256 {stored.hex()}, got {digest.hexdigest()}")
     return stored
 
 
@@ -103,7 +104,7 @@ def status(path: str, progress: Progress | None = None) -> Status:
 
 
 def hash_of(buckets: Iterable[tuple[bytes, Iterable[tuple[bytes, bytes]]]]) -> int:
-    """The value of Maintenance.Hash: CRC-32C of names, keys and values, without IGNORED_BY_HASH."""
+    """Returns the value of Maintenance.Hash: the CRC-32C of names, keys and values, without IGNORED_BY_HASH."""
     value = 0
     for name, items in buckets:
         value = google_crc32c.extend(value, name)

@@ -7,7 +7,7 @@ The low 56 bits of a length are the size of the record. If the highest bit is se
 byte are the number of padding bytes after it. A record's crc is the CRC-32C of the data of all records so far,
 including its own. Each file begins with a record of type CHECKSUM, which has the crc of the file before.
 
-The last file may end with an incomplete record, if etcd was killed while it wrote it, or writes it at this moment.
+The last file may end with an incomplete record, if etcd was killed while writing it or is still writing it.
 That write was never acknowledged.
 """
 
@@ -34,7 +34,7 @@ _SECTOR_BYTES = 512
 
 
 class BadLog(ValueError):
-    """The log is damaged. The text names the file and the position."""
+    """The log is corrupt. The message gives the file and the position."""
 
 
 class MissingEntries(BadLog):
@@ -50,7 +50,7 @@ class Log:
 
 
 def segments(directory: str) -> list[tuple[str, int]]:
-    """(name, index of the first entry) of each file of the log, in order; empty if there is no log."""
+    """Returns (name, index of the first entry) for each log file, in order. The list is empty if there is no log."""
     try:
         names = sorted(os.listdir(directory))
     except (FileNotFoundError, NotADirectoryError):
@@ -99,7 +99,7 @@ def add(
 
 
 class LogReader:
-    """Reads the records from the file on that has the entry after `after`, in order. Raises BadLog."""
+    """Reads records in order, starting with the file that contains the entry after index `after`. Raises BadLog."""
 
     def __init__(self, directory: str, after: int) -> None:
         files = segments(directory)
@@ -107,12 +107,12 @@ class LogReader:
             raise BadLog(f"{directory} has no write-ahead log of etcd")
         self._directory = directory
         self._name = next((name for name, index in reversed(files) if index <= after + 1), files[0][0])
-        self._at = 0  # of the next record in this file
+        self._at = 0  # the offset of the next record in this file
         self._crc = 0
 
     def records(self, *, is_growing: bool = False) -> Iterator[Record]:
-        """Yields what has come since the last call. is_growing: etcd writes the log, so its last record may be
-        unreadable for a moment."""
+        """Yields the records added since the last call. `is_growing` means that etcd is still writing the log, so the
+        last record may be temporarily unreadable."""
         while True:
             names = [name for name, _ in segments(self._directory)]
             if self._name not in names:
@@ -128,7 +128,7 @@ class LogReader:
             self._name, self._at = later[0], 0
 
     def _in_file(self, path: str, data: mmap.mmap, *, is_last: bool, is_growing: bool) -> Iterator[Record]:
-        """If a file before the last one is cut off, the checksum at the beginning of the next one does not match."""
+        """Yields the records of one file. A truncated earlier file is detected by the checksum that starts the next."""
         while frame := _frame_at(data, self._at):
             begin, end, padded = frame
             try:
@@ -158,7 +158,7 @@ def _frame_at(data: mmap.mmap, at: int) -> tuple[int, int, int] | None:
 
 
 def _is_torn(data: mmap.mmap, begin: int, end: int) -> bool:
-    """Whether a record is incomplete because etcd was killed: then at least one of its sectors is all zeros."""
+    """Returns whether a record is incomplete because etcd was killed, which leaves at least one sector all zeros."""
     while begin < end:
         until = min(begin - begin % _SECTOR_BYTES + _SECTOR_BYTES, end)
         if not data[begin:until].strip(b"\0"):

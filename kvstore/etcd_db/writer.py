@@ -42,10 +42,10 @@ Items = Iterable[tuple[bytes, Union[bytes, "Items"]]]
 Buckets = Iterable[tuple[bytes, Items]]
 
 Run = tuple[Sequence[bytes], Sequence[Buffer]]
-"""Some keys in ascending order, and their values: at least one item, and at most 65,535."""
+"""A run of keys in ascending order and their values, with 1 to 65,535 items."""
 
 Write = Callable[[Sequence[Buffer], int], object]
-"""Takes parts that belong together, and their size."""
+"""Called with buffers to write consecutively, and their total size in bytes."""
 
 MIN_BRANCH_KEYS = 2  # bbolt does not allow a branch page with one child
 _FIRST_FREE_PAGE = 3  # after two metas and the freelist
@@ -65,13 +65,14 @@ def write_database(file: BinaryIO, buckets: Items) -> int:
 
 
 class Layout:
-    """The places of all pages, known before the largest bucket is read. That bucket has no nested ones, and comes in
-    runs. Each run becomes a leaf, which is one large page: that saves work and branches, and bbolt splits it when it
-    changes it. The other buckets are held in memory, encoded."""
+    """Computes the positions of all pages before the largest bucket is read. That bucket has no nested buckets, and is
+    supplied in runs. Each run becomes one large leaf page, which saves work and branch pages; bbolt splits such a page
+    when it modifies it. The other buckets are encoded and held in memory."""
 
     def __init__(self, others: Buckets, name: bytes, run_sizes: Iterable[int], key_bytes: int) -> None:
-        """others: all buckets but the largest. name: of that one. run_sizes: the size of each of its leaves, or a
-        little more; at least one. key_bytes: of its longest key."""
+        """`name` is the name of the largest bucket, and `others` holds all other buckets. `run_sizes` gives an upper
+        bound for the size of each leaf of the largest bucket, which must have at least one. `key_bytes` is the length
+        of its longest key."""
         self._key_bytes = key_bytes
         self._others: list[Buffer] = []
         pages = _Pages(lambda parts, size: self._others.extend(parts), _FIRST_FREE_PAGE)
@@ -90,12 +91,12 @@ class Layout:
 
     @property
     def size(self) -> int:
-        """Of the file, in bytes."""
+        """The size of the file in bytes."""
         return self._page_count * PAGE_BYTES
 
     def write(self, write: Write, runs: Iterable[Run]) -> None:
-        """Writes the file from its beginning to its end. Raises ValueError if the runs are not what was announced, or
-        not in ascending order."""
+        """Writes the file sequentially. Raises ValueError if the runs do not match `run_sizes` or are not in ascending
+        order."""
         first = _first_pages(self._root, self._page_count)
         write((first,), len(first))
         write(self._others, sum(map(len, self._others)))
@@ -118,7 +119,7 @@ class Layout:
 
 
 class _BucketValue(bytes):
-    """A bucket whose pages are written: its value in the leaf above."""
+    """The value that represents a bucket in its parent's leaf, once the bucket's pages are written."""
 
 
 def _first_pages(root: int, page_count: int) -> bytes:
@@ -135,7 +136,7 @@ class _Pages:
         self.next_id = next_id
 
     def write(self, parts: list[Buffer], size: int, span: int = 0) -> None:
-        """Writes a page of this size. span: the number of pages that it takes; by default as few as possible."""
+        """Writes a page of `size` bytes. `span` is the number of pages it takes; the default is as few as possible."""
         span = span or page_span(size)
         padding = span * PAGE_BYTES - size
         if padding < 0:
@@ -149,7 +150,7 @@ class _Branches:
     """One level of branch pages. self._above is the next higher one."""
 
     def __init__(self, pages: _Pages, key_bytes: int = 0) -> None:
-        """key_bytes: count each key as at least so long. So the number of pages does not depend on the keys."""
+        """Each key counts as at least `key_bytes` long, so that the number of pages does not depend on the keys."""
         self._pages = pages
         self._key_bytes = key_bytes
         self._keys: list[bytes] = []
