@@ -77,7 +77,7 @@ def apply_changes(conf: ConfState, changes: Sequence[Change]) -> ConfState:
         elif change.kind == ChangeKind.ADD_LEARNER:
             learners.add(change.node)
     if not voters:
-        raise InvalidChange("nobody would be left to vote")
+        raise InvalidChange("the changes would leave no voters")
     old = set(conf.voters)
     if len(voters ^ old) <= 1:
         return ConfState(voters=_row(voters), learners=_row(learners))

@@ -159,7 +159,7 @@ class FromNewerMember(Exception):
     def __init__(self, what: str) -> None:
         super().__init__(
             f"{what}, which kvstore {VERSION} does not know: a newer member wrote it. Start this member with the "
-            "version that the others run; its data is in order"
+            "version that the others run; its data is intact"
         )
 
 
@@ -172,7 +172,7 @@ class UnknownState(FromNewerMember):
     """A stored or received state was changed by commands above FEATURE_VERSION."""
 
     def __init__(self, where: str, level: int) -> None:
-        super().__init__(f"{where} holds data of command level {level}")
+        super().__init__(f"{where} holds data of feature version {level}")
 
 
 class MalformedBatch(ValueError):
@@ -199,7 +199,7 @@ def encode_batch(
 
 def decode_header(data: bytes) -> BatchHeader:
     if len(data) < BATCH.size:
-        raise MalformedBatch(f"{len(data)} bytes are fewer than a batch header's {BATCH.size}")
+        raise MalformedBatch(f"the batch has {len(data)} bytes, expected at least {BATCH.size}")
     return BatchHeader(*BATCH.unpack_from(data))
 
 
@@ -209,12 +209,12 @@ def decode_commands(data: bytes) -> list[tuple[int, bytes]]:
     commands = []
     for _ in range(decode_header(data).command_count):
         if offset + COMMAND_SIZE > end:
-            raise MalformedBatch("command header is cut off")
+            raise MalformedBatch("command header is truncated")
         kind, size = unpack(data, offset)
         start = offset + COMMAND_SIZE
         offset = start + size
         if offset > end:
-            raise MalformedBatch("command payload is cut off")
+            raise MalformedBatch("command payload is truncated")
         commands.append((kind, data[start:offset]))
     if offset != end:
         raise MalformedBatch(f"{end - offset} bytes follow the last command")

@@ -50,7 +50,7 @@ class QuotaCommands:
             )
         if existing is None:
             if len(quotas) >= QUOTAS_MAX:
-                raise errors.InvalidQuota(f"there are {QUOTAS_MAX} quotas already")
+                raise errors.InvalidQuota(f"the limit of {QUOTAS_MAX} quotas has been reached")
             return self._count_and_set(quota, limits, QuotaCount.FromString(payload))
         return self._set_limits(quota, limits)
 

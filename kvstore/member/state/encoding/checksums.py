@@ -128,7 +128,7 @@ def _decode(stored: Buffer) -> tuple[list[int], Buffer]:
     """Returns the sums, and the applied position at which they were computed."""
     end = 1 + 8 * stored[0]
     if end > len(stored):
-        raise Damaged("the sums of the tables are cut off")
+        raise Damaged("the table checksums are truncated")
     return list(struct.unpack(f">{stored[0]}Q", stored[1:end])), stored[end:]
 
 
@@ -146,7 +146,7 @@ def check_database(env: Any, tables: list[Any], progress: Progress) -> None:
         try:
             env.copyfd(nowhere.fileno(), compact=True)
         except lmdb.Error as error:
-            raise Damaged(f"it cannot be copied: {error}") from None
+            raise Damaged(f"the database cannot be copied: {error}") from None
     with env.begin() as txn:
         try:
             computed, unchecked, has_all = _sums_of_all(txn, tables, env.info()["last_pgno"], progress)
@@ -196,7 +196,7 @@ def _sums_of_all(
     stats = [txn.stat(table) for table in tables]
     pages = sum(each["branch_pages"] + each["leaf_pages"] + each["overflow_pages"] for each in stats)
     if pages > last_page:  # no sum covers LMDB's page counters, but the quota depends on them
-        raise Damaged(f"the tables have {pages} pages, and the file {last_page}")
+        raise Damaged(f"the tables claim {pages} pages, and the file has only {last_page}")
     total_entries = sum(each["entries"] for each in stats)
     due = monotonic() + PROGRESS_EVERY_S
     for number, (table, stat) in enumerate(zip(tables, stats)):

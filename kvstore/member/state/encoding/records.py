@@ -64,13 +64,13 @@ def main_of(record: Buffer) -> int:
 def key_of(record: Buffer) -> bytes:
     """Returns the key, which is the first field of KeyValue. Raises ValueError if the bytes are not a record."""
     if len(record) < KV_AT + 2 or record[KV_AT] != _KEY_TAG:
-        raise ValueError(f"{len(record)} bytes are no record: no key after its header")
+        raise ValueError(f"invalid record of {len(record)} bytes: no key after its header")
     size, at, shift = record[KV_AT + 1], KV_AT + 2, 7
     while size >> shift:  # the continuation bit is set
         size += (record[at] - 1) << shift
         at, shift = at + 1, shift + 7
     if at + size > len(record):
-        raise ValueError(f"a record of {len(record)} bytes ends inside its key of {size}")
+        raise ValueError(f"a record of {len(record)} bytes ends inside its key of {size} bytes")
     return bytes(record[at : at + size])
 
 

@@ -58,7 +58,7 @@ class Quota:
         return None
 
     def _reason(self, unit: str, limit: int, used: int, more: int) -> str:
-        return f"quota on {shown(self.prefix)} exceeded: {limit} {unit} allowed, {used} in use, {more} more asked for"
+        return f"quota on {shown(self.prefix)} exceeded: {limit} {unit} allowed, {used} in use, {more} more requested"
 
     def record(self) -> QuotaRecord:
         return QuotaRecord(

@@ -219,7 +219,7 @@ class ProcessBackend:
         reply = select.poll()
         reply.register(self._channel, select.POLLIN)
         while not reply.poll(SLOW_START_MS):
-            log.warn("waiting for the disk, to open the database", database=self._path)
+            log.warn("waiting for the disk to open the database", database=self._path)
         self._reply()
 
     def _reply(self) -> int:
@@ -267,7 +267,7 @@ def _read_reply(channel: socket.socket, path: str) -> int:
                 break
             log.info(text, percent=int(number), database=path)
     except (EOFError, ConnectionError):
-        text = "the storage process ended"
+        text = "the storage process exited"
     if status != DAMAGED and (full := is_full(os.path.dirname(path))):
         text = os.strerror(full)
     kind = DatabaseDamaged if status == DAMAGED else StorageFailed

@@ -102,7 +102,7 @@ class Reader:
                 return None
             record = stored[:-CHECK_SIZE] if stored and not _crc32_of(stored) else bytes(self._whole(stored))
             if not record.startswith(key, KV_AT + 2 + (len(key) > 0x7F)):
-                raise Damaged(f"{key!r} leads to another key")
+                raise Damaged(f"the entry for {key!r} holds a different key")
             return record
         bucket = self._txn.get(place_of(key), db=self._keys)
         in_bucket = None if bucket is None else self._records(bucket).get(key)
@@ -146,7 +146,7 @@ class Reader:
         if stored and not _crc32_of(stored):
             return stored[:-CHECK_SIZE]
         if is_vouched_for(self._txn, self._tables):
-            raise Damaged(f"the newest version of {_name(stored)} is not as it was written")
+            raise Damaged(f"the newest version of {_name(stored)} does not match its checksum")
         return stored  # written by a version without checks
 
     def _records(self, bucket: Buffer) -> dict[bytes, Buffer]:
@@ -156,7 +156,7 @@ class Reader:
         except (IndexError, ValueError, struct.error):
             records = {}
         if not records:
-            raise Damaged("long keys are not as they were written")
+            raise Damaged("a bucket of long keys cannot be decoded")
         return records
 
     def version(self, position: bytes) -> bytes | None:
@@ -166,7 +166,7 @@ class Reader:
             return None
         record = b"".join((position, rest or b""))
         if crc32(check or b"", _crc32_of(record)):
-            raise Damaged(f"the version at {position.hex()} is not as it was written")
+            raise Damaged(f"the version at {position.hex()} does not match its checksum")
         return record
 
     def keys(
@@ -312,7 +312,9 @@ class Reader:
         listed = list(islice(checks, len(entries) or 1))
         parts = [part for (own, rest), (_, check) in zip(entries, listed) for part in (own, rest, check)]
         if list(map(_KEY_OF, entries)) != list(map(_KEY_OF, listed)) or _crc32_of(b"".join(parts)):
-            raise Damaged(f"the history from {(entries or listed)[0][0].hex()} on is not as it was written")
+            raise Damaged(
+                f"the history from {(entries or listed)[0][0].hex()} on does not match its checksum"
+            )
         return entries
 
     def _from(self, table: Any, start: bytes) -> Entries:
@@ -427,7 +429,7 @@ def _checked_place(db_key: Buffer, stored: Buffer) -> bytes:
     db_key = bytes(db_key)
     start = KV_AT + 2 + (len(db_key) > 0x7F)
     if bytes(stored[start : start + len(db_key)]) != db_key and len(db_key) != SHORT_MAX + 1:
-        raise Damaged(f"{db_key!r} leads to another key")
+        raise Damaged(f"the entry for {db_key!r} holds a different key")
     return db_key
 
 

@@ -83,7 +83,7 @@ def salvage(damaged: str, target: str, *, may_lose: bool) -> bool:
             txn.drop(tables[CHANGES], delete=False)
             sums[CHANGES] = 0
         if any(sums[number] != expected[number] for number in lost - left_out):
-            raise Damaged("what is left does not add up to what was written")
+            raise Damaged("the recoverable data does not add up to the stored checksums")
         store_sums(txn, tables, sums)
     new.sync(True)
     new.close()

@@ -52,7 +52,7 @@ def read_applied(path: str) -> Applied:
     """The index, term and revision of a snapshot file. Raises BadSnapshot."""
     stored = read_meta(path, APPLIED_KEY)
     if stored is not None and len(stored) != APPLIED.size:
-        raise BadSnapshot(f"{path}: its position has {len(stored)} bytes")
+        raise BadSnapshot(f"{path}: the applied position has {len(stored)} bytes, expected {APPLIED.size}")
     return Applied() if stored is None else Applied(*APPLIED.unpack(stored))
 
 
