@@ -1,10 +1,10 @@
-# Three members, two web servers that announce themselves, HAProxy in front of them, and what keeps HAProxy told:
+# Three members, two web servers that announce themselves, HAProxy in front of them, and a router that updates HAProxy:
 #
 #   docker compose -f deploy/compose.yaml up --build
 #   curl http://127.0.0.1:8080/
 #   docker compose -f deploy/compose.yaml exec n1 kvctl services
 #
-# Only this machine reaches it: WEB_PORT and KVSTORE_PORT are other ports of 127.0.0.1.
+# Ports are published only on 127.0.0.1. Set WEB_PORT and KVSTORE_PORT to change them.
 x-kvstore: &kvstore
   image: kvstore
   build: ..
@@ -17,7 +17,7 @@ x-environment: &environment
 x-kvctl: &kvctl
   KVCTL_ENDPOINTS: n1:2379,n2:2379,n3:2379
 
-# A web server as the command of `kvctl announce`: announced when it answers, withdrawn before it is stopped.
+# A web server as the command of `kvctl announce`: announced when it responds, withdrawn before it is stopped.
 x-web: &web
   <<: *kvstore
   environment: *kvctl
@@ -83,7 +83,7 @@ services:
 
   haproxy:
     image: haproxy:2.8
-    user: "2379:2379" # as the router: both use the socket
+    user: "2379:2379" # the same user as the router, because both use the socket
     restart: unless-stopped
     ports: ["127.0.0.1:${WEB_PORT:-8080}:8080"]
     volumes:

@@ -1,6 +1,6 @@
 #cloud-config
-# The same for the three machines kv1, kv2 and kv3, whose names everybody resolves.
-# http://packages.example/kvstore.deb stands for where you keep the package of `make deb`.
+# Use this file for all three hosts kv1, kv2 and kv3, whose names must resolve on every host.
+# Replace http://packages.example/kvstore.deb with the URL of the package that `make deb` builds.
 package_update: true
 packages: [curl]
 runcmd:

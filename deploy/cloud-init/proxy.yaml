@@ -1,5 +1,5 @@
 #cloud-config
-# The same for every proxy: port 80 leads to all web servers that are announced.
+# Use this file for every proxy. Port 80 routes to all announced web servers.
 package_update: true
 packages: [curl]
 write_files:

@@ -1,5 +1,5 @@
 #cloud-config
-# The same for every web server, however many: each announces its nginx while that answers.
+# Use this file for every web server. Each one announces its nginx while nginx responds.
 package_update: true
 packages: [curl, nginx-light]
 write_files:

@@ -1,5 +1,5 @@
 # The Helm chart in deploy/helm/kvstore with its defaults: python -m tests.system.deploy.chart
-# For clients: any member that is ready.
+# The Service for clients, which routes to any ready member.
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,7 +15,7 @@ spec:
   ports:
     - {name: client, port: 2379, targetPort: client}
 ---
-# Gives each member a name, which the others need before it is ready.
+# Gives each member a DNS name, which its peers need before it is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -45,7 +45,7 @@ metadata:
 spec:
   serviceName: kvstore-members
   replicas: 3
-  # A member is ready when it has a majority, so the first ones must start together. Updates still go one by one.
+  # A member is ready only with a quorum, so the first pods must start in parallel. Updates are still rolling.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -59,7 +59,7 @@ spec:
         app.kubernetes.io/instance: kvstore
         app.kubernetes.io/component: member
     spec:
-      # Kubernetes would set KVSTORE_PORT and others, which are no settings.
+      # Otherwise Kubernetes sets variables such as KVSTORE_PORT, which look like kvstore settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30
@@ -110,7 +110,7 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # Ten minutes to read its data.
+          # Allow ten minutes for loading the data.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 2

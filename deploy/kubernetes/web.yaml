@@ -18,11 +18,11 @@ spec:
       terminationGracePeriodSeconds: 15
       containers:
         - name: server
-          image: kvstore:latest # stands for yours
+          image: kvstore:latest # replace with your image
           imagePullPolicy: IfNotPresent
           args: [python, -m, http.server, "8000"]
           lifecycle:
-            preStop: # it answers until the proxies know
+            preStop: # keep serving until the proxies are updated
               exec: {command: [sleep, "1"]}
         - name: announcer
           image: kvstore:latest

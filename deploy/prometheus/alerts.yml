@@ -7,7 +7,7 @@ groups:
         expr: up{job="kvstore"} == 0
         for: 1m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} does not answer" }
+        annotations: { summary: "{{ $labels.instance }} is not responding" }
       - alert: KvstoreNoLeader
         expr: etcd_server_has_leader == 0
         for: 1m
@@ -16,22 +16,22 @@ groups:
       - alert: KvstoreManyElections
         expr: increase(etcd_server_leader_changes_seen_total[1h]) > 3
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} saw {{ $value | printf \"%.0f\" }} changes of leader in an hour" }
+        annotations: { summary: "{{ $labels.instance }} saw {{ $value | printf \"%.0f\" }} leader changes in the last hour" }
       - alert: KvstoreWritesFail
         expr: rate(etcd_server_proposals_failed_total[5m]) > 0.1
         for: 5m
         labels: { severity: warning }
-        annotations: { summary: "{{ $value | printf \"%.1f\" }} writes a second through {{ $labels.instance }} fail" }
+        annotations: { summary: "{{ $value | printf \"%.1f\" }} writes per second through {{ $labels.instance }} fail" }
       - alert: KvstoreSlowDisk
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.01
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "syncs of {{ $labels.instance }} take {{ $value | humanizeDuration }}" }
+        annotations: { summary: "WAL fsyncs on {{ $labels.instance }} take {{ $value | humanizeDuration }}" }
       - alert: KvstoreSlowNetwork
         expr: histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket[5m])) > 0.05
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} hears from {{ $labels.To }} after {{ $value | humanizeDuration }}" }
+        annotations: { summary: "round trips from {{ $labels.instance }} to {{ $labels.To }} take {{ $value | humanizeDuration }}" }
       - alert: KvstoreNearlyFull
         expr: etcd_mvcc_db_total_size_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.8
         for: 5m
@@ -44,7 +44,7 @@ groups:
       - alert: KvstoreDatabaseDamaged
         expr: time() - (kvstore_database_replaced_time_seconds > 0) < 86400
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} has replaced a damaged database: its disk or memory may be failing" }
+        annotations: { summary: "{{ $labels.instance }} has replaced a corrupt database: its disk or memory may be failing" }
       - alert: KvstoreArchiveBehind
         expr: max by (job) (kvstore_archive_behind_seconds) > 60
         for: 5m

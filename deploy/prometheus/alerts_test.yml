@@ -47,7 +47,7 @@ tests:
         alertname: KvstoreMemberDown
         exp_alerts:
           - exp_labels: { job: kvstore, instance: a, severity: warning }
-            exp_annotations: { summary: a does not answer }
+            exp_annotations: { summary: a is not responding }
 
   - name: the majority is lost
     interval: 15s
@@ -66,7 +66,7 @@ tests:
         alertname: KvstoreWritesFail
         exp_alerts:
           - exp_labels: { job: kvstore, instance: a, severity: warning }
-            exp_annotations: { summary: 0.2 writes a second through a fail }
+            exp_annotations: { summary: 0.2 writes per second through a fail }
 
   - name: leaders come and go
     interval: 1m
@@ -78,7 +78,7 @@ tests:
         alertname: KvstoreManyElections
         exp_alerts:
           - exp_labels: { job: kvstore, instance: a, severity: warning }
-            exp_annotations: { summary: a saw 5 changes of leader in an hour }
+            exp_annotations: { summary: a saw 5 leader changes in the last hour }
 
   - name: the disk and the network are slow
     interval: 15s
@@ -95,13 +95,13 @@ tests:
         alertname: KvstoreSlowDisk
         exp_alerts:
           - exp_labels: { job: kvstore, instance: a, severity: warning }
-            exp_annotations: { summary: syncs of a take 31.84ms }
+            exp_annotations: { summary: WAL fsyncs on a take 31.84ms }
       - { eval_time: 5m, alertname: KvstoreSlowNetwork }
       - eval_time: 15m
         alertname: KvstoreSlowNetwork
         exp_alerts:
           - exp_labels: { job: kvstore, instance: a, To: 2b, severity: warning }
-            exp_annotations: { summary: a hears from 2b after 101.9ms }
+            exp_annotations: { summary: round trips from a to 2b take 101.9ms }
 
   - name: space runs out
     interval: 15s
@@ -144,7 +144,7 @@ tests:
         alertname: KvstoreDatabaseDamaged
         exp_alerts:
           - exp_labels: { job: kvstore, instance: a, severity: warning }
-            exp_annotations: { summary: "a has replaced a damaged database: its disk or memory may be failing" }
+            exp_annotations: { summary: "a has replaced a corrupt database: its disk or memory may be failing" }
       - { eval_time: 26h, alertname: KvstoreDatabaseDamaged }
 
   - name: the archive cannot be written

@@ -1,4 +1,4 @@
-# Members: 1, 3 or 5. To change it later: docs/how-to/kubernetes.md.
+# The number of members: 1, 3 or 5. To change it later, see docs/how-to/kubernetes.md.
 replicas: 3
 
 image:
@@ -10,7 +10,7 @@ storage:
   size: 8Gi
   className: ""  # the cluster's default
 
-# Further settings of the members, as variables of kvstore or etcd.
+# Additional member settings, as kvstore or etcd environment variables.
 settings:
   KVSTORE_AUTO_COMPACTION_RETENTION: 1h
 

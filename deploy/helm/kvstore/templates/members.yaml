@@ -9,7 +9,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-members
   replicas: {{ .Values.replicas }}
-  # A member is ready when it has a majority, so the first ones must start together. Updates still go one by one.
+  # A member is ready only with a quorum, so the first pods must start in parallel. Updates are still rolling.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -21,7 +21,7 @@ spec:
         {{- include "kvstore.labels" . | nindent 8 }}
         app.kubernetes.io/component: member
     spec:
-      # Kubernetes would set KVSTORE_PORT and others, which are no settings.
+      # Otherwise Kubernetes sets variables such as KVSTORE_PORT, which look like kvstore settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30
@@ -81,7 +81,7 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # Ten minutes to read its data.
+          # Allow ten minutes for loading the data.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 2

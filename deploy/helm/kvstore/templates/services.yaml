@@ -1,5 +1,5 @@
 {{- $name := include "kvstore.name" . }}
-# For clients: any member that is ready.
+# The Service for clients, which routes to any ready member.
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,7 +13,7 @@ spec:
   ports:
     - {name: client, port: 2379, targetPort: client}
 ---
-# Gives each member a name, which the others need before it is ready.
+# Gives each member a DNS name, which its peers need before it is ready.
 apiVersion: v1
 kind: Service
 metadata:
