@@ -22,7 +22,7 @@ function same(one, other) {
   return base64(one) === base64(other);
 }
 
-/** "keys that begin with /app/" */
+/** Describes a permission's key range in words, such as "all keys". */
 function inWords({ key, end }) {
   if (!end.length) return `the key ${escaped(key)}`;
   const isOpen = end.length === 1 && end[0] === 0;
@@ -45,7 +45,7 @@ export function mount(element, { store }) {
     label: "Users",
     key: (one) => one.name,
     open: editUser,
-    empty: "There is no user yet.",
+    empty: "There are no users yet.",
     columns: [
       { name: "name", label: "User", width: "minmax(90px, 1fr)", render: (one) => h("b", {}, one.name) },
       {
@@ -73,7 +73,7 @@ export function mount(element, { store }) {
     label: "Roles",
     key: (one) => one.name,
     open: editRole,
-    empty: "There is no role yet.",
+    empty: "There are no roles yet.",
     columns: [
       { name: "name", label: "Role", width: "minmax(90px, 1fr)", render: (one) => h("b", {}, one.name) },
       {
@@ -130,7 +130,7 @@ export function mount(element, { store }) {
     draw();
   }
 
-  /** All users and roles; for a user who may not list them, what concerns that user. */
+  /** Loads all users and roles or, for a user who may not list them, only that user and its roles. */
   async function read() {
     let names = [store.user];
     let roleNames = null;
@@ -177,12 +177,12 @@ export function mount(element, { store }) {
             h(
               "p",
               {},
-              "Everybody who reaches a member may read and write all keys. Users and roles count once authentication is on.",
+              "Anyone who can reach a member can read and write all keys. Users and roles take effect once authentication is on.",
             ),
             h(
               "p",
               { class: "muted" },
-              "First make a role and a user for each program, and give the programs their passwords. Then turn it on here, or with ",
+              "First create a role and a user for each application, and configure its password. Then turn authentication on here, or with ",
               h("code", {}, "kvctl auth enable"),
               ".",
             ),
@@ -194,7 +194,7 @@ export function mount(element, { store }) {
           "p",
           { class: "notice" },
           icon("user"),
-          `You are ${store.user}. This is what you may do; root sees everybody.`,
+          `You are ${store.user}. These are your permissions. Only root can see all users.`,
         ),
     );
     show(
@@ -211,7 +211,7 @@ export function mount(element, { store }) {
     roleTable.set(roles);
   }
 
-  /** What the roles allow together, but permissions of the type `without`. */
+  /** Describes the combined permissions of the roles, except those of the type `without`. */
   function may(names, without) {
     const found = roles
       .filter((role) => names.includes(role.name))
@@ -224,7 +224,7 @@ export function mount(element, { store }) {
       : h("span", { class: "muted" }, "nothing");
   }
 
-  /** A dialog whose submit() makes the change; then everything is read again. */
+  /** Opens a dialog whose submit() makes a change, and then reloads users and roles. */
   async function change(options, done) {
     if (await ask(options)) {
       toast(done);
@@ -232,18 +232,18 @@ export function mount(element, { store }) {
     }
   }
 
-  // Authentication as a whole
+  // Enabling and disabling authentication
 
   function turnOn() {
     const hasRoot = users.some((user) => user.name === ROOT);
     change(
       {
         title: "Turn on authentication?",
-        text: "From then on every program has to log in, and may do what its roles allow. Those that do not log in are refused at once. root may do everything, and can turn it off again.",
+        text: "Every client will have to log in and will be limited to what its roles allow. Clients that do not log in are rejected immediately. root has full access and can turn authentication off again.",
         fields: [
           {
             name: "password",
-            label: hasRoot ? "Password of root, as it is" : "Password for root, who is created",
+            label: hasRoot ? "Current password of root" : "Password for the new root user",
             type: "password",
             required: true,
           },
@@ -272,7 +272,7 @@ export function mount(element, { store }) {
     change(
       {
         title: "Turn off authentication?",
-        text: "Everybody who reaches a member may read and write all keys then. Users and roles are kept.",
+        text: "Anyone who can reach a member will be able to read and write all keys. Users and roles are kept.",
         action: "Turn off",
         danger: true,
         submit: () => store.call("/v3/auth/disable", {}),
@@ -314,7 +314,7 @@ export function mount(element, { store }) {
           change(
             {
               title: `Delete the user ${user.name}?`,
-              text: "Programs that log in with it are refused from then on.",
+              text: "Clients that log in as this user will be rejected.",
               action: "Delete",
               danger: true,
               submit: () => store.call("/v3/auth/user/delete", { name: user.name }),
@@ -331,7 +331,7 @@ export function mount(element, { store }) {
         title: user.name,
         fields: [
           ...roleFields(user.roles),
-          { name: "password", label: "New password", type: "password", help: "Empty: it stays as it is." },
+          { name: "password", label: "New password", type: "password", help: "Leave empty to keep the current password." },
         ],
         children: [remove],
         action: "Save",
@@ -432,7 +432,7 @@ export function mount(element, { store }) {
           change(
             {
               title: `Delete the role ${role.name}?`,
-              text: "Its users lose what it allows.",
+              text: "Users with this role lose its permissions.",
               action: "Delete",
               danger: true,
               submit: () => store.call("/v3/auth/role/delete", { role: role.name }),
@@ -451,9 +451,9 @@ export function mount(element, { store }) {
           ? [
               h("ul", { class: "permissions" }, lines),
               h("br"),
-              "Uncheck what it may no longer do. To allow more, say what:",
+              "Uncheck a permission to revoke it, or add one:",
             ]
-          : "It may do nothing yet. Say what it may do:",
+          : "This role has no permissions yet. Add one:",
         fields: permissionFields,
         children: [remove],
         action: "Save",

@@ -1,12 +1,11 @@
-// The frame around the pages: navigation, theme, login, and which member is talked to.
+// The application shell: navigation, theme, login, and the connection indicator.
 //
-// A page is a module with mount(element, context), which fills the element and returns a function that ends whatever the
-// page has started. context:
+// A page is a module with mount(element, context), which fills the element and returns a cleanup function. The context has:
 //   store            the store (store.js)
 //   overview         the state of all members (overview.js)
-//   path             the rest of the address: ["web"] at #/services/web
-//   go(...path)      goes to another path of the same page
-//   onpath           set it to a function to be told of a new path; without it the page is mounted again
+//   path             the remaining URL segments: ["web"] at #/services/web
+//   go(...path)      navigates to another path of the same page
+//   onpath           an optional callback for path changes; without it, the page is mounted again
 
 import { problems } from "./cluster.js";
 import { ask, h, icon, show, toast } from "./dom.js";
@@ -96,7 +95,7 @@ let isNeeded = false;
 function askLogin() {
   asking ??= ask({
     title: "Log in",
-    text: "With a user of this store.",
+    text: "Enter the name and password of a user of this cluster.",
     fields: [
       { name: "name", label: "User", required: true },
       { name: "password", label: "Password", type: "password" },
@@ -119,7 +118,7 @@ store.addEventListener("login", () => {
   askLogin();
 });
 
-// The foot: the member, the user and the theme
+// The footer: the member, the user and the theme
 
 const foot = document.getElementById("foot");
 
@@ -136,7 +135,7 @@ function drawFoot() {
         class: "member",
         "data-state": state,
         role: "status",
-        title: store.connected ? `This page talks to ${host}` : "No member answers",
+        title: store.connected ? `Connected to ${host}` : "No member is reachable",
       },
       h("span", { class: "dot" }),
       h("span", { class: "member-name" }, store.connected ? host : "Reconnecting…"),
@@ -153,8 +152,8 @@ function drawFoot() {
       "button",
       {
         class: "quiet",
-        title: `${THEMES[theme]}: change it`,
-        "aria-label": `${THEMES[theme]}: change it`,
+        title: `${THEMES[theme]} (click to change)`,
+        "aria-label": `${THEMES[theme]} (click to change)`,
         onclick: nextTheme,
       },
       icon("theme"),
@@ -171,7 +170,7 @@ function nextTheme() {
   try {
     localStorage.setItem("theme", next);
   } catch {
-    // storage is blocked: until the page is loaded again
+    // storage is blocked, so the choice lasts only until the page is reloaded
   }
   drawFoot();
 }
@@ -181,7 +180,7 @@ store.addEventListener("user", drawFoot);
 store.addEventListener("state", () => {
   drawFoot();
   if (store.connected && store.member !== HOME)
-    toast(`${location.host} does not answer. Going on with ${new URL(store.member).host}.`);
+    toast(`${location.host} is not responding. Switched to ${new URL(store.member).host}.`);
 });
 
 overview.addEventListener("change", () => {
@@ -192,7 +191,7 @@ overview.addEventListener("change", () => {
   const count = overview.members.length ? problems(overview).length : 0;
   const link = document.querySelector('#nav a[data-page="cluster"]');
   link.toggleAttribute("data-problem", count > 0);
-  link.title = count ? "Something needs you" : "";
+  link.title = count ? "Needs attention" : "";
 });
 
 document

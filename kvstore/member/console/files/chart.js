@@ -134,7 +134,7 @@ export class Chart {
   }
 }
 
-/** Means of a quarter of a minute each: a line for the eye, and not one of noise. */
+/** Smooths a series by averaging it over 15-second intervals. */
 function coarser({ at, values, more, ...others }) {
   const found = { ...others, at: [], values: [], more: [] };
   for (let first = 0; first < at.length;) {
@@ -181,7 +181,7 @@ function nearest(at, wanted) {
   return best;
 }
 
-/** The next of 1, 2, 5, 10, 20, … */
+/** Rounds up to the next of 1, 2, 5, 10, 20, … */
 function niceStep(least) {
   if (least <= 0) return 1;
   const power = 10 ** Math.floor(Math.log10(least));

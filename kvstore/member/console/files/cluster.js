@@ -1,10 +1,10 @@
-// Cluster: the members, what is wrong and what to do about it, and the last hour.
+// The Cluster page: the members, current problems with their remedies, and charts of the last hour.
 
 import { Chart } from "./chart.js";
 import { duration, h, icon, number, show, size } from "./dom.js";
 
-const FULL = 0.85; // of a quota or a disk
-const BEHIND = 1000; // entries
+const FULL = 0.85; // fraction of a quota or disk above which a warning is shown
+const BEHIND = 1000; // log entries by which a member may lag before a warning is shown
 const DAY_S = 86400;
 
 const RATE = { unit: "/s", format: rate };
@@ -12,7 +12,7 @@ const LATENCY = { unit: " ms", format: ms };
 const CHARTS = [
   { title: "Writes", note: "per second", column: "writes", one: true, ...RATE },
   { title: "Reads", note: "per second, by member", column: "reads", ...RATE },
-  { title: "Latency", note: "mean of client requests", column: "call_ms", more: "call_p99_ms", ...LATENCY },
+  { title: "Latency", note: "mean, client requests", column: "call_ms", more: "call_p99_ms", ...LATENCY },
   { title: "Disk sync", note: "mean, write-ahead log", column: "sync_ms", more: "sync_p99_ms", ...LATENCY },
 ];
 
@@ -94,13 +94,13 @@ function summed({ members, leader, alarms }) {
   const spare = reached - majority;
   const up = `${reached} of ${voters.length} ${voters.length === 1 ? "member" : "members"} up`;
   if (leader === "0" || spare < 0) return `${up}, no leader`;
-  if (alarms.length) return `${up}, but writes are refused`;
+  if (alarms.length) return `${up}, but writes are rejected`;
   return voters.length === 1
     ? `${up}; a single member has no replica`
-    : `${up}; ${spare ? `${spare} more may fail` : "none more may fail"} without a loss of service`;
+    : `${up}; ${spare ? `${spare} more may fail` : "no more may fail"} without a loss of service`;
 }
 
-/** What needs somebody, the worst first: [{level, title, text, command}]. Also for the frame, which points here. */
+/** Returns the problems that need attention, worst first: [{level, title, text, command}]. Also used by the navigation. */
 export function problems({ members, leader, alarms }) {
   const found = [];
   const revision = Math.max(...members.map((member) => member.revision));
@@ -109,22 +109,22 @@ export function problems({ members, leader, alarms }) {
     found.push({
       level: "bad",
       title: "There is no leader",
-      text: "Writes wait until a majority of the members can reach one another. Start the members that are down; if a majority is lost for good, restore from a snapshot or force a new cluster (docs/how-to/recovery.md).",
+      text: "Writes are blocked until a quorum of members can reach one another. Start the members that are down; if the quorum is lost permanently, restore from a snapshot or force a new cluster (docs/how-to/recovery.md).",
     });
   }
   for (const alarm of alarms) {
     if (alarm.alarm === "CORRUPT") {
       found.push({
         level: "bad",
-        title: `The data of ${alarm.memberID ? name(alarm.memberID) : "some member"} differ from the others'`,
-        text: "All members refuse writes. Stop this member, move its data directory away, replace it (docs/how-to/recovery.md), then end the alarm:",
+        title: `The data of ${alarm.memberID ? name(alarm.memberID) : "some member"} differs from that of the other members`,
+        text: "All members reject writes. Stop this member, move its data directory away, replace it (docs/how-to/recovery.md), then clear the alarm:",
         command: "kvctl alarm disarm",
       });
     } else if (alarm.alarm === "NOSPACE") {
       found.push({
         level: "bad",
         title: `The database of ${name(alarm.memberID)} has reached its quota`,
-        text: "Writes that need space are refused. Delete what is not needed, then remove the history and free its space. Or start the members with a larger --quota-backend-bytes.",
+        text: "Writes that need space are rejected. Delete unneeded keys, then compact and defragment. Or start the members with a larger --quota-backend-bytes.",
         command: `kvctl compaction ${revision} --physical && kvctl defrag --cluster && kvctl alarm disarm`,
       });
     }
@@ -135,7 +135,7 @@ export function problems({ members, leader, alarms }) {
       found.push({
         level: "warn",
         title: `${member.name} cannot be reached`,
-        text: `Is it running, and can the other members connect to it? Its address: ${member.urls.join(", ") || "unknown"}. If it is lost for good, replace it (docs/how-to/members.md).`,
+        text: `Is it running, and can the other members connect to it? Its address: ${member.urls.join(", ") || "unknown"}. If it is lost permanently, replace it (docs/how-to/members.md).`,
       });
       continue;
     }
@@ -148,7 +148,7 @@ export function problems({ members, leader, alarms }) {
       found.push({
         level: "warn",
         title: `The database of ${member.name} is nearly full`,
-        text: `${size(member.dbUsedBytes)} of ${size(member.quotaBytes)}. Let old versions be removed (--auto-compaction-retention), delete what is not needed, or raise --quota-backend-bytes before writes are refused.`,
+        text: `${size(member.dbUsedBytes)} of ${size(member.quotaBytes)}. Enable compaction (--auto-compaction-retention), delete unneeded keys, or raise --quota-backend-bytes before writes are rejected.`,
       });
     }
     if (
@@ -164,15 +164,15 @@ export function problems({ members, leader, alarms }) {
     if (Date.now() / 1000 - member.databaseReplacedS < DAY_S) {
       found.push({
         level: "warn",
-        title: `${member.name} has replaced a damaged database`,
-        text: "It is whole again. If this happens more than once, replace its disk or its memory (docs/how-to/recovery.md).",
+        title: `${member.name} has replaced a corrupt database`,
+        text: "The member has been repaired. If this happens more than once, replace its disk or its memory (docs/how-to/recovery.md).",
       });
     }
     if (most - member.applied > BEHIND) {
       found.push({
         level: "warn",
         title: `${member.name} is ${number(most - member.applied)} entries behind`,
-        text: "It catches up by itself, unless its disk or its connection is slower than the others'.",
+        text: "It catches up automatically, unless its disk or its connection is slower than the others'.",
       });
     }
   }
@@ -181,7 +181,7 @@ export function problems({ members, leader, alarms }) {
     found.push({
       level: "warn",
       title: `The members have different versions: ${[...versions].sort().join(", ")}`,
-      text: "That is meant for the time of an upgrade. Upgrade the others, too (docs/how-to/upgrade.md).",
+      text: "This is expected only during an upgrade. Upgrade the remaining members (docs/how-to/upgrade.md).",
     });
   }
   return found;
@@ -257,7 +257,7 @@ function card(member, index, { members, leader }) {
             ),
           ),
         ]
-      : h("p", { class: "muted" }, "It tells no figures."),
+      : h("p", { class: "muted" }, "No metrics are available."),
   );
 }
 

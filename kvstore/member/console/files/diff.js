@@ -1,10 +1,10 @@
-// What differs between two texts, line by line, and values as texts that can be compared.
+// Line-by-line diffs, and the conversion of values to text for comparison.
 
 import { h } from "./dom.js";
 import { isText, text } from "./store.js";
 
-const LINES = 1000; // longer parts are shown as a whole, before and after
-const AROUND = 2; // equal lines beside a difference
+const LINES = 1000; // longer sections are shown in full, before and after, instead of being diffed
+const AROUND = 2; // context lines around a change
 const HEX_BYTES = 16 * 1024;
 const TOKEN = /("(?:[^"\\]|\\.)*")(\s*:)?|(-?\d[\d.eE+-]*)|(true|false|null)/g;
 
@@ -14,9 +14,9 @@ export function readable(value) {
   return prettyJson(value) ?? text(value);
 }
 
-/** JSON on lines of its own, with every number as it is written; null if the value is none. */
+/** Returns indented JSON with numbers exactly as written, or null if the value is not JSON. */
 export function prettyJson(value) {
-  const given = text(value).trim(); // also of a byte order mark
+  const given = text(value).trim(); // also strips a byte order mark
   try {
     if (typeof JSON.parse(given) !== "object") return null;
   } catch {
@@ -45,7 +45,7 @@ export function prettyJson(value) {
     .join("");
 }
 
-/** JSON with colours, as nodes. */
+/** Returns syntax-highlighted JSON as DOM nodes. */
 export function coloured(json) {
   const nodes = [];
   let at = 0;
@@ -60,7 +60,7 @@ export function coloured(json) {
   return nodes;
 }
 
-/** "00000010  6b 76 …  kv…", sixteen bytes a line. */
+/** Returns a hex dump with 16 bytes per line: "00000010  6b 76 …  kv…". */
 export function hexDump(value, limit = HEX_BYTES) {
   const lines = [];
   for (let at = 0; at < Math.min(value.length, limit); at += 16) {
@@ -78,7 +78,7 @@ export function hexDump(value, limit = HEX_BYTES) {
   return lines.join("\n");
 }
 
-/** [{mark: " ", "-" or "+", line}] that make one text of the other. equal(old line, new line) */
+/** Returns the diff of two texts as [{mark: " ", "-" or "+", line}]. Lines are compared with equal(oldLine, newLine). */
 export function compare(before, after, equal = (one, other) => one === other) {
   const old = before.split("\n");
   const now = after.split("\n");
@@ -95,12 +95,12 @@ export function compare(before, after, equal = (one, other) => one === other) {
   ];
 }
 
-/** A line of JSON without the comma that depends on the next one. */
+/** Strips the trailing comma from a line of JSON, because the comma depends on the next line. */
 function bare(line) {
   return line.replace(/,$/, "");
 }
 
-/** By the longest common subsequence of lines. */
+/** Computes the diff from the longest common subsequence of lines. */
 function between(old, now, equal) {
   const gone = old.map((line) => ({ mark: "-", line }));
   const come = now.map((line) => ({ mark: "+", line }));
@@ -128,7 +128,7 @@ function between(old, now, equal) {
   return [...found, ...gone.slice(i), ...come.slice(j)];
 }
 
-/** The difference between two values as an element. before: null if there was none. */
+/** Renders the diff of two values. `before` is null if there was no previous value. */
 export function difference(before, after) {
   const isJson =
     before !== null &&

@@ -1,22 +1,23 @@
-// Elements, tables, dialogs and messages. Whatever comes from the store is handed in as text and stays text: nothing
-// here takes HTML.
+// Helpers for elements, tables, dialogs and toasts. Data from the store is always inserted as text: no function here
+// accepts HTML.
 //
 //   h("button", {class: "primary", onclick: save}, "Save")      an element
-//   show(element, ...children)                                  other children for it
+//   show(element, ...children)                                  replaces its children
 //   new Table({label, columns, key, open}).set(items)           a table that can have 100,000 rows
 //   await ask({title, text, fields, action})                    a dialog: the fields' values, or null
-//   toast("Saved"), toast(error)                                a message that goes by itself
+//   toast("Saved"), toast(error)                                a message that disappears automatically
 
 const SVG = "http://www.w3.org/2000/svg";
 const SAFE_LINK = /^(#|\/(?!\/)|https?:\/\/)/;
 
-/** An element. properties: on… is a listener, style an object, value and the like properties, all else attributes. A
- *  property or child that is null, undefined or false is left out. Children are nodes, texts, or lists of them. */
+/** Creates an element. In `properties`, on… keys are listeners, style is an object, value and similar keys are DOM
+ *  properties, and the rest are attributes. A property or child that is null, undefined or false is skipped. Children
+ *  are nodes, strings, or arrays of them. */
 export function h(tag, properties = {}, ...children) {
   return fill(document.createElement(tag), properties, children);
 }
 
-/** The same for SVG. */
+/** Creates an SVG element, like h(). */
 export function svg(tag, properties = {}, ...children) {
   return fill(document.createElementNS(SVG, tag), properties, children);
 }
@@ -35,7 +36,7 @@ function fill(element, properties, children) {
   return element;
 }
 
-/** Puts these children in the place of all that an element has. */
+/** Replaces all children of an element. */
 export function show(element, ...children) {
   element.replaceChildren(...wanted(children));
 }
@@ -64,7 +65,7 @@ const ICONS = {
   plus: "M12 5v14M5 12h14",
 };
 
-/** One of ICONS, for the eyes only: say in words what it means, in a label beside it or in aria-label. */
+/** Returns one of ICONS. Icons are hidden from screen readers, so add a visible label or an aria-label. */
 export function icon(name) {
   return svg(
     "svg",
@@ -91,7 +92,7 @@ export function duration(ms, units = 2) {
   return parts.slice(0, units).join(" ") || "0 s";
 }
 
-/** How long ago a time in milliseconds was, in its largest unit. It goes on counting for as long as it is on the page. */
+/** Shows how long ago a time in milliseconds was, in its largest unit, and keeps updating while it is on the page. */
 export function ago(ms) {
   return h(
     "time",
@@ -107,7 +108,7 @@ setInterval(() => {
   }
 }, 1000);
 
-/** "1.5 GiB" */
+/** Formats a number of bytes, such as "1.5 GiB". */
 export function size(count) {
   if (count === 1) return "1 byte";
   const units = ["bytes", "KiB", "MiB", "GiB", "TiB"];
@@ -121,12 +122,12 @@ export function size(count) {
 
 const numbers = new Intl.NumberFormat("en");
 
-/** "12,000" */
+/** Formats a number with thousands separators, such as "12,000". */
 export function number(value) {
   return numbers.format(value);
 }
 
-/** "14:02:31", with the day in front when it was another one. */
+/** Formats a time as "14:02:31", preceded by the date if it is not today. */
 export function time(ms) {
   const at = new Date(ms);
   const clock = at.toLocaleTimeString("en-GB");
@@ -135,7 +136,7 @@ export function time(ms) {
     : `${at.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} ${clock}`;
 }
 
-/** A message that goes by itself; an Error is shown as one, and stays longer. */
+/** Shows a message that disappears automatically. An Error is styled as an error and stays longer. */
 export function toast(message) {
   const failed = message instanceof Error;
   const shown = h(
@@ -148,10 +149,10 @@ export function toast(message) {
   setTimeout(() => shown.remove(), failed ? 10_000 : 4_000);
 }
 
-/** A dialog. fields: [{name, label, type, value, required, help, options}], where type is that of an input, or
- *  "textarea", or "select" with its options; or children: nodes of your own. action: what its button says.
- *  submit(values) may be async; what it throws is shown in the dialog, which stays open.
- *  Returns the fields' values, or null if it was closed. */
+/** Opens a dialog and returns the values of its fields, or null if it was dismissed.
+ *  `fields` is [{name, label, type, value, required, help, options}], where type is an input type, "textarea", or
+ *  "select" with options. `children` adds custom nodes, and `action` is the label of the submit button.
+ *  submit(values) may be async. If it throws, the dialog shows the error and stays open. */
 export function ask({
   title,
   text,
@@ -218,7 +219,7 @@ export function ask({
   });
 }
 
-/** A dialog that shows something, and has a button to close it. Returns a function that closes it. */
+/** Opens a read-only dialog with a close button. Returns a function that closes it. */
 export function sheet(title, ...children) {
   const close = () => dialog.close();
   const dialog = h(
@@ -271,7 +272,7 @@ function input({ name, type = "text", value = "", required = false, options = []
  *
  *  columns: [{name, label, width, render(item)}]; width as in CSS grid, render returns a text or a node. On a phone a row
  *  has the height and the places that console.css gives `.table[data-name] [data-column]`.
- *  key(item): what tells an item from the others. open(item): called for the chosen row; without it rows are only read.
+ *  key(item) identifies an item. open(item) is called for the selected row; without it, rows cannot be selected.
  */
 export class Table {
   #columns;
@@ -284,7 +285,7 @@ export class Table {
   #pending = 0;
   height = 0; // of a row, in pixels
 
-  constructor({ name = "", label, columns, key, open = null, empty = "Nothing is here." }) {
+  constructor({ name = "", label, columns, key, open = null, empty = "Nothing to show." }) {
     this.#columns = columns;
     this.#key = key;
     this.#open = open;
@@ -330,13 +331,13 @@ export class Table {
     this.#soon();
   }
 
-  /** Marks the row with this key as the open one; null: none. */
+  /** Marks the row with this key as open, or no row if the key is null. */
   mark(key) {
     this.#opened = key;
     this.#soon();
   }
 
-  /** Draws every row in view anew, for texts that depend on the time. */
+  /** Redraws all visible rows, to refresh time-dependent text. */
   redraw() {
     for (const row of this.#rows.values()) row.item = null;
     this.#soon();

@@ -1,15 +1,15 @@
-// What /kvstore/services/ says: instances with their state, and what has changed. docs/how-to/announce.md describes the keys.
+// Tracks the instances under /kvstore/services/ and their recent changes. docs/how-to/announce.md describes the keys.
 
 import { bytes, escaped, text } from "./store.js";
 
 export const ROOT = "/kvstore/services/";
 const DRAIN = "/drain";
 const SHARE = "/.share";
-const GONE_MS = 10 * 60_000; // how long an instance that has gone is still listed
+const GONE_MS = 10 * 60_000; // how long a removed instance is still listed
 const CHANGES = 100;
 const REPORTED = ["starting", "ready", "draining", "failed"]; // routers treat any other state as not ready
 
-/** A state's words, and its colour in console.css. */
+/** The label of each state, and its color in console.css. */
 export const STATES = {
   ready: "good",
   starting: "info",
@@ -26,13 +26,13 @@ export class Instances {
   /** key -> instance: {key, service, id, state, since, address, protocol, weight, zone, tags, host, name, check, answer,
    *  heldUntil, drained, problem}; since in milliseconds, null where it is not known */
   all = new Map();
-  /** service -> {tag, percent}: the share of the requests that `kvctl services shift` has set */
+  /** service -> {tag, percent}: the traffic split set by `kvctl services shift` */
   shares = new Map();
   /** The last changes, the newest first: {key, service, id, what, at, since} */
   changes = [];
-  #revision = 0; // of the list: events up to it tell of the past
+  #revision = 0; // revision of the list; events up to it are historical
 
-  /** Takes a whole list in the place of what is known. */
+  /** Replaces the known instances with a full list. */
   list(kvs, revision) {
     this.all.clear();
     this.shares.clear();
@@ -45,16 +45,16 @@ export class Instances {
       .slice(0, CHANGES);
   }
 
-  /** Takes changes, oldest first. timeOf(revision): when it was, for those of the past. */
+  /** Applies changes, oldest first. timeOf(revision) returns the time of a historical change. */
   take(events, timeOf) {
     for (const { deleted, kv } of events) {
       const past = kv.modified <= this.#revision;
       if (this.#isShare(kv, deleted, past)) continue;
       const { name, isDrain } = parsed(kv.key);
       const before = this.all.get(name);
-      if (past && before?.modified === kv.modified) continue; // the list has it
+      if (past && before?.modified === kv.modified) continue; // already in the list
       if (past) {
-        // The list has what is there; of the past it lacks who has gone, and drains that have ended.
+        // The list shows only current keys, so removed instances and finished drains come from historical events.
         if (deleted) this.#add(change(named(name), isDrain ? "drain ended" : "gone", timeOf(kv.modified)));
         else if (!isDrain) this.#add(change(...was(name, kv)));
         continue;
@@ -83,7 +83,7 @@ export class Instances {
     }
   }
 
-  /** Drops who has been gone for long. Returns whether there was any. */
+  /** Drops instances that were removed more than GONE_MS ago. Returns whether there were any. */
   forget() {
     const before = this.all.size;
     for (const [name, one] of this.all)
@@ -126,7 +126,7 @@ export class Instances {
   }
 }
 
-/** The key that drains an instance while it is there. */
+/** Returns the key whose presence drains an instance. */
 export function drainKey(instance) {
   return bytes(instance.key + DRAIN);
 }
@@ -177,11 +177,11 @@ function unreadable(one, value) {
   if (value === null || typeof value !== "object") return "The value is not a JSON object.";
   if (typeof value.address !== "string") return "The value has no address.";
   if (value.service !== one.service || value.id !== one.id)
-    return "The value names another instance than the key.";
+    return "The value and the key refer to different instances.";
   return "";
 }
 
-/** With the state that counts: a drain overrides ready, and an instance that flaps is held. */
+/** Returns the instance with its effective state: a drain overrides ready, and a flapping instance is held. */
 function settled(one) {
   let state = one.reported;
   if (state === "failed" && one.heldUntil > Date.now()) state = "held";

@@ -1,24 +1,24 @@
-// The keys as a tree by "/", read as far as somebody looks: a level is read in pieces, and of a folder that is closed only
-// that it is there. So the tree is there at once, whatever the number of keys.
+// The keys as a tree, split at "/" and loaded lazily: each level is read in pages, and a closed folder is not read
+// beyond its existence. The tree therefore appears immediately, whatever the number of keys.
 //
 //   const tree = new KeyTree({store, open(item)});
 //   page.append(tree.element);
 //   await tree.show([{prefix: new Uint8Array()}]);     the whole store, or the ranges that a user may read
 //   tree.changed(events);                 from a watch of the same ranges
-//   tree.mark({id, isFolder});            the open one
+//   tree.mark({id, isFolder});            highlights the open item
 //
-// Keys are "raw" texts here: one character for each byte. They compare as the keys do.
+// Keys are "raw" strings here, with one character per byte, so they sort in the same order as in the store.
 
 import { h, icon, number, show } from "./dom.js";
 import { escaped, prefixEnd } from "./store.js";
 
-const ITEMS = 200; // read at a time, and more of a long level
-const FIRST = 60; // keys in the first piece of a level; later ones follow what the pieces before were good for
+const ITEMS = 200; // items loaded at a time; a long level loads more on demand
+const FIRST = 60; // keys in the first page of a level; later page sizes adapt to how useful the earlier pages were
 const MOST = 1000;
-const READ_TO_SHOW = 10; // pieces at most, to show a key that is far down in a long level
+const READ_TO_SHOW = 10; // maximum pages to read to reveal a key far down in a long level
 const ROW = 32;
 
-/** A key's bytes as a raw text, and back. */
+/** Converts a key's bytes to a raw string, and back. */
 export function raw(bytes) {
   let text = "";
   for (let at = 0; at < bytes.length; at += 8192)
@@ -30,18 +30,18 @@ export function unraw(text) {
   return Uint8Array.from(text, (character) => character.charCodeAt(0));
 }
 
-/** One level: the keys from start to end (end "\0": to the last), by what follows the prefix up to the next "/". */
+/** One level of the tree: the keys from start to end ("\0": unbounded), grouped by the segment after the prefix. */
 class Level {
-  /** Sorted by id. A key's id is the key, and its level is null; a folder's id is what its keys begin with. */
+  /** Sorted by id. A key's id is the key itself, and its level is null. A folder's id is the prefix of its keys. */
   items = [];
   error = null;
   loading = null;
-  revision = 0; // of the first piece: later changes are to be followed
+  revision = 0; // revision of the first page; later changes must be watched
 
   constructor(prefix, start = prefix, end = raw(prefixEnd(unraw(prefix)))) {
     this.prefix = prefix;
     this.start = start || "\0";
-    this.next = this.start; // where to read on; null: all is read
+    this.next = this.start; // the key at which to continue reading, or null when the level is complete
     this.end = end;
   }
 
@@ -53,14 +53,14 @@ class Level {
     return key.startsWith(this.prefix) && key >= this.start && (this.end === "\0" || key < this.end);
   }
 
-  /** The end of the folder's name that this key is in, 0 if it is in none. */
+  /** Returns the offset at which the name of the key's folder ends, or 0 if the key is not in a folder. */
   folderEnd(key) {
     let at = this.prefix.length;
     while (key[at] === "/") at += 1;
     return key.indexOf("/", at) + 1;
   }
 
-  /** The id of that folder, or the key itself. */
+  /** Returns the id of the key's folder, or the key itself if it is not in a folder. */
   idOf(key) {
     return key.slice(0, this.folderEnd(key) || key.length);
   }
@@ -117,7 +117,7 @@ class Level {
   }
 }
 
-/** count: of a folder's keys, at the revision countedAt; null: not known. */
+/** Creates a tree item. `count` is a folder's number of keys at the revision countedAt, or null if unknown. */
 function itemOf(id, level, name = null) {
   return { id, level, name, count: null, countedAt: 0, counting: false };
 }
@@ -127,19 +127,19 @@ export class KeyTree {
   #open;
   #roots = new Level("");
   #ranges = []; // the levels of the ranges that are shown
-  #rows = []; // {item, depth} or {level, depth}: more of it is to be read
+  #rows = []; // {item, depth}, or {level, depth} for a level that is not fully loaded
   #elements = new Map();
   #current = 0;
   #marked = {};
   #pending = 0;
-  #opened = new Set(); // ids of folders, which stay open when all is read again
+  #opened = new Set(); // ids of open folders, which stay open across reloads
   #unsure = new Map(); // folders that may be empty, and the folders that they are in
 
   constructor({ store, open }) {
     this.#store = store;
     this.#open = open;
     this.space = h("div", { class: "tree-space", role: "presentation" });
-    this.empty = h("div", { class: "empty", hidden: true }, "No key is here.");
+    this.empty = h("div", { class: "empty", hidden: true }, "No keys.");
     this.element = h(
       "div",
       {
@@ -156,8 +156,8 @@ export class KeyTree {
     new ResizeObserver(() => this.#soon()).observe(this.element);
   }
 
-  /** ranges: [{prefix} or {key, end}], as bytes. Several are shown as folders. Returns the revision after which changed()
-   *  wants to be told of changes; 0 for any, with several ranges. */
+  /** Shows the ranges, [{prefix} or {key, end}] as bytes. Several ranges are shown as folders. Returns the revision after
+   *  which changes must be passed to changed(), or 0 (any revision) for several ranges. */
   async show(ranges) {
     this.#ranges = ranges.map(levelOf);
     if (ranges.length === 1) {
@@ -183,7 +183,7 @@ export class KeyTree {
     return this.#roots.revision;
   }
 
-  /** Also opens the folders that it is in, and brings it into view. */
+  /** Highlights an item, opens its parent folders, and scrolls it into view. */
   async mark(item) {
     this.#marked = item;
     this.#soon();
@@ -195,7 +195,7 @@ export class KeyTree {
     if (index >= 0) this.#go(index);
   }
 
-  /** Whether the key or folder is in the tree, or was read now. */
+  /** Returns whether the key or folder is in the tree, reading further pages if necessary. */
   async #openTo(level, key) {
     for (let tries = 0; level.next !== null && key >= level.next && tries < READ_TO_SHOW; tries += 1)
       await level.load(this.#store);
@@ -205,7 +205,7 @@ export class KeyTree {
     return this.#openTo(item.level, key);
   }
 
-  /** Events of a watch: new keys appear, deleted ones go. */
+  /** Applies watch events: adds new keys and removes deleted ones. */
   changed(events) {
     for (const event of events) {
       const key = raw(event.kv.key);
@@ -241,7 +241,7 @@ export class KeyTree {
     this.#prune(path);
   }
 
-  /** Folders without a key go, the innermost first. Of a closed one only the store knows whether it has any. */
+  /** Removes empty folders, innermost first. For a closed folder, the store is queried. */
   #prune(path) {
     while (path.length) {
       const { parent, item } = path.at(-1);
@@ -272,7 +272,7 @@ export class KeyTree {
     this.#flatten();
   }
 
-  // What is seen
+  // Rendering
 
   #flatten() {
     const rows = [];
@@ -376,7 +376,7 @@ export class KeyTree {
     this.#soon();
   }
 
-  // What is done
+  // Interaction
 
   #chosen(what) {
     const index = this.#rows.findIndex((row) => (row.item ?? row.level) === what);
@@ -432,7 +432,7 @@ export class KeyTree {
 
   #go(index) {
     this.#current = Math.min(this.#rows.length - 1, Math.max(0, index));
-    const top = this.#current * ROW; // in a long list the browser is told of the height first
+    const top = this.#current * ROW; // in a long list, the height must be set before scrolling
     this.space.style.height = `${this.#rows.length * ROW}px`;
     const room = this.element.clientHeight - ROW;
     if (top < this.element.scrollTop) this.element.scrollTop = top;

@@ -1,4 +1,4 @@
-// One key: its value, lease and history, as they change; edit and delete, guarded by the revision that is shown.
+// A live view of one key's value, lease and history. Edits and deletions are guarded by the displayed revision.
 //
 //   const end = showKey(element, {store, key, back});             key: bytes; back: the link to the tree, on a phone
 //   const written = await editKey(store, {key, kv});              a dialog; kv: what is there, null for a new key
@@ -7,14 +7,14 @@ import { coloured, difference, hexDump, prettyJson } from "./diff.js";
 import { ask, duration, h, icon, number, show, size, time, toast } from "./dom.js";
 import { ABORTED, bytes, escaped, isText, text, unescaped } from "./store.js";
 
-const VERSIONS = 10; // read at a time
-const LONG = 200_000; // characters that are shown at once
+const VERSIONS = 10; // versions loaded at a time
+const LONG = 200_000; // characters shown before the value is truncated
 const FORMS = { json: "JSON", text: "Text", bytes: "Bytes" };
 
 export function showKey(element, { store, key, back }) {
   const name = escaped(key);
   let kv = null;
-  let form = null; // chosen by hand
+  let form = null; // the display format that the user selected
   let revision = 0;
   let lease = null; // {at, ttl, granted}
   let leaseTimer = 0;
@@ -97,7 +97,7 @@ export function showKey(element, { store, key, back }) {
     );
   }
 
-  // The lease is asked for again as often as its owner renews it, which is about three times in its life.
+  // Poll the lease about as often as its owner renews it: three times per TTL.
 
   async function askLease() {
     clearTimeout(leaseTimer);
@@ -165,7 +165,7 @@ export function showKey(element, { store, key, back }) {
   }
 
   function restore(old) {
-    editKey(store, { key, kv, value: old.value, title: `Put revision ${number(old.modified)} back` });
+    editKey(store, { key, kv, value: old.value, title: `Restore revision ${number(old.modified)}` });
   }
 
   async function remove() {
@@ -221,8 +221,8 @@ function long(whole, isJson) {
   return box;
 }
 
-/** Writes if the key is still what was shown. Else shows both values in `conflict`, tells moved() what is there, and throws:
- *  the next time that is what it is compared with. */
+/** Writes only if the key is unchanged since it was displayed. Otherwise shows both values in `conflict`, passes the
+ *  current version to moved(), and throws. The next attempt is compared with that version. */
 async function guarded(store, key, shown, conflict, write, moved, mine = null) {
   try {
     return await write(shown?.modified ?? 0);
@@ -235,18 +235,18 @@ async function guarded(store, key, shown, conflict, write, moved, mine = null) {
       h(
         "div",
         { class: "conflict" },
-        h("h3", {}, now ? `What they changed, at revision ${number(now.modified)}` : "They have deleted it"),
+        h("h3", {}, now ? `Their change, at revision ${number(now.modified)}` : "The key has been deleted"),
         now && difference(shown?.value ?? null, now.value),
-        now && mine && [h("h3", {}, "What yours changes of that"), difference(now.value, mine)],
+        now && mine && [h("h3", {}, "Your value compared with theirs"), difference(now.value, mine)],
       ),
     );
     throw new Error(
-      `Somebody has changed this key since it was shown, so nothing was written. ${mine ? "Save again to put yours in its place." : "Delete again if you still want to."}`,
+      `Another client has changed this key since it was loaded, so nothing was written. ${mine ? "Save again to overwrite that change." : "Delete again if you still want to."}`,
     );
   }
 }
 
-/** Returns the key's bytes if it was written, else null. value: what the editor begins with, if not the key's. */
+/** Opens the editor. Returns the key's bytes if it was written, and otherwise null. `value` overrides the initial text. */
 export async function editKey(
   store,
   {
@@ -272,16 +272,16 @@ export async function editKey(
         label: "Value",
         type: "textarea",
         value: isPlain ? text(value) : escaped(value),
-        help: isPlain ? undefined : "These are bytes: \\x00 stands for one, \\\\ for a backslash.",
+        help: isPlain ? undefined : "The value is binary: write \\x00 for a byte and \\\\ for a backslash.",
       },
       ...(kv
         ? []
         : [
             {
               name: "ttl",
-              label: "Delete it by itself after so many seconds",
+              label: "Time to live in seconds",
               type: "number",
-              help: "Empty: it stays.",
+              help: "Leave empty for a key that does not expire.",
             },
           ]),
     ],
@@ -309,7 +309,7 @@ export async function editKey(
   return target;
 }
 
-/** The versions of a key, newest first, with what each has changed, and who did it. Of compacted ones only that is left. */
+/** The history of a key, newest first, with the diff and author of each version. Compacted versions have only the author. */
 class History {
   #store;
   #key;
@@ -330,7 +330,7 @@ class History {
     this.element = h("div", {}, this.list, this.foot);
   }
 
-  /** The key has changed. */
+  /** Called when the key has changed. */
   async restart() {
     this.#isStale = true;
     if (this.#reading) return;
@@ -368,7 +368,7 @@ class History {
       (more || (compacted && !this.#named)) &&
         h("button", { class: "small", onclick: () => this.#older() }, "Older versions"),
       compacted && this.#named && h("p", { class: "muted" }, "The values of older versions are compacted."),
-      !versions.length && !compacted && h("p", { class: "muted" }, "The store knows no version of it."),
+      !versions.length && !compacted && h("p", { class: "muted" }, "The key has no stored versions."),
     );
   }
 
@@ -400,7 +400,7 @@ class History {
           ...[
             knows ? difference(isFirst ? null : older.kv.value, kv.value) : difference(null, kv.value),
             modified !== this.#found.versions[0].modified &&
-              h("button", { class: "small", onclick: () => this.#restore(kv) }, "Put this value back"),
+              h("button", { class: "small", onclick: () => this.#restore(kv) }, "Restore this value"),
           ].filter(Boolean),
         );
       }
@@ -415,7 +415,7 @@ class History {
   }
 }
 
-/** Who made a change, how and when: for the line of a version. */
+/** Returns the author, RPC and time of a change, for a row of the history. */
 function by({ at_ms: at, user, certificate, address, call }) {
   if (!at) return [];
   return [[user || certificate, address].filter(Boolean).join(" ") || "the cluster", call, time(Number(at))];

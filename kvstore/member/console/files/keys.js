@@ -1,7 +1,7 @@
-// Keys: the tree, one key with its history, and the changes below a prefix as they happen.
+// The Keys page: the tree, one key with its history, and a live list of the changes under a prefix.
 //
-// One watch of all that the tree shows feeds both the tree and the list of changes. It rests while nobody sees the page, and
-// ends when more changes than a page can show: then a search for a prefix follows fewer.
+// One watch feeds both the tree and the list of changes. It pauses while the page is hidden, and stops if changes arrive
+// faster than the page can show them. The user can then search for a prefix to watch fewer keys.
 
 import { showDeleted } from "./deleted-keys.js";
 import { h, icon, number, show, Table, time, toast } from "./dom.js";
@@ -10,7 +10,7 @@ import { editKey, showKey } from "./key-view.js";
 import { escaped, isText, PERMISSION_DENIED, text, unescaped } from "./store.js";
 
 const CHANGES_KEPT = 1000;
-const CHANGES_MAX = 500; // a second
+const CHANGES_MAX = 500; // changes per second
 const OFTEN_MS = 10_000;
 const SEARCH_MS = 200;
 
@@ -25,7 +25,7 @@ export function mount(element, context) {
   let changes = []; // newest first
   let searching = 0;
   let overrunAt = 0;
-  let followed = null; // why nothing is followed; null: it is
+  let followed = null; // why the watch has stopped, or null while it is running
   let turn = 0;
 
   const summary = h("p", { class: "muted", role: "status" });
@@ -158,7 +158,7 @@ export function mount(element, context) {
     if (key) go("key", escaped(key));
   }
 
-  // What changes
+  // Live changes
 
   function follow() {
     endWatches();
@@ -183,12 +183,12 @@ export function mount(element, context) {
     drawSide();
   }
 
-  /** One burst, such as a deleted prefix, is read as a whole. More of them are more than a page can show. */
+  /** Limits the rate of changes. A single burst, such as a deleted prefix, is accepted; repeated bursts stop the watch. */
   function overrun() {
     const isOften = Date.now() - overrunAt < OFTEN_MS;
     overrunAt = Date.now();
     if (isOften)
-      rest(`More than ${CHANGES_MAX} keys a second change here. Search for a prefix to follow fewer.`);
+      rest(`More than ${CHANGES_MAX} keys change per second. Search for a prefix to follow fewer keys.`);
     else load();
   }
 
@@ -223,7 +223,7 @@ export function mount(element, context) {
     table.set(prefix ? changes.filter((one) => raw(one.key).startsWith(prefix)) : changes);
   }
 
-  // Beside the tree: a key, or what changes below a folder
+  // The side panel: a key, or the changes under a folder
 
   function drawSide() {
     const [kind = "", name = ""] = context.path;
@@ -288,7 +288,7 @@ export function mount(element, context) {
   };
 }
 
-/** The beginning of a value on one line. */
+/** Returns a one-line preview of a value. */
 function preview(value) {
   const start = value.subarray(0, 200);
   return isText(value) ? text(start).replace(/\s+/g, " ") : escaped(start);

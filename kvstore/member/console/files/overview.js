@@ -1,9 +1,9 @@
-// The state of all members, by one stream for the whole console. "change" events tell of each new one.
+// The state of all members, received over one stream for the whole console. Each update fires a "change" event.
 
 import { StoreError, unbase64, text } from "./store.js";
 
 const KEPT_S = 3600;
-const SILENT_MS = 8000; // a member tells its state every 2 seconds
+const SILENT_MS = 8000; // a member sends its state every 2 seconds
 
 export class Overview extends EventTarget {
   /** [{id, name, urls, isLeader, isLearner, isReached, version, uptimeS, applied, commit, revision, dbBytes, dbUsedBytes, quotaBytes,
@@ -15,9 +15,9 @@ export class Overview extends EventTarget {
   alarms = [];
   /** "key since" -> {ms, routers}: how long it took until requests were routed to an instance */
   routed = new Map();
-  /** The member that tells all this. */
+  /** The member that sends the overview. */
   teller = "0";
-  /** Why there is none, a StoreError. */
+  /** The StoreError that explains why no overview is available. */
   problem = null;
   #store;
   #close = null;
@@ -27,7 +27,7 @@ export class Overview extends EventTarget {
     this.#store = store;
   }
 
-  /** Begins, or begins again as another user. */
+  /** Opens the stream, or reopens it after the user has changed. */
   start() {
     this.#close?.();
     this.problem = null;
@@ -37,7 +37,7 @@ export class Overview extends EventTarget {
       failed: (error) => {
         this.problem =
           error.code === 12
-            ? new StoreError("This member shows no overview: it is an older version.", 12)
+            ? new StoreError("This member runs an older version that provides no overview.", 12)
             : error;
         this.dispatchEvent(new Event("change"));
       },
@@ -83,7 +83,7 @@ export class Overview extends EventTarget {
     this.dispatchEvent(new Event("change"));
   }
 
-  /** About when the store was at a revision, in milliseconds; null if that is too long ago. */
+  /** Returns the approximate time of a revision in milliseconds, or null if it is older than the samples. */
   timeOf(revision) {
     const samples = this.members.find((member) => member.id === this.teller)?.samples;
     const index = samples?.revision?.findIndex((each) => each >= revision) ?? -1;
@@ -91,7 +91,7 @@ export class Overview extends EventTarget {
   }
 }
 
-/** The samples of the last hour: those that are known, and the new ones after them. */
+/** Appends new samples to the known ones and keeps the last hour. */
 function joined(known = { at: [] }, news = {}) {
   if (!news.at?.length) return known;
   const last = known.at.at(-1) ?? 0;

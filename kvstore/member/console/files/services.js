@@ -1,10 +1,10 @@
-// Services: who is announced and in which state, drains, and the last changes.
+// The Services page: announced instances and their states, drains, and recent changes.
 
 import { ago, ask, duration, h, icon, number, sheet, show, Table, time, toast } from "./dom.js";
 import { drainKey, Instances, ROOT, STATES } from "./instances.js";
 import { drawVersions, versionsOf } from "./versions.js";
 
-const ALL = "*"; // in the address, for the instances of all services
+const ALL = "*"; // the URL segment that selects the instances of all services
 const PAST = 5000; // revisions that are searched for changes when the page is opened
 const ORDER = ["unreadable", "unknown", "failed", "held", "starting", "draining", "absent", "ready", "gone"];
 const FILTERS = { all: "All", unready: "Not ready", drained: "Draining" };
@@ -56,7 +56,7 @@ export function mount(element, context) {
     label: "Instances",
     key: (one) => one.key,
     open: details,
-    empty: "No instance is here.",
+    empty: "No instances.",
     columns: [
       { name: "state", label: "State", width: "104px", render: (one) => badge(one.state) },
       { name: "instance", label: "Instance", width: "minmax(150px, 2.2fr)", render: nameCell },
@@ -78,7 +78,7 @@ export function mount(element, context) {
     label: "Last changes",
     key: (one) => `${one.key} ${one.what} ${one.at}`,
     open: (one) => details(instances.all.get(one.key) ?? { ...one, state: "gone", tags: [] }),
-    empty: "Nothing has changed lately.",
+    empty: "No recent changes.",
     columns: [{ name: "change", label: "Last changes", render: changeCell }],
   });
 
@@ -107,7 +107,7 @@ export function mount(element, context) {
     ),
   );
 
-  // What is shown
+  // Rendering
 
   function soon() {
     pending ||= requestAnimationFrame(() => {
@@ -117,7 +117,7 @@ export function mount(element, context) {
   }
 
   function draw() {
-    const chosen = context.path[0] ?? ""; // "": on a phone the services, else all instances
+    const chosen = context.path[0] ?? ""; // "" shows the service list on a phone, and all instances otherwise
     const service = chosen === ALL ? "" : chosen;
     element.dataset.place = chosen;
     element.dataset.service = service;
@@ -150,7 +150,7 @@ export function mount(element, context) {
     const members = service ? [...instances.all.values()].filter((one) => one.service === service) : [];
     const found = versionsOf(members, instances.shares.get(service));
     const seen = JSON.stringify(found);
-    if (seen !== versions.seen) versions.replaceChildren(...drawVersions(found, chosenVersion)); // else the focus stays
+    if (seen !== versions.seen) versions.replaceChildren(...drawVersions(found, chosenVersion)); // an unnecessary redraw would lose the focus
     versions.seen = seen;
     if (loaded)
       summary.textContent = `${number(ready)} of ${number(count)} instances ready in ${number(sorted.length)} ${sorted.length === 1 ? "service" : "services"}`;
@@ -261,13 +261,13 @@ export function mount(element, context) {
     );
   }
 
-  // What one can do
+  // Actions
 
   async function drain(event, one) {
     event?.stopPropagation();
     await ask({
       title: `Drain ${one.service}/${one.id}?`,
-      text: "It gets no new requests, and finishes those it has. The drain outlives a restart of the instance.",
+      text: "The instance gets no new requests and finishes those in progress. The drain persists if the instance restarts.",
       fields: [{ name: "end", label: "Drain it", type: "select", options: Object.keys(DRAINS) }],
       action: "Drain",
       submit: async ({ end }) => {
@@ -299,7 +299,7 @@ export function mount(element, context) {
         h(
           "p",
           { class: "notice warn" },
-          `It changed too often, and is held back for ${duration(one.heldUntil - Date.now())} more.`,
+          `The instance is flapping and stays withdrawn for another ${duration(one.heldUntil - Date.now())}.`,
         ),
       h(
         "dl",
@@ -386,12 +386,12 @@ export function mount(element, context) {
   };
 }
 
-/** Where an instance with this state is in the list: those that may need somebody first. */
+/** Returns the sort rank of a state. Instances that may need attention come first. */
 function place(state) {
   return ORDER.indexOf(state);
 }
 
-/** When its state began. */
+/** Returns when the instance entered its current state. */
 function since(one) {
   return one.state === "draining" ? Math.max(one.drained, one.since) : one.since;
 }

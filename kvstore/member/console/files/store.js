@@ -1,23 +1,23 @@
-// The store, from a browser: etcd's v3 API as JSON (docs/reference/http.md). Keys and values are bytes (Uint8Array); bytes() and
-// text() convert. Revisions are numbers. Lease ids are texts, because they are larger than a number can hold.
+// A browser client for etcd's v3 JSON API (docs/reference/http.md). Keys and values are bytes (Uint8Array); bytes() and
+// text() convert them. Revisions are numbers. Lease IDs are strings, because they exceed the range of a number.
 //
 //   await store.range({prefix: "/a/", limit: 100})      {kvs, count, more, revision}
 //   for await (const page of store.pages({prefix}))     the same, page by page, all of one revision
 //   await store.put(key, value, {ifRevision: kv.modified})
 //   await store.delete({key}, {ifRevision})
 //   await store.txn({compare, success, failure})        as in the API
-//   const close = store.follow({prefix}, {list, changes, failed})      what is there, then each change, for as long as
-//                                                        it is open: over lost members and compactions
-//   const close = store.watch({key}, {after: revision, changes})     changes alone
+//   const close = store.follow({prefix}, {list, changes, failed})      the current keys, then each change; survives
+//                                                        member failures and compactions
+//   const close = store.watch({key}, {after: revision, changes})     only the changes
 //   await store.versions(key, {limit: 10})              its versions, and who made them
 //   await store.readable({prefix: "/a/"})               the parts of a range that the user may read: [{key, end}]
 //   await store.call("/v3/auth/user/list", {})          any other call
 //
-// What fails throws a StoreError, whose message is a sentence for people. When the member that served the page is gone,
-// calls and streams go on with another one that the browser can reach. "state" events tell of that.
+// Failures throw a StoreError with a human-readable message. If the member that served the page goes down, requests and
+// streams fail over to another member that the browser can reach, and a "state" event is fired.
 
 export class StoreError extends Error {
-  /** code: gRPC's, 0 if nobody answered. */
+  /** `code` is the gRPC status code, or 0 if no member responded. */
   constructor(message, code = 0) {
     super(message);
     this.code = code;
@@ -31,18 +31,18 @@ export class StoreError extends Error {
 export const PERMISSION_DENIED = 7;
 export const ABORTED = 10; // a guarded write found another revision than the one that was shown
 const UNAVAILABLE = 14;
-/** Where the member answers that served the page: perhaps below a path of a reverse proxy. */
+/** The base URL of the member that served the page, which may include a reverse proxy's path prefix. */
 export const HOME = new URL("..", import.meta.url).href.replace(/\/$/, "");
 const PAGE = 1000;
 const SESSION = "login";
-const RENEW_MS = 60_000; // a token that nobody uses expires after 5 minutes
+const RENEW_MS = 60_000; // an unused token expires after 5 minutes
 const TIMEOUT_MS = 15_000;
 const WAITS_MS = [100, 250, 500, 1000, 2000];
 
 export class Store extends EventTarget {
-  /** The URL of the member that is talked to. */
+  /** The URL of the current member. */
   member = HOME;
-  /** Whether it answers. Each change of these two is a "state" event. */
+  /** Whether that member is responding. A change of either field fires a "state" event. */
   connected = true;
   #others = [];
   #finding = null;
@@ -58,9 +58,9 @@ export class Store extends EventTarget {
     setInterval(() => this.#login && this.call("/v3/maintenance/status", {}).catch(() => {}), RENEW_MS);
   }
 
-  // Calls
+  // Requests
 
-  /** One call: its reply as JSON. again: repeat it at another member if this one is lost, for calls that only read. */
+  /** Sends one request and returns its JSON response. `again` retries a read-only request at another member on failure. */
   async call(path, request, { again = false, signal } = {}) {
     for (let attempt = 0; ; attempt += 1) {
       const login = this.#login;
@@ -80,7 +80,7 @@ export class Store extends EventTarget {
         await this.#find();
         if (again && attempt < 10) continue;
         throw new StoreError(
-          "The member was lost before it answered: look whether the change was made, then try again.",
+          "The connection was lost before the member responded. Check whether the change was applied before you retry.",
         );
       }
       if (reply.ok) return body;
@@ -94,8 +94,8 @@ export class Store extends EventTarget {
     }
   }
 
-  /** where: {key}, {prefix} or {key, end}, as bytes or text. options: limit, revision, keysOnly, countOnly, serializable
-   *  (this member's own view, also without a leader), sortOrder and sortTarget as in the API. */
+  /** Reads a range. `where` is {key}, {prefix} or {key, end}, as bytes or text. The options are limit, revision, keysOnly,
+   *  countOnly, serializable (a local read that needs no leader), sortOrder and sortTarget, as in the API. */
   async range(where, options = {}) {
     const {
       limit = 0,
@@ -128,7 +128,7 @@ export class Store extends EventTarget {
     };
   }
 
-  /** The whole range in replies of at most `limit` keys, all as they were at one revision. */
+  /** Yields the entire range in pages of at most `limit` keys, all at the same revision. */
   async *pages(where, { limit = PAGE, revision = 0, ...options } = {}) {
     const { key, range_end: end } = range(where);
     let next = unbase64(key);
@@ -149,8 +149,8 @@ export class Store extends EventTarget {
     return this.call("/v3/changes/list", { ...range(where), ...(next && { next }) }, { again: true });
   }
 
-  /** The newest versions of a key: {versions: [{modified, deleted, change, kv}], more, compacted}. kv: null for a delete.
-   *  change: who made it, as in the API. named: also those that are compacted, without kv. */
+  /** Returns the newest versions of a key: {versions: [{modified, deleted, change, kv}], more, compacted}. kv is null for a
+   *  deletion, and change is the change log entry. With `named`, compacted versions are included, without kv. */
   async versions(key, { limit, named = false }) {
     const read = (path, more) =>
       this.call(path, { key: base64(bytes(key)), limit, ...more }, { again: true });
@@ -169,7 +169,7 @@ export class Store extends EventTarget {
     };
   }
 
-  /** ifRevision: only if the key's last change has this revision; 0: only if there is no such key. Throws if not. */
+  /** Writes a key. With `ifRevision`, throws unless the key's mod revision matches (0 means that it must not exist). */
   async put(key, value, { lease = "0", ifRevision } = {}) {
     const put = { request_put: { key: base64(bytes(key)), value: base64(bytes(value)), lease } };
     return this.#guarded(key, ifRevision, put);
@@ -187,7 +187,7 @@ export class Store extends EventTarget {
     const reply = await this.txn({ compare, success: [operation] });
     if (!reply.succeeded)
       throw new StoreError(
-        "The key has changed since it was shown. Nothing was written: look at it again.",
+        "The key has changed since it was shown. Nothing was written: review the current value and retry.",
         ABORTED,
       );
     return { revision: Number(reply.header.revision) };
@@ -199,10 +199,9 @@ export class Store extends EventTarget {
 
   // Streams
 
-  /** A call whose replies come for as long as it is open. request() returns what is sent at the start, one request or a
-   *  list of them, and again to the next member when one is lost. silentMs: without a reply for so long the member counts
-   *  as lost. Returns a function that ends it. It is a websocket, because a browser opens only six other connections to a
-   *  host, for all its tabs together. */
+  /** Opens a streaming request and returns a function that closes it. request() returns the initial message or messages,
+   *  which are sent again after a failover. The member is considered lost after `silentMs` without a response.
+   *  Streams use WebSockets, because a browser allows only six HTTP connections per host across all tabs. */
   stream(path, request, { message, failed = () => {}, silentMs = 0 }) {
     let socket = null;
     let member = "";
@@ -250,7 +249,7 @@ export class Store extends EventTarget {
       drop();
       await this.#find();
       try {
-        if (!wasOpen) await this.call("/v3/auth/status", {}); // a refused websocket does not say why
+        if (!wasOpen) await this.call("/v3/auth/status", {}); // a rejected WebSocket handshake does not report the reason
       } catch (error) {
         if (error.code === PERMISSION_DENIED) end(error);
       }
@@ -268,7 +267,7 @@ export class Store extends EventTarget {
       const old = socket;
       socket = null;
       if (old?.readyState === WebSocket.CONNECTING)
-        old.onopen = () => old.close(); // the browser complains else
+        old.onopen = () => old.close(); // closing it before it opens makes the browser log a warning
       else old?.close();
     };
     const close = () => {
@@ -287,11 +286,11 @@ export class Store extends EventTarget {
     return close;
   }
 
-  /** list(kvs, revision): all keys of the range as they are, or those that the user may read; again whenever changes
-   *  were missed. changes(events, revision): [{deleted, kv, before}] in order; before is the previous version, with
-   *  previous: true. failed(error): it has ended, for example because the user may read nothing of the range.
-   *  past: begin with the changes of so many earlier revisions, as far as the store has them. Their events have a
-   *  kv.modified up to the revision of the list. Returns a function that ends it. */
+  /** Lists a range and then watches it. Returns a function that stops the watch.
+   *  list(kvs, revision) receives all keys that the user may read, and is called again whenever changes were missed.
+   *  changes(events, revision) receives [{deleted, kv, before}] in order; with `previous`, before is the previous version.
+   *  failed(error) is called if the watch stops, for example because the user may not read any of the range.
+   *  `past` also replays that many earlier revisions, if available. Their kv.modified is at most the list's revision. */
   follow(where, { list, changes, failed = () => {}, keysOnly = false, previous = false, past = 0 }) {
     let close = () => {};
     let closed = false;
@@ -349,8 +348,8 @@ export class Store extends EventTarget {
     };
   }
 
-  /** The changes after a revision, without a list first. compacted(at): changes up to there are gone, and it has ended.
-   *  only: "deletes" leaves out puts. The rest is as in follow(). */
+  /** Watches the changes after a revision, without listing first. compacted(at) is called, and the watch stops, if changes
+   *  up to `at` were compacted. `only: "deletes"` filters out puts. The other options are as in follow(). */
   watch(where, { after, changes, failed = () => {}, compacted = () => {}, previous = false, only = "" }) {
     let revision = after;
     const filters = only === "deletes" ? ["NOPUT"] : [];
@@ -363,7 +362,7 @@ export class Store extends EventTarget {
         const at = Number(result.compact_revision ?? 0);
         if (at) compacted(at);
         else
-          failed(new StoreError(sentence(result.cancel_reason || "the watch was ended"), PERMISSION_DENIED));
+          failed(new StoreError(sentence(result.cancel_reason || "the watch was canceled"), PERMISSION_DENIED));
         return;
       }
       if (!result.events) return;
@@ -405,8 +404,8 @@ export class Store extends EventTarget {
     this.dispatchEvent(new Event("login"));
   }
 
-  /** Authentication is on, and a call was refused for want of a login: a "login" event. A late refusal of a call that an
-   *  earlier login made says nothing about the current one. */
+  /** Fires a "login" event when a request is rejected for lack of authentication. A late rejection of a request made under
+   *  an earlier login is ignored. */
   #expire(login) {
     if (login !== this.#login) return;
     this.#remember(null);
@@ -424,12 +423,12 @@ export class Store extends EventTarget {
 
   // Members
 
-  /** The members' client URLs, where to go on when this one is lost. */
+  /** Sets the members' client URLs, which are used for failover. */
   others(origins) {
     this.#others = origins.filter((origin) => origin !== HOME);
   }
 
-  /** Returns once a member answers: the one that served the page if it does, else another one. */
+  /** Waits until a member responds, preferring the one that served the page. */
   #find() {
     this.#finding ??= this.#search().finally(() => {
       this.#finding = null;
@@ -469,7 +468,7 @@ function pause(ms) {
   return new Promise((resolve) => setTimeout(resolve, ms));
 }
 
-/** An error's text without the name of the program. */
+/** Formats an error message for display, without the server's name as a prefix. */
 function sentence(text) {
   const plain = String(text).replace(/^(etcdserver|kvstore|auth): /, "");
   return plain.charAt(0).toUpperCase() + plain.slice(1);
@@ -478,15 +477,15 @@ function sentence(text) {
 // Bytes
 
 const encoder = new TextEncoder();
-const decoder = new TextDecoder("utf-8", { ignoreBOM: true }); // keeps a byte order mark, strange as the name is
+const decoder = new TextDecoder("utf-8", { ignoreBOM: true }); // despite its name, ignoreBOM preserves a byte order mark
 const strict = new TextDecoder("utf-8", { fatal: true });
 
-/** The bytes of a text; bytes stay what they are. */
+/** Encodes a string as UTF-8. Bytes are returned unchanged. */
 export function bytes(value) {
   return typeof value === "string" ? encoder.encode(value) : value;
 }
 
-/** Bytes as text; what is no UTF-8 becomes replacement characters. */
+/** Decodes bytes as UTF-8. Invalid sequences become replacement characters. */
 export function text(value) {
   return decoder.decode(value);
 }
@@ -500,7 +499,7 @@ export function isText(value) {
   }
 }
 
-/** A key's name on the screen, such as "/a/\x00b": no two keys have the same, and unescaped() gives the key back. */
+/** Escapes a key for display, such as "/a/\x00b". The result is unique, and unescaped() reverses it. */
 export function escaped(value) {
   const plain = text(value);
   if (/^[ -[\]-~]*$/.test(plain)) return plain; // nearly every key: ASCII without a backslash
@@ -561,7 +560,7 @@ export function prefixEnd(prefix) {
   return end;
 }
 
-/** The least key after this one. */
+/** Returns the smallest key that is greater than this one. */
 export function following(key) {
   return joined([key, Uint8Array.of(0)]);
 }
@@ -581,7 +580,7 @@ function span({ key, range_end: last }) {
   return { key: first, end: end.length === 1 && end[0] === 0 ? null : end };
 }
 
-/** What two spans have in common, null if that is nothing. */
+/** Returns the intersection of two spans, or null if it is empty. */
 function common(one, other) {
   const key = compared(one.key, other.key) > 0 ? one.key : other.key;
   const ends = [one.end, other.end].filter(Boolean).sort(compared);
@@ -589,7 +588,7 @@ function common(one, other) {
   return { key, end: ends[0] ?? Uint8Array.of(0) };
 }
 
-/** Less than 0 if one key comes before the other, as the store sorts them. */
+/** Compares two keys in the store's order. The result is negative if the first key sorts first. */
 export function compared(one, other) {
   const length = Math.min(one.length, other.length);
   for (let at = 0; at < length; at += 1) if (one[at] !== other[at]) return one[at] - other[at];

@@ -3,6 +3,6 @@
   try {
     document.documentElement.dataset.theme = localStorage.getItem("theme") || "";
   } catch {
-    // storage is blocked: the system's theme
+    // storage is blocked, so use the system theme
   }
 })();

@@ -1,18 +1,18 @@
-// The versions of a service side by side: instances, who is not ready and why, share of the requests.
+// Compares the versions of a service: their instances, why any are not ready, and their percentage of the traffic.
 
 import { h, number } from "./dom.js";
 import { STATES } from "./instances.js";
 
-const MOST = 6; // with more, the tags say something else than versions
+const MOST = 6; // with more groups than this, the tags probably do not denote versions
 const REASONS = 3;
 
-/** What tells the instances of a service apart by their tags: [{name, all, ready, percent}], the largest share first; [] if
- *  nothing does. share: {tag, percent} as `kvctl services shift` set it, or undefined. */
+/** Groups a service's instances by their distinguishing tags: [{name, all, ready, percent}], highest percentage first, or
+ *  [] if no tag distinguishes them. `share` is the traffic split, {tag, percent}, or undefined. */
 export function versionsOf(instances, share) {
   const there = instances.filter((one) => one.state !== "gone" && one.state !== "absent");
   const common = (there[0]?.tags ?? []).filter((tag) => there.every((one) => one.tags.includes(tag)));
   const groups = new Map();
-  const weightOf = { true: 0, false: 0 }; // of those that get requests, by whether they have the share's tag
+  const weightOf = { true: 0, false: 0 }; // total weight of routed instances, by whether they have the split's tag
   const group = (tags) => {
     const name = tags.filter((tag) => !common.includes(tag)).join(" ") || "no tag";
     if (!groups.has(name)) groups.set(name, { name, all: [], ready: 0, weight: 0, isShared: tags.includes(share?.tag) });
@@ -37,7 +37,7 @@ export function versionsOf(instances, share) {
   return found.length > 1 && found.length <= MOST ? found : [];
 }
 
-/** choose(name): called when somebody clicks on a version. */
+/** Renders the versions. choose(name) is called when the user clicks one. */
 export function drawVersions(found, choose) {
   return found.map((version) => {
     const unready = version.all.filter((one) => one.state !== "ready");
