@@ -46,7 +46,7 @@ class LeaseRegistration:
         self.linger_ms = 0  # how long the instance stays in the store after run() is cancelled
         # False once the store has denied reading the key: a user may only have write permission.
         self._may_read = True
-        self._backoff = RetryBackoff("trying again until it does")
+        self._backoff = RetryBackoff("retrying")
 
     def hold(self, instance: Instance | None) -> None:
         """Sets the instance to register, or None to withdraw it."""

@@ -38,7 +38,7 @@ async def advertised_urls(client: Client, endpoint: Endpoint) -> list[str]:
     try:
         answer = await client.caller.at(endpoint, MEMBER_LIST, MemberListRequest())
     except (PermissionDenied, Unimplemented) as refusal:
-        log.warning("%s does not say where the members are: %s", endpoint.name, refusal)
+        log.warning("cannot get the member list from %s: %s", endpoint.name, refusal)
         return []
     members = sorted(answer.members, key=lambda member: member.ID != answer.header.member_id)
     return [url for member in members for url in member.clientURLs]

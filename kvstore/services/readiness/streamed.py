@@ -70,7 +70,7 @@ class StreamRegistration:
         self._is_standby = False
         self.linger_ms = 0  # how long the instance stays in the store after run() is cancelled
         self._has_old_login = False  # the user's password has changed since the login
-        self._backoff = RetryBackoff("trying again until it does")
+        self._backoff = RetryBackoff("retrying")
 
     def hold(self, instance: Instance | None) -> None:
         """Sets the instance to register, or None to withdraw it. If the stream is idle, the request is sent

@@ -26,7 +26,7 @@ def name_taken_error(instance: Instance, value: bytes | None) -> InstanceTaken:
     """Returns the error for a name that another announcer holds. `value` is the stored value, or None if unknown."""
     name, existing = f"{instance.service}/{instance.id}", holder(instance, value)
     if existing is None:
-        who = "somebody else"
+        who = "another client"
     elif instance.is_ready and not existing.is_serving:
         return FreeName(f"{name} has the name of an instance that is not ready, at {existing.address}")
     elif existing.address == instance.address and existing.host in ("", instance.host):

@@ -61,7 +61,7 @@ class TraefikKeys:
         self._changed.set()
 
     async def keep(self) -> None:
-        backoff = RetryBackoff("Traefik's keys are written when it does")
+        backoff = RetryBackoff("Traefik's keys will be written once the store is available")
         while True:
             self._changed.clear()
             try:
@@ -114,7 +114,7 @@ class TraefikKeys:
             self._stored = stored
             self._update()
 
-        backoff = RetryBackoff("`kvctl drain` and shares take effect in Traefik when it does")
+        backoff = RetryBackoff("drains and traffic splits will reach Traefik once the store is available")
         while True:
             try:
                 await follow(self._client, prefix(self._instance.service), on_change)

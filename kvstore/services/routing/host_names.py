@@ -164,7 +164,7 @@ class HostNames:
         if problem not in self._logged.setdefault(host, set()):
             self._logged[host].add(problem)
             last = self.found.get(address)
-            then = f"still routing to {last}" if last else "not routing to it until then"
+            then = f"still routing to {last}" if last else "not routing to it until it resolves"
             log.warning("%s cannot be resolved: %s; %s", host, problem, then)
         if address in self._first_lookups:
             self._end_first_lookup(address)

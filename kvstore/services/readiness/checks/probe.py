@@ -64,7 +64,7 @@ class Probe:
         except TimeoutError:
             return Answer(False, self._timeout_reason())
         except Exception as error:  # the next check may succeed
-            return Answer(False, f"the check cannot be done: {error!r}")
+            return Answer(False, f"the check could not be run: {error!r}")
 
     async def _ask(self) -> Answer:
         raise NotImplementedError

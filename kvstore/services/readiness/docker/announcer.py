@@ -77,7 +77,7 @@ async def _follow(
 
 async def _prepare(client: Client, containers: Containers) -> None:
     """Reads what determines IDs and addresses from the store. Retries until the store responds."""
-    backoff = RetryBackoff("trying again until it does")
+    backoff = RetryBackoff("retrying")
     while True:
         try:
             await take_over(client, containers, await _locate_store(client, containers))

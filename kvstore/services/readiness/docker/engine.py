@@ -70,7 +70,7 @@ class Engine:
                 logged_at = -LOG_INTERVAL_S
             if clock() - logged_at >= LOG_INTERVAL_S:
                 logged_at = clock()
-                log.warning("the Docker engine cannot be followed: %s; trying again", problem)
+                log.warning("cannot watch the Docker engine: %s; trying again", problem)
             await asyncio.sleep(backoff.next_s())
 
     def _connect(self) -> Docker:

@@ -188,7 +188,7 @@ def _read_check(node: Node, settings: dict[str, Setting]) -> str:
     is_script = kind in ("args", "script")
     if kind == "args":
         if not isinstance(value, SequenceNode):
-            raise InvalidServiceFile(line, "args: this is not a list")
+            raise InvalidServiceFile(line, "args: expected a list")
         check = f"cmd:{shlex.join(texts(kind, value))}{WARNING_IS_SUCCESS}"
     elif kind == "script":
         check = f"cmd:{shlex.join(('/bin/sh', '-c', text(kind, value)))}{WARNING_IS_SUCCESS}"
@@ -234,7 +234,7 @@ def _fields(block: str, node: Node, settings: dict[str, Setting]) -> Fields:
             hint = f"; did you mean {near[0]}?" if near else ""
             raise InvalidServiceFile(line, f"{written}: Consul has no such field in {block!r}{hint}")
         if name in fields:
-            raise InvalidServiceFile(line, f"{name}: it is there twice")
+            raise InvalidServiceFile(line, f"{name}: duplicate key")
         rule = FIELDS[block][name]
         is_empty = value.tag == NULL or not value.value
         if isinstance(rule, Refused):

@@ -63,7 +63,7 @@ def read_services(content: bytes, *, is_json: bool = False, is_hcl: bool = False
         _refuse_others(top, "services")
         listed = top["services"][1]
         if not isinstance(listed, SequenceNode):
-            raise InvalidServiceFile(line_of(listed), "services: this is not a list")
+            raise InvalidServiceFile(line_of(listed), "services: expected a list")
         return [_definition(node, is_consul=is_json or is_hcl) for node in listed.value]
     if "service" in top and not isinstance(top["service"][1], ScalarNode):
         _refuse_others(top, "service")
@@ -131,7 +131,7 @@ def _command(node: Node) -> tuple[str, ...]:
         except ValueError as error:
             raise InvalidServiceFile(line_of(node), f"command: {str(error).lower()}") from None
     if not words or not words[0]:
-        raise InvalidServiceFile(line_of(node), "command: it is empty")
+        raise InvalidServiceFile(line_of(node), "command: must not be empty")
     return words
 
 
@@ -142,19 +142,19 @@ def line_of(node: Node) -> int:
 def mapping(node: Node, what: str) -> dict[str, tuple[int, Node]]:
     """Returns the entries of a mapping node by key, each with the line number of its key."""
     if not isinstance(node, MappingNode):
-        raise InvalidServiceFile(line_of(node), f"{what} is not a list of names with values")
+        raise InvalidServiceFile(line_of(node), f"{what} must be a mapping of keys to values")
     entries: dict[str, tuple[int, Node]] = {}
     for key, value in node.value:
         name = text("a name", key)
         if name in entries:
-            raise InvalidServiceFile(line_of(key), f"{name}: it is there twice")
+            raise InvalidServiceFile(line_of(key), f"{name}: duplicate key")
         entries[name] = line_of(key), value
     return entries
 
 
 def text(name: str, node: Node) -> str:
     if not isinstance(node, ScalarNode):
-        raise InvalidServiceFile(line_of(node), f"{name}: this is not a single value")
+        raise InvalidServiceFile(line_of(node), f"{name}: expected a single value")
     if node.tag == NULL:
         return ""
     # JSON writes characters above U+FFFF as two escapes.

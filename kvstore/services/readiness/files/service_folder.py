@@ -42,7 +42,7 @@ async def run(folder: ServiceFolder, make_client: Callable[[], Client]) -> int:
             pool.announce(folder.scan(at_once=at_once))
 
         scan()
-        log.info("%s is followed; services in it: %d", folder.path, len(folder.scan()))
+        log.info("watching %s; services defined: %d", folder.path, len(folder.scan()))
         if not shutdown.has_terminal:  # with a terminal, SIGHUP means that it was closed
             asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, scan)
         while not shutdown.reason.done():

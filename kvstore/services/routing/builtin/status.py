@@ -64,7 +64,9 @@ class _Metrics(Collector):
             return kind(f"kvstore_route_{name}", text, labels=["service", *labels])  # type: ignore[call-arg]
 
         counter, gauge = CounterMetricFamily, GaugeMetricFamily
-        answers = family(counter, "answers", "Answers of the instance, by status class.", "instance", "class")
+        answers = family(
+            counter, "answers", "Responses from the instance, by status class.", "instance", "class"
+        )
         faults = family(counter, "faults", "Requests that the instance did not answer.", "instance", "fault")
         in_flight = family(gauge, "in_flight", "Requests in progress.", "instance")
         websockets = family(gauge, "websockets", "Open websockets.", "instance")
