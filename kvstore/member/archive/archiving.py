@@ -100,7 +100,7 @@ class Archiving:
             self._send_status()
 
     def noticed(self, from_id: int, payload: bytes) -> None:
-        """Handles an PeerMessage.ARCHIVE_STATUS message."""
+        """Handles a PeerMessage.ARCHIVE_STATUS message."""
         if from_id == self._driver.leader_id and len(payload) >= _STATUS.size:
             restorable, wall_ms = _STATUS.unpack_from(payload)
             self._heard_at = self._loop.time()

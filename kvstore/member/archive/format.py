@@ -83,7 +83,7 @@ class Parent:
 class Identity:
     """Describes a history and the cluster that writes it. Every file repeats this, so no file is indispensable."""
 
-    name: str  # of the leader, for people
+    name: str  # the leader's name, for display
     data_ids: tuple[int, ...]  # the random IDs of the members' data directories
     created_ms: int
     retention_s: float  # 0: forever

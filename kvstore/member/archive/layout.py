@@ -2,7 +2,7 @@
 
     9f3c2a7be01d4c55/                                       a history: the log of one store, under a random ID
         INDEX-REVISION-TIME-AGE.base                        a copy of the database
-        FIRST-LAST-REVISION-TIME-AGE-EARLIEST-LATEST-FEATURE_VERSION.log    a segment of the log
+        FIRST-LAST-REVISION-TIME-AGE-EARLIEST-LATEST-LEVEL.log    a segment of the log
         INDEX-REVISION-TIME-AGE-UNCERTAIN.heartbeat         proof that the log still ended at INDEX at TIME
 
 Numbers are hexadecimal. Times are Unix times in milliseconds. AGE is the number of milliseconds for which the history
@@ -11,7 +11,7 @@ even if the wall clock jumps.
 
 Format 1 named a directory after its start time and cluster ID, and its file names have no age:
 
-    20261220T140310Z-c1/INDEX-REVISION-TIME.base, FIRST-LAST-REVISION-TIME-FEATURE_VERSION.log
+    20261220T140310Z-c1/INDEX-REVISION-TIME.base, FIRST-LAST-REVISION-TIME-LEVEL.log
 
 Segments may overlap, because two leaders can archive at the same time during a leadership transfer.
 """
@@ -81,10 +81,10 @@ def name_of(file: File) -> str:
 
 
 def _parse(name: str, size: int, is_format_1: bool) -> File | None:
-    found = _FILE_NAME.fullmatch(name)
-    if found is None:
+    match = _FILE_NAME.fullmatch(name)
+    if match is None:
         return None
-    kind, numbers = found[2], [int(number, 16) for number in found[1].split("-")]
+    kind, numbers = match[2], [int(number, 16) for number in match[1].split("-")]
     if is_format_1 and kind == "base":
         numbers.append(numbers[-1])  # The time stands in for the missing fields.
     elif is_format_1:
@@ -226,14 +226,14 @@ class History:
 
     def redundant(self) -> list[File]:
         """Returns the segments that lie within another segment, and the heartbeats that newer files supersede."""
-        found: list[File] = []
+        contained: list[File] = []
         last = -1
         for segment in self.segments:
             if segment.last <= last:
-                found.append(segment)
+                contained.append(segment)
             last = max(last, segment.last)
         newest = {heartbeat.last: heartbeat for heartbeat in self.heartbeats}
-        return found + [
+        return contained + [
             heartbeat
             for heartbeat in self.heartbeats
             if heartbeat is not newest[heartbeat.last] or self.after(heartbeat.last)
@@ -279,22 +279,22 @@ def merged(segments: Sequence[Segment]) -> Segment:
 
 def histories(listed: Iterable[tuple[str, int]]) -> dict[str, History]:
     """Returns the histories by ID, given the path and size of each file. Files of other programs are ignored."""
-    found: dict[str, History] = {}
+    by_id: dict[str, History] = {}
     for path, size in sorted(listed):
         directory, _, name = path.rpartition("/")
         is_format_1 = FORMAT_1_ID.fullmatch(directory) is not None
         file = _parse(name, size, is_format_1) if is_format_1 or HISTORY_ID.fullmatch(directory) else None
         if file is None:
             continue
-        history = found.setdefault(directory, History(directory))
+        history = by_id.setdefault(directory, History(directory))
         if isinstance(file, Segment):
             history.segments.append(file)
         elif isinstance(file, Base):
             history.bases.append(file)
         elif isinstance(file, Heartbeat):
             history.heartbeats.append(file)
-    for history in found.values():
+    for history in by_id.values():
         history.bases.sort(key=lambda file: (file.last, file.age_ms))
         history.heartbeats.sort(key=lambda file: (file.last, file.age_ms))
         history.segments.sort(key=lambda file: (file.first, -file.last))
-    return found
+    return by_id

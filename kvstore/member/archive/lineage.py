@@ -59,36 +59,44 @@ def choose(
 ) -> Choice:
     """Chooses the history for a leader whose log is on disk up to `applied`. Raises KeyRequired and StoreFailed."""
     catalog = repository.catalog()
-    own = [each for each in catalog.values() if not set(each.identity.data_ids).isdisjoint(data_ids)]
+    own = [
+        candidate
+        for candidate in catalog.values()
+        if not set(candidate.identity.data_ids).isdisjoint(data_ids)
+    ]
     if not repository.keys:
-        for each in catalog.values():
+        for candidate in catalog.values():
             # Format 1 encrypts the data IDs, so only the cluster ID in its name is known.
-            if each.is_encrypted and (
-                each in own or each.id == restored_from or each.id.endswith(f"-{cluster_id:x}")
+            if candidate.is_encrypted and (
+                candidate in own or candidate.id == restored_from or candidate.id.endswith(f"-{cluster_id:x}")
             ):
                 raise KeyRequired(
-                    f"history {each.id} is encrypted, and this member will not continue it in plaintext: "
+                    f"history {candidate.id} is encrypted, and this member will not continue it in plaintext: "
                     "start it with --archive-key-file, or with another --archive-url"
                 )
     if not own:
         origin = catalog.get(restored_from)
         age_ms = 0 if origin is None else origin.history.age_ms
         return Choice(parent=Parent(restored_from, "restore", age_ms) if restored_from else None)
-    left = superseded(catalog)
-    own = [each for each in own if each.id not in left] or own
+    superseded_ids = superseded(catalog)
+    own = [candidate for candidate in own if candidate.id not in superseded_ids] or own
     # Prefer a history that can be continued as it is, then the newest one.
-    own.sort(key=lambda each: each.is_encrypted == bool(repository.keys) and not each.history.is_format_1)
-    for each in reversed(own):
-        history = each.history
-        reader = repository if each.is_encrypted else Repository(repository.store)
+    own.sort(
+        key=lambda candidate: (
+            candidate.is_encrypted == bool(repository.keys) and not candidate.history.is_format_1
+        )
+    )
+    for candidate in reversed(own):
+        history = candidate.history
+        reader = repository if candidate.is_encrypted else Repository(repository.store)
         end = _end(reader, history)
         matches = history.last <= applied and _matches(reader, history, end, log_dir)
-        if matches and end and not history.is_format_1 and each.is_encrypted == bool(repository.keys):
-            return Choice(each, witness=end[2])
+        if matches and end and not history.is_format_1 and candidate.is_encrypted == bool(repository.keys):
+            return Choice(candidate, witness=end[2])
         # Without proof, the log must not be appended to that history, but it most likely comes from the same store.
         if matches or (matches is None and len(own) == 1):
-            return Choice(parent=Parent(each.id, "continuation", history.age_ms))
-    ahead = min((each.history.last for each in own if each.history.last > applied), default=0)
+            return Choice(parent=Parent(candidate.id, "continuation", history.age_ms))
+    ahead = min((candidate.history.last for candidate in own if candidate.history.last > applied), default=0)
     return Choice(parent=Parent(own[-1].id, "divergence", own[-1].history.age_ms), ahead=ahead)
 
 

@@ -26,7 +26,7 @@ _FIRST_FRAME_BYTES: Final = 64 << 10
 
 
 class LogGap(Exception):
-    """The log does not have the next entries, or not any more."""
+    """The log does not contain the next entries, for example because they were trimmed."""
 
 
 def read_log(directory: str, after: int, last: int, term: int) -> list[Entry] | None:
@@ -37,17 +37,18 @@ def read_log(directory: str, after: int, last: int, term: int) -> list[Entry] | 
 
 
 class LogTail:
-    """Entries that were not committed may have been replaced by others with the same index, which are behind them in
-    the log. So entries are taken only up to one that is known to be committed, by index and term: what is before that
-    one in the log is then committed, too."""
+    """Follows a write-ahead log and returns its committed entries in order.
+
+    An uncommitted entry may be replaced by one with the same index later in the log. So entries are returned only up to
+    one that is known, by index and term, to be committed. The entries before that one are then committed too."""
 
     def __init__(self, directory: str, last: int) -> None:
-        """last: the index before the first entry that is wanted. Raises LogGap."""
+        """`last` is the index before the first entry to read. Raises LogGap."""
         self.last = last
         self._directory = directory
         self._handle = -1
         self._pending: list[tuple[int, bytes]] = []
-        """Term and record of the entries after `last`, as far as they were read."""
+        """The term and record of each entry after `last` that has been read so far."""
         self._gap: LogGap | None = None
         names = sorted((name for name in os.listdir(directory) if name.endswith(".wal")), reverse=True)
         for name in names:
@@ -74,7 +75,7 @@ class LogTail:
         return [each for _, record in taken for each in decode_records(record) if isinstance(each, Entry)]
 
     def _begin(self, sequence: int) -> SegmentHeader | None:
-        """Goes to the start of a segment. Returns None if there is none, or it was just deleted."""
+        """Opens a segment and returns its header, or None if the segment does not exist or was just deleted."""
         try:
             handle = os.open(self._path(sequence), os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -101,7 +102,7 @@ class LogTail:
         """Reads some more frames. Returns False if there are none yet."""
         if self._gap is not None:
             raise self._gap
-        # A segment is begun when the one before is complete, and the last one is never deleted.
+        # A segment is created only when the previous one is complete, and the last segment is never deleted.
         is_last = os.path.exists(self._path(self._sequence)) and not os.path.exists(
             self._path(self._sequence + 1)
         )

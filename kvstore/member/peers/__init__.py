@@ -1,1 +1,1 @@
-"""Connections between members: messages, and snapshots sent whole."""
+"""Connections between members, which carry Raft messages, peer requests and snapshots."""

@@ -1,9 +1,9 @@
 """One connection between two members: its two ends as asyncio protocols, the handshake, and dialing.
 
     dialer                                     acceptor
-      HELLO(own id, called id, channel) ───────► checks it
-      ◄── WELCOME(refusal, or its own hello)     closes after a refusal
-      WELCOME(refusal, or nothing) ────────────► only if the acceptor has sent its own hello
+      HELLO(own ID, dialed ID, channel) ───────► checks the hello
+      ◄── WELCOME(rejection, or its own hello)   closes after a rejection
+      WELCOME(rejection, or empty) ────────────► only if the acceptor has sent its own hello
 
 A member sends nothing else before the other end has accepted it. transport.py decides who is accepted.
 """
@@ -48,12 +48,12 @@ LOG_AGAIN_S: Final = 60.0
 NO_TLS: Final = (
     "its URL is https, but this member has no TLS for peers: see --peer-cert-file, --peer-trusted-ca-file"
 )
-UNACKNOWLEDGED_MS: Final = 5000  # TCP closes a connection whose data is not acknowledged for that long
+UNACKNOWLEDGED_MS: Final = 5000  # TCP closes a connection whose data stays unacknowledged for this long
 HTTP_METHODS: Final = (b"GET ", b"HEAD", b"POST", b"PUT ", b"DELETE", b"PATCH", b"OPTIONS")
 
 
 class PeerRefused(PeerProtocolError):
-    """The dialed member has refused this member. It would refuse another connection as well."""
+    """The dialed member has rejected this member, so a retry would be rejected as well."""
 
 
 class Channel(Protocol):
@@ -62,16 +62,16 @@ class Channel(Protocol):
     frame_bytes_max: int
 
     def opened(self) -> None:
-        """Called at the acceptor when the dialer has accepted this member as well, and handles its frames."""
+        """Called on the acceptor's side when the dialer has accepted this member too and is ready to receive frames."""
 
     def received(self, frames: list[Frame]) -> None:
-        """Handles all frames that one read completed. Raises PeerProtocolError, which ends the connection."""
+        """Handles all frames that one read completed. Raises PeerProtocolError, which closes the connection."""
 
     def lost(self) -> None: ...
 
 
 class Connection(asyncio.Protocol):
-    """One end of a connection. Aborts it at the first malformed frame."""
+    """One end of a connection. A malformed frame aborts the connection."""
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
@@ -84,7 +84,7 @@ class Connection(asyncio.Protocol):
         self._writable.set()
 
     def open(self, channel: Channel) -> None:
-        """Ends the handshake: the channel gets all further frames."""
+        """Completes the handshake. All further frames go to `channel`."""
         self._channel = channel
         self._parser.limit = channel.frame_bytes_max
         if self.lost.done():
@@ -129,7 +129,7 @@ class Connection(asyncio.Protocol):
         raise NotImplementedError
 
     def _hand_over_http(self, data: bytes) -> bool:
-        """Returns whether the connection began with an HTTP request, and has its own protocol from here on."""
+        """Returns whether the connection began with an HTTP request and was handed over to the HTTP server."""
         return False
 
     def _log_malformed(self, error: PeerProtocolError) -> None:
@@ -152,7 +152,7 @@ class Connection(asyncio.Protocol):
 
 
 class Acceptor(Connection):
-    """The end that was dialed. Aborts if the handshake takes longer than HANDSHAKE_TIMEOUT_S."""
+    """The accepting end of a connection. It aborts if the handshake takes longer than HANDSHAKE_TIMEOUT_S."""
 
     def __init__(self, owner: PeerTransport) -> None:
         super().__init__()
@@ -191,7 +191,7 @@ class Acceptor(Connection):
             self.transport.close()
         elif welcome.HasField("hello"):
             self._pending_channel = channel
-            self._parser.limit = channel.frame_bytes_max  # frames may follow the dialer's welcome at once
+            self._parser.limit = channel.frame_bytes_max  # frames may directly follow the dialer's welcome
         else:
             self._timeout.cancel()
             self.open(channel)
@@ -219,7 +219,7 @@ class Acceptor(Connection):
 
 
 class Dialer(Connection):
-    """The end that dials. Call open() after `welcome`, which is the acceptor's answer."""
+    """The dialing end of a connection. Call open() once the future `welcome` has the acceptor's response."""
 
     def __init__(self, hello: PeerHello) -> None:
         super().__init__()
@@ -247,9 +247,9 @@ class Dialer(Connection):
         super()._log_malformed(error)
         self._fail(error)
 
-    def _fail(self, problem: Exception) -> None:
+    def _fail(self, error: Exception) -> None:
         if not self.welcome.done():
-            self.welcome.set_exception(problem)
+            self.welcome.set_exception(error)
             self.welcome.exception()  # marks it as retrieved: dial() may have timed out already
 
 
@@ -257,25 +257,25 @@ def parse_url(url: str) -> tuple[str, int, bool]:
     """Returns (host, port, whether it uses TLS) of a URL like http://host:port. Raises ValueError."""
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.port is None:
-        raise ValueError(f"not a peer URL with a port: {url}")
+        raise ValueError(f"invalid peer URL {url}: expected http://HOST:PORT or https://HOST:PORT")
     return parts.hostname, parts.port, parts.scheme == "https"
 
 
 class Security(Protocol):
-    """How https URLs are dialed (kvstore/transport/tls/dialing.py)."""
+    """The TLS settings for dialing https URLs, implemented in kvstore/transport/tls/dialing.py."""
 
     @property
     def verifies(self) -> bool:
-        """Whether a dialed member has to prove with its certificate that it belongs at the URL. With --peer-auto-tls it
-        does not."""
+        """Whether the certificate of a dialed member is verified against its URL. This is False with
+        --peer-auto-tls."""
 
     async def context(self) -> ssl.SSLContext: ...
 
     def name_of(self, host: str) -> str:
-        """What the certificate of the member at this host has to be for."""
+        """Returns the name for which the certificate of the member at `host` must be valid."""
 
     def refusal(self, ssl_object: ssl.SSLObject) -> str:
-        """Why the certificate of the dialed member is refused although TLS has accepted it; "" if it is not."""
+        """Returns the reason to reject a certificate that passed the TLS handshake, or "" if there is none."""
 
 
 async def dial(url: str, hello: PeerHello, security: Security | None) -> Dialer:
@@ -309,35 +309,38 @@ async def dial(url: str, hello: PeerHello, security: Security | None) -> Dialer:
 
 
 async def _connect(host: str, port: int) -> socket.socket:
-    """Connects to the first of the host's addresses that answers. Looks the name up each time, because its addresses
-    may have changed. Raises ConnectionRefusedError only if all addresses refuse, because callers take it as a sign that
-    the process has ended."""
+    """Connects to the first of the host's addresses that responds. The name is resolved on every call, because its
+    addresses may have changed.
+
+    Raises ConnectionRefusedError only if all addresses refuse the connection, because callers conclude from this error
+    that the peer's process has exited."""
     loop = asyncio.get_running_loop()
-    # As bytes here and below: for a str, uvloop loads the codec of international names.
+    # Host names are passed as bytes here and below, because a str makes uvloop load the IDNA codec.
     name = host.encode() if host.isascii() else host
     addresses = await loop.getaddrinfo(name, port, type=socket.SOCK_STREAM)
-    problems: list[OSError] = []
-    for family, kind, number, _, address in addresses:
-        sock = socket.socket(family, kind, number)
+    errors: list[OSError] = []
+    for family, kind, proto, _, address in addresses:
+        sock = socket.socket(family, kind, proto)
         try:
             sock.setblocking(False)
             keep_alive(sock)
             async with asyncio.timeout(DIAL_TIMEOUT_S / len(addresses)):
                 await loop.sock_connect(sock, (str(address[0]).encode(), *address[1:]))
             return sock
-        except OSError as error:  # TimeoutError is one
+        except OSError as error:  # includes TimeoutError
             sock.close()
-            problems.append(error)
+            errors.append(error)
         except BaseException:
             sock.close()
             raise
-    problems.sort(key=lambda problem: isinstance(problem, ConnectionRefusedError))
-    raise problems[0] if problems else OSError(f"{host} has no address")
+    errors.sort(key=lambda problem: isinstance(problem, ConnectionRefusedError))
+    raise errors[0] if errors else OSError(f"{host} has no address")
 
 
 async def probe(url: str, hello: PeerHello, security: Security | None = None) -> PeerWelcome | None:
-    """Asks how the member at url would answer this hello. Returns None if it cannot be reached. With channel "members"
-    the answer has the id and the members of its cluster, which the caller need not know."""
+    """Returns the response of the member at `url` to `hello`, or None if the member is unreachable.
+
+    On the channel "members", the response contains the cluster's ID and members, so the caller need not know them."""
     own_hello = PeerHello()
     own_hello.CopyFrom(hello)
     own_hello.protocol, own_hello.channel = PROTOCOL, hello.channel or "probe"
@@ -352,7 +355,7 @@ async def probe(url: str, hello: PeerHello, security: Security | None = None) ->
 
 
 def keep_alive(sock: socket.socket | None, unacknowledged_ms: int = UNACKNOWLEDGED_MS) -> None:
-    """Lets TCP detect a peer whose machine is gone, on idle connections too."""
+    """Configures TCP to detect that the peer's host is down, even on an idle connection."""
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -363,8 +366,8 @@ def keep_alive(sock: socket.socket | None, unacknowledged_ms: int = UNACKNOWLEDG
 
 
 def unacknowledged(transport: asyncio.Transport) -> int:
-    """The number of bytes written that the other machine has not acknowledged. Elsewhere than on Linux it counts only
-    those that are still in this process."""
+    """Returns the number of written bytes that the peer's host has not acknowledged. On systems other than Linux, only
+    the bytes that are still buffered in this process are counted."""
     sock, queued = transport.get_extra_info("socket"), 0
     if sock is not None and sys.platform.startswith("linux"):
         with contextlib.suppress(OSError):
@@ -376,7 +379,7 @@ _logged: Final[dict[str, float]] = {}
 
 
 def _is_logged_now(text: str, now: float) -> bool:
-    """Whether to log this line. A misconfigured peer tries again every second, and is logged once a minute."""
+    """Returns whether to log this line now. A misconfigured peer retries every second but is logged once per minute."""
     if _logged.get(text, float("-inf")) > now - LOG_AGAIN_S:
         return False
     if len(_logged) >= 100:

@@ -1,8 +1,8 @@
-"""The link to one other member: up to two connections, one of which is active, that is, written to.
+"""The link to one other member: up to two connections, of which only the active one is used for sending.
 
 Each member dials the other as long as both belong to the cluster, so there are usually two connections. The active one
-is the connection that this member has dialed. If it cannot dial (a wrong peer URL, a firewall, TLS at one end only), or
-that connection breaks, the accepted one becomes active. DESIGN.md has the rules.
+is the connection that this member has dialed. If this member cannot dial (because of a wrong peer URL, a firewall or
+TLS at only one end), or if that connection breaks, the accepted connection becomes active. See DESIGN.md for the rules.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ RequestDone = Callable[[bytes | None, Exception | None], None]
 
 
 class PeerUnreachable(Exception):
-    """There is no connection to the peer, or it broke before the response. The peer may have got the request."""
+    """There is no connection to the peer, or it broke before the response. The peer may have received the request."""
 
 
 class PeerRequestTimeout(Exception):
-    """The peer did not respond in time. It may have got the request."""
+    """The peer did not respond in time. It may have received the request."""
 
 
 class PeerDeclined(Exception):
-    """The peer declined to answer the request."""
+    """The peer declined to handle the request."""
 
 
 class HeldWrites:
-    """Takes the place of a transport while the link changes connections, and keeps what is written until then."""
+    """A stand-in for a transport that buffers writes while the link switches connections."""
 
     def __init__(self) -> None:
         self.parts: list[bytes] = []
@@ -63,6 +63,9 @@ class HeldWrites:
 
 
 class PeerLink:
+    """Maintains the connections to one peer: dials with backoff, selects the active connection, batches writes and
+    matches responses to requests."""
+
     def __init__(self, owner: PeerTransport, node_id: int, urls: Sequence[str]) -> None:
         self.node_id = node_id
         self.urls = list(urls)
@@ -80,7 +83,7 @@ class PeerLink:
         self._queued: list[bytes] = []  # frames to write at the end of this event-loop iteration
         self._queued_bytes = 0
         self._requests: dict[int, tuple[RequestDone, asyncio.TimerHandle, Connection]] = {}  # by number
-        self._redial = asyncio.Event()  # set: dial at once instead of after the backoff
+        self._redial = asyncio.Event()  # set to dial immediately instead of after the backoff
         self._logged = ""  # the last reason that was logged for a failed dial
         self._closing = False
         self._task = asyncio.get_running_loop().create_task(self._run(), name=f"peer {node_id:x}")
@@ -93,8 +96,8 @@ class PeerLink:
     # Sending
 
     def write(self, parts: list[bytes], size: int) -> bool:
-        """Writes complete frames after everything queued before. Returns False if they were dropped, because there is
-        no connection or too much is waiting on it."""
+        """Writes complete frames after everything queued before. Returns False if the frames were dropped because there
+        is no connection or its send buffer is full."""
         if self._queued:
             parts, self._queued = self._queued + parts, []
             size, self._queued_bytes = self._queued_bytes + size, 0
@@ -140,7 +143,7 @@ class PeerLink:
             and connection.transport is not None
         ):
             if not unacknowledged(connection.transport):
-                # Something in between, such as a proxy, acknowledges the data and keeps a dead connection open.
+                # An intermediary, such as a proxy, acknowledges the data and keeps a dead connection open.
                 log.warn(
                     "closing a connection on which a peer does not respond",
                     remote_peer_id=f"{self.node_id:x}",
@@ -167,20 +170,20 @@ class PeerLink:
     # The active connection
 
     def accepted(self, connection: Connection) -> None:
-        """The peer has dialed this connection, and handles messages on it."""
+        """Registers a connection that the peer has dialed and on which it accepts messages."""
         dialed, self._accepted = self._dialed, connection
         if dialed is not None and dialed.hello is not None and connection.hello is not None:
             if dialed.hello.incarnation < connection.hello.incarnation:
-                dialed.abort()  # it leads to the peer's previous process, which has ended unnoticed
+                dialed.abort()  # it belongs to the peer's previous process, whose exit went unnoticed
                 self.lost(dialed)
         if self._active is None:
             log.debug("a peer has connected", remote_peer_id=f"{self.node_id:x}")
             self._activate(connection)
 
     def _use_dialed(self, connection: Connection) -> None:
-        """Makes a newly dialed connection the active one. It is preferred, because its URL and certificate say where it
-        leads. If the accepted one was active, writes are held until the peer has read everything sent there, so that no
-        message overtakes an earlier one."""
+        """Makes a newly dialed connection the active one. It is preferred because its URL and certificate identify the
+        peer. If the accepted connection was active, writes are held until the peer has read everything sent on it, so
+        that no message overtakes an earlier one."""
         self._dialed = connection
         if self._active is None:
             self._activate(connection)
@@ -189,13 +192,13 @@ class PeerLink:
         self.flush()
         self._active, self._transport = connection, HeldWrites()
 
-    def _release_held(self, answer: bytes | None, problem: Exception | None) -> None:
-        """Writes what was held to the active connection. Also called if the peer did not confirm in time."""
+    def _release_held(self, response: bytes | None, error: Exception | None) -> None:
+        """Writes the held data to the active connection. This is also called if the barrier times out."""
         if isinstance(self._transport, HeldWrites) and self._active is not None:
             self._activate(self._active)
 
     def _activate(self, connection: Connection | None) -> None:
-        """Writes to this connection from now on. None: there is no connection, and what is queued is dropped."""
+        """Sends on `connection` from now on. None means that there is no connection, and drops the queued frames."""
         held = self._transport.parts if isinstance(self._transport, HeldWrites) else []
         self._active, self._active_since = connection, asyncio.get_running_loop().time()
         self._transport = connection.transport if connection is not None else None
@@ -227,8 +230,8 @@ class PeerLink:
         self._owner.report_unreachable(self.node_id)
 
     def check(self) -> None:
-        """Called once a second. Gives up the active connection if there is another one, and if the other machine has
-        not acknowledged any byte since the last call although some were under way."""
+        """Aborts the active connection if it is stuck and another one is available. It is stuck if data was in flight
+        but the peer's host has acknowledged nothing since the last call. This is called once per second."""
         connection, unacknowledged_bytes = self._active, 0
         if self._dialed is not None and self._accepted is not None and connection is not None:
             if connection.transport is not None:
@@ -249,11 +252,11 @@ class PeerLink:
     # Dialing
 
     def redial(self) -> None:
-        """Dials at once: the peer has just connected, so it is up, or it has another URL."""
+        """Skips the backoff. This is called when the peer has just connected, and so is up, or when its URL changes."""
         self._redial.set()
 
     async def _run(self) -> None:
-        """Keeps a dialed connection to the peer."""
+        """Dials the peer, and dials again whenever the connection is lost."""
         loop, attempt = asyncio.get_running_loop(), 0
         backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S, self._owner.entropy.uniform)
         while True:
@@ -263,17 +266,18 @@ class PeerLink:
             if self.urls:
                 try:
                     connection = await self._dial(self.urls[attempt % len(self.urls)])
-                except Exception as error:  # without this task, nobody would dial the peer again
+                except Exception as error:  # if this task ended, the peer would never be dialed again
                     log.unexpected(error)
             if connection is not None:
                 await asyncio.shield(connection.lost)
                 if loop.time() - started > BACKOFF_MAX_S:
                     backoff.reset()
-                    continue  # dial at once, to find out whether the peer's process has ended
+                    continue  # dial immediately, to find out whether the peer's process has exited
             attempt += 1
             pause_s = backoff.next_s()
             if connection is not None:
-                # In any case, even after redial(): two members that abort each other's connections would dial forever.
+                # Wait even after redial(). Otherwise two members that abort each other's connections would dial in a
+                # tight loop.
                 await asyncio.sleep(pause_s)
             else:
                 with contextlib.suppress(TimeoutError):
@@ -304,25 +308,25 @@ class PeerLink:
         self._owner.open_raft(connection, self.node_id)
         return connection
 
-    def _log_failure(self, url: str, problem: Exception) -> None:
-        """Logs a warning, once for each reason, if the peer is up but cannot be dialed: its URL, a flag or a
-        certificate is wrong. A peer that is down is logged at level debug."""
-        text, is_linked = str(problem), False
+    def _log_failure(self, url: str, error: Exception) -> None:
+        """Logs a failed dial. If the peer is up but its URL, a flag or a certificate is wrong, each distinct reason is
+        logged once as a warning. A peer that is down is logged at debug level."""
+        text, is_linked = str(error), False
         if self._accepted is not None:
             is_linked = asyncio.get_running_loop().time() - self._active_since > BACKOFF_MAX_S
-        is_wrong = isinstance(problem, PeerProtocolError | ValueError) or is_tls_error(problem)
-        write, told = log.debug, "could not reach a peer"
-        if (is_linked or is_wrong) and text != self._logged:
-            write, told, self._logged = log.warn, "cannot dial a peer", text
+        is_misconfigured = isinstance(error, PeerProtocolError | ValueError) or is_tls_error(error)
+        write, message = log.debug, "could not reach a peer"
+        if (is_linked or is_misconfigured) and text != self._logged:
+            write, message, self._logged = log.warn, "cannot dial a peer", text
             if is_linked:
-                told += (
+                message += (
                     ", so the connection that it has dialed is used: check its peer URL, and correct it with "
                     "`kvctl member update`"
                 )
-        write(told, remote_peer_id=f"{self.node_id:x}", url=url, error=text)
+        write(message, remote_peer_id=f"{self.node_id:x}", url=url, error=text)
 
     async def close(self) -> None:
-        """Closes the link. What is in the send buffer is still sent, within DIAL_TIMEOUT_S."""
+        """Closes the link, allowing up to DIAL_TIMEOUT_S for buffered data to be sent."""
         self._closing = True
         self._release_held(None, None)
         self.flush()
@@ -339,7 +343,7 @@ class PeerLink:
 
 
 def _report_failure(task: asyncio.Task[None]) -> None:
-    """Reports a link's task that has ended with an exception. It should only end by being cancelled."""
+    """Reports the exception with which a link's task has failed. The task should end only by cancellation."""
     if not task.cancelled() and task.exception() is not None:
         context = {"message": "the task of a peer link failed", "exception": task.exception(), "task": task}
         task.get_loop().call_exception_handler(context)

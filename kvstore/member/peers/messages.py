@@ -20,7 +20,7 @@ class PeerMessage(IntEnum):
     CHANGE_MEMBERS = 16  # MemberChange -> MemberChanged
     REMOVED = 17  # empty: the receiver was removed from the cluster
     FOLLOWER_NEEDS = 18  # see FollowerNeeds.notice()
-    COMPARE = 19  # this, the next two, REPLACING, COPY_STATE and CONFIRMED: see state_comparison.py
+    COMPARE = 19  # for the numbers 19 to 21, 23, 25 and 26, see state_comparison.py
     STATE = 20
     DIFFERENT = 21
     ARCHIVE_STATUS = 22  # the restorable index and the leader's wall clock

@@ -6,12 +6,13 @@ A connection begins with a handshake (connection.py). What follows depends on th
 
     raft      RAFT, NOTIFY, REQUEST and RESPONSE
     snapshot  the dialer sends one snapshot (snapshot_transfer.py)
-    fetch     the same, but the acceptor sends it: it cannot dial, and has asked to be dialed (PeerMessage.INVITE)
-    copy      the acceptor makes a snapshot and sends it: the dialer's database is damaged
-    probe     nothing: the dialer only wants to know whether it would be accepted
-    members   nothing: the dialer only wants to know the cluster's id and members
+    fetch     the acceptor sends one snapshot, because it cannot dial and has asked to be dialed (PeerMessage.INVITE)
+    copy      the acceptor takes a snapshot and sends it, because the dialer's database is corrupt
+    bad-copy  no frames: the dialer reports that the acceptor's copy was corrupt
+    probe     no frames: the dialer only checks whether it would be accepted
+    members   no frames: the dialer only requests the cluster's ID and members
 
-Until the handshake is over a frame may have HELLO_BYTES_MAX bytes, so that unknown peers cannot fill memory.
+Until the handshake is complete, frames are limited to HELLO_BYTES_MAX, so that unknown peers cannot exhaust memory.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from raft.messages import InstallSnapshot, Message
 __all__ = ["PROTOCOL", "FrameParser", "PeerProtocolError", "decode_message"]
 
 MINOR: Final = 1
-"""Minor version of the protocol, in a hello. On a connection that it has dialed, a member of version 1 accepts all
-kinds of frames, and one of version 0 only responses."""
+"""The minor protocol version, which is sent in the hello. On a connection that it has dialed, a member with version 1
+accepts all kinds of frames, whereas a member with version 0 accepts only responses."""
 FRAME_BYTES_MAX: Final = 256 << 20
 HELLO_BYTES_MAX: Final = 64 << 10  # a welcome may include all members
 
@@ -61,7 +62,7 @@ OWN_KINDS: Final = 0xFF00
 
 
 class Frame:
-    """data[start:end] is the body. Most bodies are decoded in place, without a copy."""
+    """A received frame, whose body is `data[start:end]`. Most bodies are decoded in place, without a copy."""
 
     __slots__ = ("data", "end", "kind", "start")
 
@@ -77,7 +78,8 @@ class Frame:
 
 
 class FrameParser:
-    """Splits a stream into frames. A frame that arrives in many pieces is joined once, when it is complete."""
+    """Splits a byte stream into frames. A frame that arrives in many chunks is joined only once, when it is
+    complete."""
 
     def __init__(self, limit: int = HELLO_BYTES_MAX) -> None:
         self.limit = limit
@@ -112,13 +114,13 @@ class FrameParser:
                 break
             frames.append(Frame(kind, data, at + 5, end))
             at = end
-        rest = data[at:] if at else data
-        self._pieces = [rest] if rest else []
-        self._have = len(rest)
+        remainder = data[at:] if at else data
+        self._pieces = [remainder] if remainder else []
+        self._have = len(remainder)
         return frames
 
     def unread(self, data: bytes) -> bytes:
-        """Everything since the last complete frame, after feed(data) has raised an error."""
+        """Returns the bytes after the last complete frame. Call this after feed(data) has raised an error."""
         return b"".join(self._pieces) if self._have else data
 
 
@@ -158,8 +160,8 @@ def decode_welcome(frame: Frame) -> PeerWelcome:
 def answer_hello(
     hello: PeerHello, *, cluster_id: int, self_id: int, check: Callable[[PeerHello], PeerWelcome]
 ) -> PeerWelcome:
-    """Answers a hello: refuses it if it is for another protocol, cluster or member, else as check() does, which knows
-    the members' data ids."""
+    """Returns the response to a hello. A hello for another protocol, cluster or member is rejected. Otherwise the
+    response comes from `check`, which knows the members' data IDs."""
     if hello.protocol != PROTOCOL:
         refusal = f"protocol {hello.protocol} is not supported: this member uses {PROTOCOL}"
         return PeerWelcome(refusal=refusal, code="protocol")
@@ -183,7 +185,7 @@ def refused(welcome: PeerWelcome) -> bool:
 
 
 def add_message(message: Message, parts: list[bytes]) -> int:
-    """Adds the frame of one raft message to parts; returns its size."""
+    """Appends the frame of one Raft message to `parts`, and returns its size in bytes."""
     at = len(parts)
     parts.append(b"")
     size = encode_message(message, parts)
@@ -200,24 +202,24 @@ def encode_request(number: int, kind: int, payload: bytes) -> tuple[bytes, bytes
 
 
 def encode_response(number: int, payload: bytes | None) -> tuple[bytes, bytes]:
-    """payload None: this member declines to answer."""
+    """Returns the header and body of a response. A `payload` of None declines the request."""
     body = payload or b""
     return _RESPONSE.pack(10 + len(body), RESPONSE, number, payload is not None), body
 
 
 def decode_notify(frame: Frame) -> tuple[int, bytes]:
-    """(kind, payload)"""
+    """Returns (kind, payload)."""
     return _int(frame, 2), frame.data[frame.start + 2 : frame.end]
 
 
 def decode_request(frame: Frame) -> tuple[int, int, bytes]:
-    """(number, kind, payload)"""
+    """Returns (request number, kind, payload)."""
     number = _int(frame, 8)
     return number, _int(frame, 2, at=8), frame.data[frame.start + 10 : frame.end]
 
 
 def decode_response(frame: Frame) -> tuple[int, bytes | None]:
-    """(number, payload or None)"""
+    """Returns (request number, payload). The payload is None if the request was declined."""
     number, answered = _int(frame, 8), _int(frame, 1, at=8)
     if answered > 1:
         raise PeerProtocolError(f"a response's flag is {answered}, not 0 or 1")
@@ -227,21 +229,21 @@ def decode_response(frame: Frame) -> tuple[int, bytes | None]:
 def _int(frame: Frame, size: int, at: int = 0) -> int:
     start = frame.start + at
     if frame.end - start < size:
-        raise PeerProtocolError(f"frame kind {frame.kind} is cut off")
+        raise PeerProtocolError(f"frame kind {frame.kind} is truncated")
     return int.from_bytes(frame.data[start : start + size], "big")
 
 
 def encode_snapshot_begin(message: InstallSnapshot, size: int, number: int) -> bytes:
-    """number: identifies the file, so that a second attempt can resume it."""
+    """Returns the first frame of a transfer. `number` identifies the file, so that a retry can resume it."""
     parts: list[bytes] = []
     encode_message(message, parts)
     return encode_frame(SNAPSHOT_BEGIN, _SNAPSHOT_BEGIN.pack(size, number) + b"".join(parts))
 
 
 def decode_snapshot_begin(frame: Frame, *, sender: int, to: int) -> tuple[InstallSnapshot, int, int]:
-    """(message, size of the data in bytes, number of the file)"""
+    """Returns (message, snapshot size in bytes, file number)."""
     if frame.end - frame.start < _SNAPSHOT_BEGIN.size:
-        raise PeerProtocolError("the beginning of a snapshot is cut off")
+        raise PeerProtocolError("the first frame of a snapshot is truncated")
     size, number = _SNAPSHOT_BEGIN.unpack_from(frame.data, frame.start)
     at = frame.start + _SNAPSHOT_BEGIN.size
     message = decode_message(frame.data, at, frame.end, sender=sender, to=to)
@@ -251,7 +253,7 @@ def decode_snapshot_begin(frame: Frame, *, sender: int, to: int) -> tuple[Instal
 
 
 def encode_snapshot_resume(offset: int) -> bytes:
-    """The receiver has everything below offset, so the sender continues there."""
+    """Returns the frame that tells the sender to resume at `offset`, because the receiver has all earlier bytes."""
     return encode_frame(SNAPSHOT_RESUME, offset.to_bytes(8, "big"))
 
 
@@ -260,14 +262,14 @@ def encode_snapshot_end(crc: int) -> bytes:
 
 
 def decode_number(frame: Frame, size: int) -> int:
-    """The whole body, a number of so many bytes."""
+    """Decodes a body that consists of one integer of `size` bytes. Raises PeerProtocolError for any other length."""
     if frame.end - frame.start != size:
         raise PeerProtocolError(f"frame kind {frame.kind} has {frame.end - frame.start} bytes, not {size}")
     return _int(frame, size)
 
 
 def encode_snapshot_result(reason: str) -> bytes:
-    """reason: why the snapshot failed; "" if it is durable at the receiver."""
+    """Returns the result frame. `reason` says why the transfer failed, or is "" if the snapshot is durable."""
     return encode_frame(SNAPSHOT_RESULT, reason.encode()[:1000])
 
 

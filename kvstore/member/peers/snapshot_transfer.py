@@ -3,9 +3,9 @@
     sender: SNAPSHOT_BEGIN(InstallSnapshot, size, number)       SNAPSHOT_CHUNK*  SNAPSHOT_END(CRC-32 of the data)
     receiver:                              SNAPSHOT_RESUME(offset)    SNAPSHOT_RESULT("" or an error)
 
-The sender dials if it can, and else invites the receiver to (PeerTransport.connect()). If the connection breaks, the
-receiver keeps what it has for a minute. When the sender tries again with the same number, the transfer continues from
-there. The rate is limited, so that a snapshot does not slow down the replication of the log.
+The sender dials if it can, and otherwise invites the receiver to dial (PeerTransport.connect()). If the connection
+breaks, the receiver keeps the partial file for a minute, and a retry with the same number resumes the transfer. The
+transfer rate is limited so that a snapshot does not slow down log replication.
 
 The receiver writes to a temporary file, checks length and CRC, syncs, renames, and syncs the directory. Then it
 confirms the snapshot and passes the message on to raft. Files are read and written on executor threads. A receiver with
@@ -38,27 +38,27 @@ CHUNK_BYTES: Final = 256 << 10
 PROGRESS_TIMEOUT_S: Final = 30.0  # without any progress, or without the result at the end
 SNAPSHOT_BYTES_MAX: Final = 1 << 40
 ATTEMPTS: Final = 5
-SYNCED_BYTES: Final = 8 << 20  # at a time: to sync all at the end would hold up others on the same disk
+SYNCED_BYTES: Final = 8 << 20  # per sync; one large sync at the end would stall other writers to the disk
 RETRY_S: Final = 0.1  # doubled with each attempt
 PARTIAL_KEPT_S: Final = 60.0
-_UNWRITTEN_BYTES_MAX: Final = 4 << 20  # above it the socket is not read
+_UNWRITTEN_BYTES_MAX: Final = 4 << 20  # above this backlog, the receiver stops reading the socket
 
 OnSnapshot = Callable[[int, InstallSnapshot, str], None]
 Connect = Callable[[PeerHello], Awaitable[Connection]]
 
 
 class SnapshotFailed(Exception):
-    """The snapshot did not arrive, or that is unknown. It is safe to send it again."""
+    """The snapshot did not arrive, or its arrival was not confirmed. It is safe to send it again."""
 
 
 @dataclass(slots=True)
 class _File:
-    """A snapshot that is received."""
+    """The state of a snapshot file that is being received."""
 
     message: InstallSnapshot
     size: int
     number: int
-    path: str  # until it is complete
+    path: str  # the temporary path, used until the file is complete
     handle: int = -1
     written: int = 0
     crc: int = 0
@@ -78,9 +78,12 @@ class SnapshotTransfers:
         progress_timeout_s: float = PROGRESS_TIMEOUT_S,
         bytes_per_s: float = 0.0,
     ) -> None:
-        """directory: where received snapshots are stored, as {index}-{term}.snapshot. It must exist.
-        on_snapshot(from_id, message, path) is called on the loop when a received file is durable, and has to delete it.
-        meter: returns a member's meter. bytes_per_s: the limit for each snapshot that is sent; 0: none."""
+        """Received snapshots are stored as {index}-{term}.snapshot in `directory`, which must exist.
+        `on_snapshot(from_id, message, path)` is called on the event loop when such a file is durable, and is
+        responsible for deleting it.
+
+        `meter` returns the meter for a member ID. `bytes_per_s` limits the rate of each outgoing snapshot, and 0 means
+        no limit."""
         self.self_id = self_id
         self.directory = directory
         self.disk = disk
@@ -90,22 +93,22 @@ class SnapshotTransfers:
         self.meter = meter
         self._sending: set[int] = set()
         self._kept: dict[int, tuple[_File, asyncio.TimerHandle]] = {}
-        """What was received before a connection broke, by sender."""
+        """The partial files of interrupted transfers and their expiry timers, by sender."""
         self._next_number = SystemRandom().getrandbits(62)
         self.receiving: dict[int, _Receiver] = {}
         self.tasks: set[asyncio.Future[None]] = set()
         self.count = 0
 
     def channel(self, hello: PeerHello, transport: asyncio.Transport) -> Channel:
-        """The receiving channel of a new connection (PeerCallbacks.snapshot_channel)."""
-        before = self.receiving.get(hello.from_id)
-        if before is not None:
-            before.fail("another snapshot came from the same member")
+        """Returns the receiving channel for a new connection (PeerCallbacks.snapshot_channel)."""
+        previous = self.receiving.get(hello.from_id)
+        if previous is not None:
+            previous.fail("another snapshot came from the same member")
         receiver = self.receiving[hello.from_id] = _Receiver(self, hello.from_id, transport)
         return receiver
 
     async def close(self) -> None:
-        """Ends the transfers to this member. Those from it end with the tasks that called send()."""
+        """Aborts the incoming transfers. Outgoing transfers end with the tasks that called send()."""
         for receiver in list(self.receiving.values()):
             receiver.fail("the member is stopping")
         for from_id in list(self._kept):
@@ -114,8 +117,9 @@ class SnapshotTransfers:
             await asyncio.wait(self.tasks)
 
     async def send(self, connect: Connect, hello: PeerHello, message: InstallSnapshot, path: str) -> None:
-        """Sends a snapshot, and returns when it is durable at the other member. Raises SnapshotFailed. connect is
-        PeerTransport.connect, and hello is PeerTransport.hello(to_id, "snapshot")."""
+        """Sends a snapshot, and returns when it is durable on the other member. Raises SnapshotFailed.
+
+        `connect` is PeerTransport.connect, and `hello` is the result of PeerTransport.hello(to_id, "snapshot")."""
         if hello.to_id in self._sending:
             raise SnapshotFailed(f"another snapshot is being sent to {hello.to_id:x}")
         self._sending.add(hello.to_id)
@@ -145,7 +149,7 @@ class SnapshotTransfers:
             await asyncio.sleep(RETRY_S * 2**attempt)
 
     def begin(self, from_id: int, message: InstallSnapshot, size: int, number: int) -> _File:
-        """Goes on with what was kept of this file, and drops what was kept of another one from the same member."""
+        """Returns the partial file to resume if it matches. Otherwise discards it and returns a new file."""
         if from_id in self._kept:
             file, timer = self._kept[from_id]
             if (file.number, file.size) == (number, size):
@@ -158,7 +162,7 @@ class SnapshotTransfers:
         return _File(message, size, number, os.path.join(self.directory, name))
 
     def keep(self, from_id: int, file: _File) -> None:
-        """For another attempt."""
+        """Keeps a partial file for PARTIAL_KEPT_S, so that a retry can resume it."""
         self._drop(from_id)
         timer = asyncio.get_running_loop().call_later(PARTIAL_KEPT_S, self._drop, from_id)
         self._kept[from_id] = file, timer
@@ -170,7 +174,7 @@ class SnapshotTransfers:
             self.discard(file)
 
     def discard(self, file: _File) -> asyncio.Future[None]:
-        """Closes and deletes a file that was received in part, in a thread."""
+        """Closes and deletes a partial file on an executor thread."""
 
         def close_and_delete() -> None:
             self.disk.close(file.handle)
@@ -184,7 +188,7 @@ class SnapshotTransfers:
 
 
 class _Sender:
-    """Sends one snapshot: the channel of its connection."""
+    """The channel that sends one snapshot."""
 
     frame_bytes_max = 1 << 10
 
@@ -214,14 +218,14 @@ class _Sender:
                 self._resume.set_result(protocol.decode_number(frame, 8))
             elif not self._result.done():
                 self._result.set_result(protocol.decode_snapshot_result(frame))
-                if not self._resume.done():  # the receiver has refused the snapshot; run() raises the reason
+                if not self._resume.done():  # the receiver has rejected the snapshot; run() raises the reason
                     self._resume.set_result(0)
 
     def lost(self) -> None:
-        for waited in (self._resume, self._result):
-            if not waited.done():
-                waited.set_exception(ConnectionResetError("closed before the result"))
-                waited.exception()
+        for future in (self._resume, self._result):
+            if not future.done():
+                future.set_exception(ConnectionResetError("closed before the result"))
+                future.exception()
 
     async def run(self) -> None:
         self._connection.open(self)
@@ -243,14 +247,16 @@ class _Sender:
             size = os.fstat(file).st_size
             transport.write(protocol.encode_snapshot_begin(self._message, size, self._number))
             async with asyncio.timeout(self._timeout_s):
-                begin = await asyncio.shield(self._resume)
-            if begin > size:
-                raise PeerProtocolError(f"the receiver asks for byte {begin} of a snapshot of {size} bytes")
-            sent, started = begin, loop.time()
-            crc = await loop.run_in_executor(None, _crc_of, file, begin)
+                resume_at = await asyncio.shield(self._resume)
+            if resume_at > size:
+                raise PeerProtocolError(
+                    f"the receiver asks for byte {resume_at} of a snapshot of {size} bytes"
+                )
+            sent, started = resume_at, loop.time()
+            crc = await loop.run_in_executor(None, _crc_of, file, resume_at)
             while sent < size and not self._result.done():
                 if self._bytes_per_s:
-                    ahead_s = (sent - begin) / self._bytes_per_s - (loop.time() - started)
+                    ahead_s = (sent - resume_at) / self._bytes_per_s - (loop.time() - started)
                     if ahead_s > 0:
                         await asyncio.sleep(ahead_s)
                 chunk = await loop.run_in_executor(None, os.pread, file, min(CHUNK_BYTES, size - sent), sent)
@@ -267,7 +273,7 @@ class _Sender:
 
 
 def _crc_of(file: int, size: int) -> int:
-    """The CRC-32 of the first `size` bytes of a file."""
+    """Returns the CRC-32 of the first `size` bytes of a file."""
     crc = at = 0
     while at < size:
         chunk = os.pread(file, min(1 << 22, size - at), at)
@@ -278,7 +284,7 @@ def _crc_of(file: int, size: int) -> int:
 
 
 class _Receiver:
-    """Receives one snapshot: the channel of its connection, and a task that writes the file."""
+    """The channel that receives one snapshot, with a task that writes the file."""
 
     frame_bytes_max = 2 * CHUNK_BYTES
 
@@ -288,7 +294,7 @@ class _Receiver:
         self._transport = transport
         self._file: _File | None = None  # until the first frame
         self._received = 0  # bytes
-        self._chunks: list[bytes] = []  # of them, to be written
+        self._chunks: list[bytes] = []  # received but not yet written
         self._expected_crc: int | None = None
         self._failure = ""
         self._is_lost = False
@@ -355,10 +361,10 @@ class _Receiver:
         self.fail("the connection was lost")
 
     async def _store(self) -> None:
-        """Writes the file as it arrives. At the end sends the result, and passes a complete snapshot on."""
+        """Writes the file as it arrives, then sends the result and passes a complete snapshot to `on_snapshot`."""
         try:
             file, path = await self._store_all()
-        except Exception as error:  # it has to end, or the member gets no other snapshot
+        except Exception as error:  # the transfer must finish, or the member cannot receive another snapshot
             if not isinstance(error, OSError | PeerProtocolError):
                 log.unexpected(error)
             if self._file is not None and self._file.handle >= 0:
@@ -372,7 +378,7 @@ class _Receiver:
         self._transfers.on_snapshot(self._from_id, file.message, path)
 
     async def _store_all(self) -> tuple[_File, str]:
-        """Returns also the path of the complete file."""
+        """Writes chunks until the snapshot is complete and verified. Returns the file and its final path."""
         loop, disk = asyncio.get_running_loop(), self._transfers.disk
         while True:
             await self._wake.wait()
@@ -393,7 +399,7 @@ class _Receiver:
                 break
         if file.written != file.size or file.crc != self._expected_crc:
             raise PeerProtocolError(
-                f"the snapshot was damaged in transfer: {file.written} of {file.size} bytes, CRC {file.crc:08x}"
+                f"the snapshot was corrupted in transfer: {file.written} of {file.size} bytes, CRC {file.crc:08x}"
             )
         return file, await loop.run_in_executor(None, self._complete, file)
 
@@ -429,8 +435,8 @@ class _Receiver:
         if not reason:
             self._transport.close()
             return
-        # Closing with unread chunks would reset the connection, and the sender might not get the reason. So this goes
-        # on reading until the sender, which stops at the result, has closed.
+        # Closing with unread chunks would reset the connection, and the sender might not get the reason. So keep
+        # reading until the sender has seen the result and closed the connection.
         self._finished = True
         if self._paused:
             self._transport.resume_reading()

@@ -1,9 +1,10 @@
-"""All connections between this member and the others: which are accepted, and what is sent and received on them.
+"""Manages all connections between this member and its peers: accepts them, and sends and receives messages on them.
 
-Raft allows for lost messages, so nothing waits here: what cannot be sent now (no connection, or more than
-send_buffer_bytes_max queued) is dropped, and the peer is reported as unreachable. Messages to a peer stay in order.
-All messages of one send() to one peer are one write, and all that one read completes are one callback.
-Everything runs on the event loop. Callbacks are never called from inside the call that caused them.
+Raft tolerates lost messages, so sending never blocks. If there is no connection, or more than `send_buffer_bytes_max`
+bytes are queued, the message is dropped and the peer is reported as unreachable. Messages to a peer stay in order.
+
+One send() results in one write per peer, and one read results in one callback for all the messages that it completes.
+Everything runs on the event loop. A callback is never invoked from inside the call that caused it.
 """
 
 from __future__ import annotations
@@ -49,11 +50,11 @@ __all__ = ["PeerCallbacks", "PeerDeclined", "PeerRequestTimeout", "PeerTransport
 SEND_BUFFER_BYTES_MAX: Final = 64 << 20
 CONNECTIONS_MAX: Final = 512
 SILENCE_S: Final = 4.5
-"""A request that timed out closes the connection if the peer has not responded to anything for so long, although its
-machine has acknowledged all data. Less than the timeout of the regular pings (replication/member_delays.py)."""
+"""A request timeout closes the connection if the peer has sent no response for this many seconds although its host has
+acknowledged all data. The value is below the timeout of the periodic pings (replication/member_delays.py)."""
 CHECK_S: Final = 1.0  # between two calls of PeerLink.check()
 SNAPSHOT_UNACKNOWLEDGED_MS: Final = 30_000
-"""Longer than for messages, because a receiver does not read while its disk is slow."""
+"""The TCP timeout for snapshot connections. It is longer because a receiver stops reading while its disk is slow."""
 INVITATION_S: Final = 3.0  # for an invited member to dial
 NOT_PROVEN_TEXT: Final = (
     "neither a client certificate nor a data id that the cluster has recorded proves that this is a member: "
@@ -66,26 +67,27 @@ Reply = Callable[[bytes | None], None]
 
 @dataclass(frozen=True, kw_only=True)
 class PeerCallbacks:
-    """Integers are member ids, if nothing else is said."""
+    """The callbacks through which the transport talks to the member. Integers are member IDs unless noted otherwise."""
 
     on_messages: Callable[[list[Message]], None]
     on_notify: Callable[[int, int, bytes], None]  # (from_id, kind, payload)
     on_request: Callable[[int, int, bytes, Reply], None]
-    """(from_id, kind, payload, reply). Call reply once, at any time. reply(None) declines the request."""
+    """Called with (from_id, kind, payload, reply). Call `reply` once, at any time. reply(None) declines the request."""
     on_unreachable: Callable[[int], None]  # messages to this member may have been lost
-    on_process_ended: Callable[[int], None]  # it has no open connection, and its port refuses new ones
-    on_refused: Callable[[int, PeerWelcome], None]  # this member refuses us; called at every attempt
-    check_hello: Callable[[PeerHello], PeerWelcome]  # whether the sender may connect, by the list of members
+    on_process_ended: Callable[[int], None]  # the peer has no open connection, and its port refuses new ones
+    on_refused: Callable[[int, PeerWelcome], None]  # the peer rejects this member; called on every attempt
+    check_hello: Callable[[PeerHello], PeerWelcome]  # checks the sender against the member list
     data_id: Callable[[int], int] = lambda node_id: 0
-    """The data id of a member as the cluster has recorded it; 0: not recorded yet."""
+    """Returns the data ID that the cluster has recorded for a member, or 0 if none is recorded yet."""
     members: Callable[[], Sequence[Member]] = tuple  # for a new member that wants to join
     level: Callable[[], int] = lambda: 0
-    """Of commands: others that know fewer would misread this member's state, and stop when they are told."""
+    """Returns the feature version in use. A peer that supports only older ones would misread this member's state, so it
+    stops when it sees this value."""
     snapshot_channel: Callable[[PeerHello, asyncio.Transport], Channel] | None = None
     on_copy: Callable[[int, asyncio.Future[Connection]], None] | None = None
-    """A member wants a snapshot, on this connection, because its database is damaged."""
+    """Called when a member with a corrupt database requests a snapshot on the given connection."""
     on_bad_copy: Callable[[int], None] = lambda node_id: None
-    """A member that is repairing its database reports that this member's copy was corrupt."""
+    """Called when a member that is repairing its database reports that this member's copy was corrupt."""
     http: Callable[[], asyncio.Protocol | None] = lambda: None
     """Returns a protocol for a connection that begins with an HTTP request, or None."""
 
@@ -186,7 +188,8 @@ class InvitedChannel:
 
 
 class PeerTransport:
-    """All connections of one member, from start() to close()."""
+    """Owns the peer listeners and the links to all other members, from start() to close(). It admits connections and
+    routes Raft messages, notifications and requests."""
 
     def __init__(
         self,
@@ -201,8 +204,8 @@ class PeerTransport:
         add_tls: AddTls | None = None,
         security: Security | None = None,
     ) -> None:
-        """peers: the other members' URLs by id. For https URLs, add_tls does the TLS handshake of accepted connections,
-        and security that of dialed ones."""
+        """`peers` maps member IDs to peer URLs. For https URLs, `add_tls` provides TLS on accepted connections and
+        `security` provides it on dialed ones."""
         self.self_id = self_id
         self.cluster_id = cluster_id
         self.data_id = data_id
@@ -223,7 +226,7 @@ class PeerTransport:
         self._incoming: dict[int, Connection] = {}
         """The raft connection that each member has dialed, by member id."""
         self._two_way: set[int] = set()
-        """The members that handle messages on that connection."""
+        """The members that also accept messages on the connection that they have dialed."""
         self._invitations: dict[int, tuple[PeerHello, asyncio.Future[Connection]]] = {}  # by ticket
         self._tasks: set[asyncio.Task[None]] = set()
         self._unreachable: set[int] = set()  # to be reported at the end of this event-loop iteration
@@ -233,7 +236,8 @@ class PeerTransport:
     async def start(
         self, listen_urls: Sequence[str] = (), sockets: Sequence[tuple[socket.socket, bool]] = ()
     ) -> None:
-        """Listens on URLs, and on sockets that are bound already (True: with TLS). Then dials all other members."""
+        """Listens on `listen_urls` and on `sockets`, then dials all other members. `sockets` holds pairs of a bound
+        socket and whether it uses TLS."""
         loop = asyncio.get_running_loop()
         for url in listen_urls:
             host, port, tls = parse_url(url)
@@ -252,7 +256,7 @@ class PeerTransport:
     def _link(self, node_id: int, urls: Sequence[str]) -> None:
         link = self._links[node_id] = PeerLink(self, node_id, urls)
         if node_id in self._two_way and self._is_proven(node_id, self._incoming[node_id]):
-            link.accepted(self._incoming[node_id])  # it has connected before this member knew of it
+            link.accepted(self._incoming[node_id])  # the peer connected before this member knew about it
 
     @property
     def ports(self) -> list[int]:
@@ -271,7 +275,7 @@ class PeerTransport:
             link.redial()
 
     async def remove_peer(self, node_id: int) -> None:
-        """Ends the link to a removed member. What is queued for it is still sent."""
+        """Closes the link to a removed member, after sending the queued messages."""
         self._peers.pop(node_id, None)
         self._meters.pop(node_id, None)
         incoming = self._incoming.pop(node_id, None)
@@ -285,7 +289,7 @@ class PeerTransport:
             incoming.abort()
 
     def disconnect(self, node_id: int) -> None:
-        """Aborts the connections on which a member sends messages. It has to pass the handshake again."""
+        """Aborts the connections on which a member sends messages, so that it must pass the handshake again."""
         incoming, link = self._incoming.get(node_id), self._links.get(node_id)
         if incoming is not None:
             incoming.abort()
@@ -310,8 +314,8 @@ class PeerTransport:
         return link is not None and link.queue(protocol.encode_notify(kind, payload))
 
     def request(self, to_id: int, kind: int, payload: bytes, timeout_s: float, done: RequestDone) -> None:
-        """Sends a request. Later calls done(response, None), or done(None, PeerUnreachable, PeerRequestTimeout or
-        PeerDeclined), once."""
+        """Sends a request. `done` is called once, later, with (response, None) or (None, error). The error is
+        PeerUnreachable, PeerRequestTimeout or PeerDeclined."""
         link = self._links.get(to_id)
         if link is None:
             asyncio.get_running_loop().call_soon(done, None, PeerUnreachable(f"{to_id:x}"))
@@ -353,8 +357,8 @@ class PeerTransport:
         self._unreachable.add(node_id)
 
     def port_refused(self, node_id: int) -> None:
-        """The member's port refused a connection. If it has no open connection to this member either, its process has
-        ended. Otherwise a firewall may be the cause."""
+        """Handles a refused connection attempt. If the member has no open connection to this member either, its process
+        has exited. Otherwise a firewall may be the cause."""
         incoming = self._incoming.get(node_id)
         if not self._closed and (incoming is None or incoming.lost.done()):
             self.callbacks.on_process_ended(node_id)
@@ -381,7 +385,7 @@ class PeerTransport:
             link.lost(connection)
 
     def dialer_accepted(self, node_id: int, connection: Connection) -> None:
-        """A member that has dialed this connection handles messages on it."""
+        """Records that the member that dialed `connection` also accepts messages on it."""
         if self._incoming.get(node_id) is not connection:
             return
         self._two_way.add(node_id)
@@ -389,8 +393,8 @@ class PeerTransport:
             self._links[node_id].accepted(connection)
 
     def _is_proven(self, node_id: int, connection: Connection) -> bool:
-        """Whether the dialer has proven its identity as well as if this member had dialed it: by a certificate, or by
-        its data id, which only members of the cluster know. Without TLS no proof is needed in either direction."""
+        """Returns whether the dialer has proven its identity as strongly as if this member had dialed it. The proof is
+        a certificate or the dialer's data ID, which only members know. Without TLS, neither direction needs proof."""
         assert connection.transport is not None and connection.hello is not None, "the handshake is over"
         ssl_object = connection.transport.get_extra_info("ssl_object")
         if ssl_object is not None and ssl_object.getpeercert():  # empty unless it was verified
@@ -417,8 +421,8 @@ class PeerTransport:
         return acceptor
 
     def admit(self, hello: PeerHello, connection: Acceptor) -> tuple[PeerWelcome, Channel | None]:
-        """Answers a hello. Returns the welcome, and a channel unless the connection ends there. If the welcome has a
-        hello of its own, the channel is opened when the dialer has accepted that."""
+        """Handles a hello. Returns the welcome and the connection's channel, or None if the connection is to be closed.
+        If the welcome contains this member's hello, the channel opens only after the dialer has accepted that hello."""
         if hello.channel == "members" and hello.protocol == protocol.PROTOCOL:
             return PeerWelcome(cluster_id=self.cluster_id, members=self.callbacks.members()), None
         welcome = self._answer_hello(hello)
@@ -433,10 +437,10 @@ class PeerTransport:
         if hello.channel == protocol.COPY and self.callbacks.on_copy is not None:
             if hello.from_id not in self._peers or not self._is_proven(hello.from_id, connection):
                 return PeerWelcome(refusal=NOT_PROVEN_TEXT, code="not-proven"), None
-            wanted: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
-            self.callbacks.on_copy(hello.from_id, wanted)
+            arrived: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
+            self.callbacks.on_copy(hello.from_id, arrived)
             return PeerWelcome(hello=self.hello(hello.from_id, "snapshot")), InvitedChannel(
-                connection, wanted
+                connection, arrived
             )
         if hello.channel == protocol.BAD_COPY_CHANNEL and hello.from_id in self._peers:
             self.callbacks.on_bad_copy(hello.from_id)
@@ -467,8 +471,8 @@ class PeerTransport:
     # Dialed connections
 
     def accept_dialed(self, connection: Dialer, node_id: int) -> bool:
-        """Checks the hello of a dialed member and answers it. Returns whether the member is accepted. A member of minor
-        version 0 sends no hello, and only responses."""
+        """Checks the hello of a dialed member, responds to it, and returns whether the member is accepted. A member
+        with minor version 0 sends no hello, and later sends only responses."""
         hello = connection.hello
         if hello is None:
             return True
@@ -490,18 +494,18 @@ class PeerTransport:
     # Connections for snapshots
 
     async def connect(self, hello: PeerHello) -> Connection:
-        """Returns a new connection to the receiver that hello names, to send it a snapshot. If only the receiver can
-        dial, it is invited to. Raises OSError, TimeoutError, PeerProtocolError."""
+        """Returns a new connection for sending a snapshot to the member `hello.to_id`. If only that member can dial, it
+        is invited to do so. Raises OSError, TimeoutError or PeerProtocolError."""
         link = self._links.get(hello.to_id)
         if link is not None and link.connected and not link.reached_at:
             return await self._invite(hello)
         urls = [link.reached_at] if link is not None and link.reached_at else self.urls(hello.to_id)
-        problem: Exception = ConnectionError(f"member {hello.to_id:x} has no peer URL")
+        last_error: Exception = ConnectionError(f"member {hello.to_id:x} has no peer URL")
         for url in urls:
             try:
                 connection = await dial(url, hello, self.security)
             except (OSError, TimeoutError, PeerProtocolError) as error:
-                problem = error
+                last_error = error
                 continue
             welcome = connection.welcome.result()
             if not refused(welcome):
@@ -510,7 +514,7 @@ class PeerTransport:
                 return connection
             connection.abort()
             raise PeerRefused(f"the peer refuses this member: {welcome.code}: {welcome.refusal}")
-        raise problem
+        raise last_error
 
     async def _invite(self, hello: PeerHello) -> Connection:
         """Asks a member to dial this one, and returns that connection."""
@@ -547,14 +551,14 @@ class PeerTransport:
         except (OSError, TimeoutError, PeerProtocolError) as error:
             log.warn("cannot fetch a snapshot", remote_peer_id=f"{hello.to_id:x}", url=url, error=str(error))
             return
-        make = self.callbacks.snapshot_channel
-        if refused(connection.welcome.result()) or connection.hello is None or make is None:
+        make_channel = self.callbacks.snapshot_channel
+        if refused(connection.welcome.result()) or connection.hello is None or make_channel is None:
             connection.abort()
         elif self.accept_dialed(connection, hello.to_id) and connection.transport is not None:
-            connection.open(make(connection.hello, connection.transport))
+            connection.open(make_channel(connection.hello, connection.transport))
 
     async def close(self) -> None:
-        """Closes all connections. What is queued is still sent, within DIAL_TIMEOUT_S."""
+        """Closes all connections, allowing up to DIAL_TIMEOUT_S for queued messages to be sent."""
         self._closed = True
         if self._check_timer is not None:
             self._check_timer.cancel()

@@ -1,7 +1,7 @@
-"""When a member compacts by itself: --auto-compaction-mode and --auto-compaction-retention. Pure: `now` in seconds.
+"""Schedules automatic compaction (--auto-compaction-mode, --auto-compaction-retention). Pure: `now` is in seconds.
 
 revision   every five minutes; keeps the newest `retention` revisions
-periodic   once per retention period, at most every hour; keeps the revisions of the last `retention` seconds
+periodic   once per retention period, but at least every hour; keeps the revisions of the last `retention` seconds
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ SAMPLES_PER_INTERVAL: Final = 10
 
 
 class AutoCompaction:
+    """Decides when to compact, and to which revision."""
+
     def __init__(self, mode: str, retention: float, *, now: float) -> None:
-        """mode is off, periodic (retention in seconds) or revision (retention in revisions)."""
+        """`mode` is "off", "periodic" (`retention` is in seconds) or "revision" (`retention` is in revisions)."""
         self._mode = mode
         self._retention = retention
         self._interval_s = REVISION_INTERVAL_S if mode == "revision" else min(retention, 3600.0)
@@ -39,7 +41,7 @@ class AutoCompaction:
         return target if target > 0 else None
 
     def _sample(self, now: float, revision: int) -> None:
-        """Takes SAMPLES_PER_INTERVAL samples in an interval, and keeps one that is older than the retention."""
+        """Takes SAMPLES_PER_INTERVAL samples per interval, and keeps only one that is older than the retention."""
         samples = self._samples
         if not samples or now - samples[-1][0] >= self._interval_s / SAMPLES_PER_INTERVAL:
             samples.append((now, revision))

@@ -42,8 +42,8 @@ def compute_hash(machine: StateMachine, revision: int, done: Callable[[KvHash | 
 def corrupt_members(hashes: Mapping[int, KvHash], voters: Collection[int]) -> list[int]:
     """Returns the members whose hash differs from that of a quorum of voters, or [UNKNOWN_MEMBER] if voters differ and
     no quorum agrees. Only members with the voters' most common compaction revision are compared."""
-    counts = Counter(each.compact_revision for member, each in hashes.items() if member in voters)
-    revision = max(counts, key=lambda each: (counts[each], each), default=0)
+    revision_counts = Counter(each.compact_revision for member, each in hashes.items() if member in voters)
+    revision = max(revision_counts, key=lambda each: (revision_counts[each], each), default=0)
     verdict = judge(
         {member: each.value for member, each in hashes.items() if each.compact_revision == revision}, voters
     )
@@ -52,7 +52,8 @@ def corrupt_members(hashes: Mapping[int, KvHash], voters: Collection[int]) -> li
 
 @dataclass(eq=False, repr=False)
 class CorruptionCheck:
-    """interval_s: time between two checks by the leader; 0: never."""
+    """Makes the leader compare the members' hashes every `interval_s` seconds (0 disables this), and responds to the
+    hash requests of peers."""
 
     driver: Driver
     machine: StateMachine
@@ -72,7 +73,7 @@ class CorruptionCheck:
             collect_hashes(self.machine, self.peers, self.driver.member_id, self._raise_alarms)
 
     def serve(self, payload: bytes, reply: Callable[[bytes | None], None]) -> None:
-        """Answers PeerMessage.HASH_KV."""
+        """Handles a PeerMessage.HASH_KV request."""
         if len(payload) != _REQUEST.size:
             reply(None)
             return
@@ -97,8 +98,8 @@ def collect_hashes(
     own_id: int,
     done: Callable[[dict[int, KvHash]], None],
 ) -> None:
-    """Asks this member and its peers for the hash of this member's current revision. Calls done(hashes by member id)
-    when all have answered or failed. The result is empty if this member cannot compute its own."""
+    """Requests the hash at this member's current revision from this member and its peers. Calls `done` with the hashes
+    by member ID when every peer has responded or failed. The result is empty if the local hash cannot be computed."""
     revision = machine.revision
     hashes: dict[int, KvHash] = {}
     pending = set(peers.peer_ids)
@@ -114,7 +115,7 @@ def collect_hashes(
             ask(peer)
 
     def ask(peer: int) -> None:
-        def answered(payload: bytes | None, problem: Exception | None) -> None:
+        def answered(payload: bytes | None, error: Exception | None) -> None:
             pending.discard(peer)
             if payload and len(payload) == _RESPONSE.size:
                 value, compact_revision = _RESPONSE.unpack(payload)

@@ -1,4 +1,4 @@
-"""A member's part in `kvctl migrate --cutover`: once the alarm CUTOVER is raised, it forwards its clients for good.
+"""A member's part in `kvctl migrate --cutover`: once the CUTOVER alarm is raised, it forwards its clients permanently.
 
 Clients go to the addresses in the file `successor` (successor.py): those with TLS to the https addresses, and the
 others to the http addresses. docs/how-to/from-etcd.md lists the states of a cutover.
@@ -24,6 +24,8 @@ GRACE_S = 0.02
 
 
 class Cutover:
+    """Serves the cutover RPCs, and switches the client listeners to forwarding when the CUTOVER alarm is raised."""
+
     def __init__(self, data_dir: str, context: Context) -> None:
         self._file = SuccessorFile(data_dir)
         self._context = context
@@ -77,7 +79,7 @@ class Cutover:
         def look() -> None:
             if self._context.machine.is_cut_over and self._ending is None:
                 log.warn(
-                    "another cluster has taken over: all clients are led there", successor=self._file.path
+                    "another cluster has taken over: forwarding all clients to it", successor=self._file.path
                 )
                 self._ending = asyncio.gather(
                     *(
@@ -96,9 +98,9 @@ class Cutover:
         self, is_secure: bool, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         try:
-            found = self._file.endpoints()
-            fitting = [each for each in found if each.secure in (None, is_secure)]
-            await gateway_to(fitting or found).serve(reader, writer)
+            endpoints = self._file.endpoints()
+            matching = [endpoint for endpoint in endpoints if endpoint.secure in (None, is_secure)]
+            await gateway_to(matching or endpoints).serve(reader, writer)
         except (OSError, ValueError) as error:
             log.error("cannot forward a client", error=str(error))
             writer.close()

@@ -1,6 +1,6 @@
-"""Ends a member that cannot start or cannot continue, and tells the operator what is wrong and what to do.
+"""Stops a member that cannot start or cannot continue, and tells the operator what is wrong and what to do.
 
-A start that fails raises MemberFailed. A member that already serves calls fail(), which ends the process at once.
+A failed start raises MemberFailed. A member that is already serving calls fail(), which exits immediately.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ REMOVED_TEXT = (
 RESTARTED = "_KVSTORE_RESTARTED"
 """The environment variable that a member sets when it restarts itself."""
 _REPLACE = (
-    "replace this member, with a new data directory. If it is the only one, save what its database has "
-    "(`kvctl snapshot save FILE --data-dir DIR`), and restore that into a new one"
+    "replace this member, with a new data directory. If it is the only one, save the contents of its database "
+    "(`kvctl snapshot save FILE --data-dir DIR`), and restore that snapshot into a new data directory"
 )
 _AGAIN = "and start the member again: nothing that it acknowledged is lost"
 _WAYS_OUT = {
@@ -51,18 +51,18 @@ _WAYS_OUT = {
     ): f"give the data directory to the user that kvstore runs as (`chown -R {os.geteuid()}`), {_AGAIN}",
     os.strerror(
         errno.EROFS
-    ): "the file system is mounted read-only, which Linux also does after an error of the disk "
-    f"(`dmesg` tells): make it writable, {_AGAIN}",
+    ): "the file system is mounted read-only, which Linux also does after a disk error "
+    f"(check `dmesg`): make it writable, {_AGAIN}",
     os.strerror(
         errno.EIO
-    ): "the disk fails (`dmesg` tells more): copy the data directory to another one, and start the "
+    ): "the disk is failing (check `dmesg`): copy the data directory to another disk, and start the "
     f"member there. Only if it cannot be copied, {_REPLACE}",
     "write-ahead log is corrupt": _REPLACE,
     "MDB_MAP_FULL": "start the member with a larger --quota-backend-bytes",
-    "MDB_": "the database is damaged: replace this member, with a new data directory. If it is the only one, restore "
+    "MDB_": "the database is corrupt: replace this member, with a new data directory. If it is the only one, restore "
     "the last snapshot there (`kvctl snapshot restore`)",
 }
-"""What to do, by a part of the error."""
+"""The advice for the operator, keyed by a substring of the error message."""
 
 
 def watch_database(loop: asyncio.AbstractEventLoop, path: str) -> None:
@@ -70,9 +70,9 @@ def watch_database(loop: asyncio.AbstractEventLoop, path: str) -> None:
 
     Every such exception ends in log.unexpected() or in the event loop's handler, so no read can bypass the repair."""
 
-    def check(problem: BaseException | None) -> None:
-        if isinstance(problem, DAMAGE):
-            start_again(f"{path}: {problem}")
+    def check(error: BaseException | None) -> None:
+        if isinstance(error, DAMAGE):
+            start_again(f"{path}: {error}")
 
     def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         check(context.get("exception"))
@@ -89,7 +89,7 @@ def without_one_time_actions(config: Config, environment: Mapping[str, str]) -> 
 
 
 def with_way_out(reason: str) -> str:
-    """Adds what to do to the error of a disk or of a file on it."""
+    """Appends advice for the operator to the message of a known disk or file error."""
     if reason.startswith("listen "):
         return reason
     return next((f"{reason}; {advice}" for part, advice in _WAYS_OUT.items() if part in reason), reason)
@@ -99,13 +99,13 @@ class MemberFailed(Exception):
     """The member cannot start. The message is one line."""
 
     def __init__(self, reason: str, *, advice: str = "") -> None:
-        """advice: further lines for people, with commands to paste."""
+        """`advice` holds additional lines for the operator, which may include commands to copy."""
         super().__init__(reason)
         self.advice = advice
 
 
 class Rehearsed(Exception):
-    """The end of a --dry-run that went well. The text is the report."""
+    """Ends a successful --dry-run. The message is the report."""
 
 
 class StartAnew(Exception):
@@ -116,21 +116,21 @@ class StartAnew(Exception):
 def bootstrapped_text(member_id: int, data_dir: str) -> str:
     return (
         f"member {member_id:x} has already been bootstrapped: its data directory is gone or is not {data_dir}. "
-        "Bring the old directory back, or remove the member from the cluster and add it as a new one"
+        "Restore the old directory, or remove the member from the cluster and add it as a new one"
     )
 
 
 def lost_log_text(directory: DataDir) -> str:
     log_dir, data = os.path.realpath(directory.wal), directory.path
     return (
-        f"{data} holds a member's data, but its write-ahead log is not in {log_dir}. If that is on a disk of its own, "
+        f"{data} holds a member's data, but its write-ahead log is not in {log_dir}. If the log is on a separate disk, "
         "is it mounted? If the log is lost, remove the member from its cluster and add it as a new one; for a single "
-        f"member, `kvctl snapshot save FILE --data-dir {data}` saves what its database has, to be restored"
+        f"member, `kvctl snapshot save FILE --data-dir {data}` saves its database as a snapshot that you can restore"
     )
 
 
 def fail(reason: str) -> None:
-    """Ends the process at once, so that nothing more is acknowledged."""
+    """Exits the process immediately, so that nothing more is acknowledged."""
     log.fatal("member stopped", error=with_way_out(reason))
     log.close()
     os._exit(1)
@@ -138,7 +138,7 @@ def fail(reason: str) -> None:
 
 def start_again(reason: str) -> None:
     """Replaces the process immediately, so that it serves nothing more. The new one checks and repairs the database."""
-    log.error("the database is damaged: starting again, to replace it", error=reason)
+    log.error("the database is corrupt: restarting to replace it", error=reason)
     log.close()
     os.execve(sys.executable, sys.orig_argv, {**os.environ, RESTARTED: "1"})
 
@@ -165,7 +165,7 @@ def unrepairable_text(reason: str) -> str:
 
 
 def call_or_fail(call: Callable[..., None], *arguments: Any) -> None:
-    """Calls the function. An exception ends the process."""
+    """Calls a function, and stops the member if it raises an exception."""
     try:
         call(*arguments)
     except Exception as error:
@@ -173,16 +173,16 @@ def call_or_fail(call: Callable[..., None], *arguments: Any) -> None:
 
 
 def fail_on_error(call: Callable[[Any], None]) -> Callable[[Any], None]:
-    """Wraps a callback so that an exception in it ends the process."""
+    """Wraps a callback so that an exception in it stops the member."""
     return partial(call_or_fail, call)
 
 
 def fail_with(problem: Exception) -> None:
-    """An exception while commands are replicated or applied affects more than one request: if this member continued,
-    its data could differ from the others'."""
+    """Stops or restarts the member after an exception in replicating or applying commands. Such an exception affects
+    more than one request: if the member continued, its data could diverge from that of the other members."""
     if isinstance(problem, FromNewerMember | OlderDataDirectory):
         fail(str(problem))
-    if isinstance(problem, (*DAMAGE, DatabaseDamaged, BadSnapshot)):  # the last two: of one that was received
+    if isinstance(problem, (*DAMAGE, DatabaseDamaged, BadSnapshot)):  # the last two: in a received snapshot
         start_again(str(problem))
     if isinstance(problem, lmdb.Error):
         fail(f"database: {problem}")

@@ -2,15 +2,15 @@
 
     client ─► wire ─► api ─► driver (raft, write-ahead log, peers) ─► state ─► watch hub ─► api ─► wire
 
-This module holds the order of these steps. The steps themselves are in modules of their own:
+This module defines the order of the steps. The steps themselves are in separate modules:
 
-    data_directory.py  opens and locks the data directory
-    bootstrap.py       finds the cluster and the id of a member without a log
-    replica.py         connects raft, the log and the other members
-    services.py        listens for clients
-    monitoring.py      background checks and metrics
-    publish.py         publishes the member to the cluster; then it is ready
-    fatal.py           ends a member that cannot continue
+    startup/data_directory.py  opens and locks the data directory
+    startup/bootstrap.py       finds the cluster and the ID of a member that has no log
+    replica.py                 connects Raft, the log and the other members
+    services.py                listens for clients
+    monitoring.py              runs background checks and serves metrics
+    publish.py                 publishes the member to the cluster, after which it is ready
+    fatal.py                   stops a member that cannot continue
 """
 
 from __future__ import annotations
@@ -82,13 +82,13 @@ if TYPE_CHECKING:
 SWITCH_INTERVAL_S = 0.0005
 """The write-ahead log's thread needs the GIL only for microseconds. With Python's default it could wait 5 ms for it."""
 GARBAGE_THRESHOLDS = (2_000, 2, 0)
-"""For a full collection after some 12,000 new objects, which takes 1 ms because older ones are spared."""
+"""Triggers a full collection after about 12,000 new objects. It takes 1 ms, because older objects are frozen."""
 THAW_EVERY_S = 86_400.0
-STOP_GRACE_S = 0.5  # for calls in progress when the member stops
+STOP_GRACE_S = 0.5  # for RPCs in progress when the member stops
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 PORTS_TIMEOUT_S = 10.0
 Sockets = tuple[list[socket.socket], list[socket.socket], list[socket.socket]]
-"""For members, clients and metrics."""
+"""The listening sockets for peers, clients and metrics."""
 
 
 def run(config: Config, take_over: TakeOver) -> int:
@@ -117,9 +117,10 @@ async def _run(config: Config, take_over: TakeOver) -> int:
 
 
 def spare_survivors(now: Callable[[], float]) -> None:
-    """Has the garbage collector visit objects only while they are new. Leases, watches and connections are many, and to
-    visit all of them takes 100 ms. They have no cycles, so they are freed without the collector. Should anything have
-    some, it is found once a day."""
+    """Freezes the objects that survive a full garbage collection, so that the collector visits only new objects.
+
+    Visiting all leases, watches and connections takes 100 ms. They have no reference cycles, so they are freed without
+    the collector. All objects are unfrozen once per day, to collect any cycles that do exist."""
     thaw_at = now() + THAW_EVERY_S
 
     def collected(phase: str, info: dict[str, int]) -> None:
@@ -137,12 +138,12 @@ def spare_survivors(now: Callable[[], float]) -> None:
 
 
 class MemberServer:
-    """The parts of one member, in the order they are built."""
+    """Builds the components of one member in dependency order, ticks them, and shuts them down."""
 
     def __init__(self, config: Config, take_over: TakeOver) -> None:
         self.config = config
         self._take_over = take_over
-        self._given_data_dir = config.data_dir  # that of an etcd, if this member takes its place
+        self._given_data_dir = config.data_dir  # etcd's directory, if this member replaces an etcd member
         self._loop = asyncio.get_running_loop()
         self._random = random.Random(random.SystemRandom().getrandbits(128))
         self._ended: asyncio.Future[int] = self._loop.create_future()
@@ -164,7 +165,7 @@ class MemberServer:
             listen_peer_urls=[str(url) for url in config.listen_peer_urls],
         )
         self._token_options = token_options(config.auth_token)
-        # An etcd whose place this member takes may still run, and have the ports.
+        # The etcd member that this member replaces may still be running and hold the ports.
         self._sockets = None if has_etcd(config.data_dir) else self._bind()
         directory, predecessor = open_directory(config, self._take_over)
         config = self.config = replace(config, data_dir=directory.path)
@@ -216,7 +217,7 @@ class MemberServer:
         )
         seeds: list[Member] = []
         if not self.machine.cluster.conf and not start.entries and predecessor is None:
-            # This member joins and has no data yet. It needs the others' addresses to answer them.
+            # This member is joining and has no data yet. It needs the other members' addresses to respond to them.
             seeds = list((await bootstrap.ask_cluster(config, self._peer_dialing))[0].members)
         self._build_replica(wal, start, seeds, directory)
         self._replica.bad_sources = bad_sources
@@ -235,12 +236,12 @@ class MemberServer:
     def _close_sockets(self) -> None:
         """Refuses connections during a repair, so that clients and health checks fail fast and go elsewhere."""
         for sockets in self._sockets or ():
-            for each in sockets:
-                each.close()
+            for sock in sockets:
+                sock.close()
         self._sockets = None
 
     async def _bind_after_etcd(self) -> Sockets:
-        """etcd may close its ports a moment later than its database. Raises OSError."""
+        """Binds the ports, with retries because etcd may release them after its database. Raises OSError."""
         deadline = self._loop.time() + PORTS_TIMEOUT_S
         while True:
             try:
@@ -251,7 +252,8 @@ class MemberServer:
             await asyncio.sleep(0.01)
 
     def _bind(self, *, listens: bool = True) -> Sockets:
-        """listens: clients that connect before they are served wait; else they are refused. Raises OSError."""
+        """Binds all listening sockets. Clients that connect early wait if `listens` is true, and are refused otherwise.
+        Raises OSError."""
         config = self.config
         listen_at = partial(bind, reuse_port=config.socket_reuse_port, listens=listens)
         client_sockets = [
@@ -260,7 +262,8 @@ class MemberServer:
             for first, *_ in by_address(urls)
         ]
         metrics_sockets = [listen_at(url) for url in config.listen_metrics_urls]
-        # Members that found a cluster ask one another first: a refusal is an answer, and silence would be waited for.
+        # Founding members probe one another first. A refused connection fails fast, whereas a listening socket that is
+        # not served yet would make the probe wait for its timeout.
         peer_sockets = [listen_at(url, listens=False) for url in config.listen_peer_urls]
         return peer_sockets, client_sockets, metrics_sockets
 
@@ -278,7 +281,7 @@ class MemberServer:
         self._peer_dialing: Dialing | None = None
         if not any(side.auto or not side.is_empty for side in (config.client_tls, config.peer_tls)):
             return
-        # Not loaded by a member without TLS, to save its memory.
+        # Imported late to save memory in a member without TLS.
         from kvstore.transport.tls.acceptor import TlsAcceptor
         from kvstore.transport.tls.dialing import Dialing
         from kvstore.transport.tls.reloader import open_side
@@ -292,15 +295,17 @@ class MemberServer:
         self._peer_dialing = Dialing(peers) if peers is not None else None
 
     def _rebuild_state(self, directory: DataDir, disk: Disk) -> None:
-        """Called if an operator has removed member/snap, as one does to purge a corrupt etcd. Sets the state aside, so
-        that it is rebuilt from the log, if that reaches back to the beginning. Otherwise keeps the state, since the
-        folder may have been removed by accident; if it is known to be corrupt, another member's takes its place."""
+        """Handles a missing member/snap, which operators delete to purge a corrupt etcd member.
+
+        If the log is complete from its first entry, the state is set aside and rebuilt from the log. Otherwise the
+        state is kept, because the directory may have been deleted by accident. A state that is known to be corrupt is
+        replaced with another member's copy."""
         try:
             wal, start = recovery.recover(directory.wal, disk, None)
         except StateBehindLog:
             if is_corrupt(directory.db, recovery.read_metadata(directory.wal, disk).member_id):
                 repair.mark(os.path.join(directory.db, DATABASE), repair.DIFFERENT)
-            log.warn("member/snap is missing: it is created again")
+            log.warn("member/snap is missing: recreating it")
             return
         wal.close()
         aside = directory.set_state_aside()
@@ -311,7 +316,7 @@ class MemberServer:
         )
 
     def _open_machine(self, directory: DataDir) -> StateMachine:
-        """Raises DatabaseDamaged."""
+        """Opens the state machine. Raises DatabaseDamaged."""
         database = os.path.join(directory.db, DATABASE)
         return StateMachine(
             directory.db,
@@ -359,11 +364,11 @@ class MemberServer:
         self.machine.on_unreadable = self._weekly_check.advance
 
     def _open_archive(self, directory: DataDir, start: Start) -> Archiving | None:
-        """Raises ConfigError."""
+        """Sets up archiving, or returns None without --archive-url. Raises ConfigError."""
         config = self.config
         if not config.archive_url:
             return None
-        # Not loaded by a member without an archive, to save its memory.
+        # Imported late to save memory in a member without an archive.
         from kvstore.member.archive.archiving import Archiving
         from kvstore.member.archive.format import read_keys
         from kvstore.member.archive.stores import check_library
@@ -391,14 +396,14 @@ class MemberServer:
         self._replica.member.notice_handlers[PeerMessage.ARCHIVE_STATUS] = archiving.noticed
         return archiving
 
-    def _start_tracing(self, given: str) -> None:
-        """Imports the tracer only here, so that it costs nothing otherwise."""
+    def _start_tracing(self, trace_path: str) -> None:
+        """Starts tracing puts. The tracer is imported only here, so that it costs nothing otherwise."""
         from kvstore.member.server import tracing
 
         if COMPILED:
             raise MemberFailed("KVSTORE_TRACE: the functions of the compiled build cannot be traced")
-        path = tracing.path_of(given, self.config.name)
-        log.warn("tracing every put: the file grows with each", file=path)
+        path = tracing.path_of(trace_path, self.config.name)
+        log.warn("tracing every put: the trace file grows without limit", file=path)
         try:
             tracing.install(path, self._replica.driver, self._replica.log_writer)
         except OSError as error:
@@ -422,8 +427,8 @@ class MemberServer:
         if config.console:
             console = Console(context, replica.transport, replica.log_writer, call_metrics)
         cutover = Cutover(self._given_data_dir, context)
-        more = console.methods() if console is not None else {}
-        methods = member.methods(more={**cutover.methods(), **more})
+        console_methods = console.methods() if console is not None else {}
+        methods = member.methods(more={**cutover.methods(), **console_methods})
         self._http = HttpServer(context, methods)
         if console is not None:
             self._http.routes += console_routes(context)
@@ -443,7 +448,7 @@ class MemberServer:
         write_scheduler = WriteScheduler(loop)
         replica.driver.on_turn.append(write_scheduler.run)
         if predecessor is not None:
-            # Other members may still be etcd's, and serve: clients that are refused here use those.
+            # Other members may still be running etcd and serving. Clients that are refused here fail over to them.
             self._start_ticking()
             await wait_for_leader(replica.driver, replica.transport)
             predecessor.settle()
@@ -464,7 +469,7 @@ class MemberServer:
 
     def _start_ticking(self) -> None:
         voters = self._replica.driver.node.conf.voters
-        if not voters:  # it joins, and the leader tells it who the others are
+        if not voters:  # this member is joining, and learns the membership from the leader
             log.info("waiting for the leader of the cluster")
         elif voters != (self._replica.member_id,):
             log.info("waiting for a majority of the members", members=len(voters))
@@ -482,7 +487,8 @@ class MemberServer:
         self._schedule_tick(due)
         replica, driver = self._replica, self._replica.driver
         replica.member.tick(self._loop.time() - due)
-        # The collector counts new objects less freed ones, and a long list as one: it could meet very many at once.
+        # The collector counts allocations minus deallocations, and counts a long list as one object. Without an
+        # explicit collection, a later one could have to visit very many objects in a single pause.
         makes_lists = self.machine.storage.write_buffer.is_partial or not self.machine.deletions.is_idle
         if makes_lists or len(gc.get_objects(0)) > 2 * GARBAGE_THRESHOLDS[0]:
             gc.collect()
@@ -501,7 +507,7 @@ class MemberServer:
             target = self._auto_compaction.tick(self._loop.time(), self.machine.revision)
             if target is not None and target > self.machine.compact_revision:
                 request = CompactionRequest(revision=target)
-                # If it fails, the next one includes it.
+                # If this compaction fails, the next one covers its revisions.
                 command = own_command(Kind.COMPACT, request.SerializeToString())
                 driver.enqueue(*command, lambda outcome: None)
 
@@ -514,7 +520,7 @@ class MemberServer:
     # Stopping
 
     def _removed(self) -> None:
-        """The cluster has removed this member. It stops, and its id is never used again."""
+        """Stops this member because the cluster has removed it. Its ID is never reused."""
         if not self._ended.done():
             log.error("server error", error=fatal.REMOVED_TEXT)
             self._ended.set_result(0)
@@ -534,7 +540,7 @@ class MemberServer:
         self._ended.set_result(int(number))
 
     async def _stop(self) -> None:
-        """Transfers leadership, lets calls finish, then closes everything and flushes the data."""
+        """Transfers leadership, lets RPCs finish, then closes everything and flushes the data."""
         notify(STOPPING)
         replica = self._replica
         await replica.transfer_leadership()

@@ -42,6 +42,8 @@ def open_call_metrics(config: Config, usages: Usages) -> CallMetrics:
 
 
 class Monitoring:
+    """Runs the space alarm, the corruption check and the console's sampling, and serves the metrics page."""
+
     def __init__(
         self,
         member: Member,
@@ -53,7 +55,7 @@ class Monitoring:
         console: Console | None,
         archive_behind_s: Callable[[], float] | None,
     ) -> None:
-        """archive_behind_s: None if nothing is archived."""
+        """`archive_behind_s` returns the archive's lag in seconds. It is None if archiving is disabled."""
         self._context = context = member.context
         config = context.config
         self._console = console

@@ -1,7 +1,7 @@
 """Updates a member's peer URLs in the cluster when it is started with another address.
 
-This happens only if --initial-advertise-peer-urls differs from the last start. Otherwise the cluster's list is right:
-`kvctl member update` may have changed it.
+This happens only if --initial-advertise-peer-urls has changed since the last start. Otherwise the cluster's member list
+is authoritative, because `kvctl member update` may have changed it.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ RETRY_INTERVAL_S = 5.0
 
 
 class PeerAddress:
+    """Proposes this member's new peer URLs until the cluster has accepted them."""
+
     def __init__(
         self, config: Config, machine: StateMachine, member_id: int, now: Callable[[], float]
     ) -> None:
@@ -70,7 +72,7 @@ class PeerAddress:
             return None
 
     def _store_urls(self) -> None:
-        """Stores the URLs in a thread, for the comparison at the next start. Nothing is left to do until then."""
+        """Marks the update as done, and saves the URLs in a thread for comparison at the next start."""
         self._is_up_to_date = True
         asyncio.get_running_loop().run_in_executor(None, call_or_fail, self._write)
 
@@ -79,6 +81,6 @@ class PeerAddress:
             with open(self._path + ".tmp", "w", encoding="utf-8") as file:
                 file.write("\n".join(self._urls) + "\n")
         except OSError as error:
-            error.filename = self._path  # an error of write() has none
+            error.filename = self._path  # errors from write() have no filename
             raise
         os.replace(self._path + ".tmp", self._path)

@@ -12,19 +12,21 @@ from kvstore.pb.internal_pb2 import PeerHello, PeerWelcome
 
 
 class PeerHandshake:
+    """Checks the hellos of peers, and remembers the incarnation and data ID that each peer last sent."""
+
     def __init__(self, machine: StateMachine, *, on_restart: Callable[[], None]) -> None:
-        """on_restart: called when a peer connects for the first time after its start."""
+        """`on_restart` is called when a peer connects for the first time since its process started."""
         self._machine = machine
         self._on_restart = on_restart
         self._incarnations: dict[int, int] = {}  # by member id, from its last hello
         self._data_ids: dict[int, int] = {}  # by member id, from its last hello
 
     def check(self, hello: PeerHello) -> PeerWelcome:
-        """Refuses a removed member, and one whose data directory is not the one published for its id."""
+        """Rejects a removed member, and a member whose data directory is not the one published for its ID."""
         if hello.from_id in self._machine.cluster.removed:
             return PeerWelcome(refusal=REMOVED_TEXT, code="removed")
-        known = self._machine.cluster.members.get(hello.from_id)
-        if known is not None and known.data_id and known.data_id != hello.data_id:
+        record = self._machine.cluster.members.get(hello.from_id)
+        if record is not None and record.data_id and record.data_id != hello.data_id:
             text = f"member {hello.from_id:x} has already been bootstrapped"
             return PeerWelcome(refusal=text, code="already-bootstrapped")
         if hello.level > FEATURE_VERSION:
@@ -33,7 +35,7 @@ class PeerHandshake:
             return PeerWelcome()
         self._data_ids[hello.from_id] = hello.data_id
         if self._incarnations.get(hello.from_id) != hello.incarnation:
-            # The peer may have been upgraded from a version that does not store the command levels of other members.
+            # The peer may have been upgraded from a version that does not store the feature versions of other members.
             # This member then has to publish its record again.
             self._incarnations[hello.from_id] = hello.incarnation
             self._on_restart()
@@ -42,9 +44,9 @@ class PeerHandshake:
     def mismatched(self) -> list[int]:
         """Returns the connected members whose data directory is not the one published for their id. They passed check()
         right after this member's start, when the end of the log was not applied yet."""
-        known = self._machine.cluster.members
+        records = self._machine.cluster.members
         return [
             member_id
             for member_id, data_id in self._data_ids.items()
-            if member_id in known and known[member_id].data_id not in (0, data_id)
+            if member_id in records and records[member_id].data_id not in (0, data_id)
         ]

@@ -1,4 +1,4 @@
-"""Publishes this member's record (name, URLs, command level) to the cluster. Then the member is ready."""
+"""Publishes this member's record (name, URLs, feature version) to the cluster, after which the member is ready."""
 
 from __future__ import annotations
 
@@ -25,6 +25,8 @@ READY_TEXT = "ready to serve client requests"
 
 @dataclass(eq=False, repr=False)
 class MemberPublisher:
+    """Proposes this member's record, and reports readiness to the log and to systemd once the record is applied."""
+
     config: Config
     machine: StateMachine
     own: WalMetadata
@@ -78,12 +80,12 @@ class MemberPublisher:
 
 
 def greeting(config: Config, members: int) -> str:
-    """The text that a terminal shows when a member is ready: where it serves, and a first command to try."""
+    """Returns the text that a terminal shows when a member is ready: its addresses and a first command to try."""
     urls = [str(url) for url in config.listen_client_urls]
     who = f"kvstore {VERSION}" if members == 1 else f"kvstore {VERSION}, member {config.name} of {members},"
     lines = [f"{who} is {READY_TEXT} at {' and '.join(urls)}", f"  data  {os.path.abspath(config.data_dir)}"]
     if not config.listen_client_urls[0].is_secure:
-        asked = urls[0].replace("//0.0.0.0:", "//localhost:").replace("//[::]:", "//localhost:")
-        where = "" if asked in DEFAULT_ENDPOINTS else f" --endpoints {shlex.quote(asked)}"
-        lines.append(f"  try   kvctl{where} put greeting hello")
+        endpoint = urls[0].replace("//0.0.0.0:", "//localhost:").replace("//[::]:", "//localhost:")
+        endpoints_flag = "" if endpoint in DEFAULT_ENDPOINTS else f" --endpoints {shlex.quote(endpoint)}"
+        lines.append(f"  try   kvctl{endpoints_flag} put greeting hello")
     return "\n".join([*lines, "  stop  Ctrl-C"])

@@ -50,13 +50,16 @@ if TYPE_CHECKING:
 
 LEADERSHIP_TRANSFER_TIMEOUT_S = 0.5
 UNARCHIVED_BYTES_MAX = 256 << 20
-"""What the log keeps at most while the archive cannot be written. A start of the member reads it in seconds."""
+"""The most log data that is retained while the archive is unavailable. A starting member reads this much in seconds."""
 LAST_MESSAGES_S = 0.01
-REMOVED_GRACE_S = 2.0  # to tell a removed member before its connection is closed
+REMOVED_GRACE_S = 2.0  # to notify a removed member before its connection is closed
 
 
 class Replica:
-    """Call transport.start() when everything is built: from then on other members can connect."""
+    """Connects the Raft driver to the write-ahead log, the peer transport and the snapshot transfers, and keeps the
+    peer links in line with the membership.
+
+    Call transport.start() once everything is built, because other members can connect from then on."""
 
     def __init__(
         self,
@@ -74,8 +77,8 @@ class Replica:
         tls_acceptor: TlsAcceptor | None,
         tls_dialing: Dialing | None,
     ) -> None:
-        """seeds: see peer_urls(). on_removed() is called, maybe
-        more than once, when the cluster has removed this member."""
+        """`seeds` is passed to peer_urls(). `on_removed` is called, possibly more than once, when the cluster has
+        removed this member."""
         self._config = config
         self._machine = machine
         self._loop = loop = asyncio.get_running_loop()
@@ -92,7 +95,7 @@ class Replica:
         self._removed_at: dict[int, float] = {}  # when this member noticed the removal of another
         self._removals: set[asyncio.Task[None]] = set()
         self.member_id = start.metadata.member_id
-        self.http: HttpServer | None = None  # set later: answers plain HTTP requests on the peer port
+        self.http: HttpServer | None = None  # set later; serves plain HTTP requests on the peer port
         self.log_writer = WalWriter(
             wal,
             post=loop.call_soon_threadsafe,
@@ -190,9 +193,10 @@ class Replica:
     # Messages from other members
 
     def _check_hello(self, hello: PeerHello) -> PeerWelcome:
-        """Checks a peer's handshake, and stops this member if that shows its own data directory to be outdated: if it
-        leads a cluster of one, nobody can have joined without its knowledge. A peer that claims to be a member then
-        proves that the cluster has grown since this directory was copied."""
+        """Checks a peer's hello, and stops this member if the hello shows that its own data directory is outdated.
+
+        No member can join a single-member cluster without its leader's knowledge. An unknown peer that claims to be a
+        member therefore proves that the cluster has grown since this data directory was copied."""
         welcome = self._handshake.check(hello)
         driver, machine = self.driver, self._machine
         leads_alone = driver.is_leader and voters_of(driver.node.conf) == (self.member_id,)
@@ -227,7 +231,7 @@ class Replica:
                 if member_id in self._machine.cluster.removed:
                     self.transport.notify(
                         member_id, PeerMessage.REMOVED, b""
-                    )  # it gets no entries that would tell it
+                    )  # it no longer receives the entries that would tell it
             write = log.info if self._publisher.is_ready else log.routine
             write(
                 "applied a configuration change",
@@ -237,8 +241,8 @@ class Replica:
             )
 
     def _urls(self, member: Member) -> list[str]:
-        """Returns the peer URLs of a member from the cluster's list. Until this member is ready, also those from
-        --initial-cluster: if all members have moved to new addresses, the list helps nobody."""
+        """Returns the peer URLs of a member from the member list. Until this member is ready, the URLs from
+        --initial-cluster are included too, because the list is useless if all members have moved to new addresses."""
         urls = list(member.peerURLs)
         if not self._publisher.is_ready:
             urls += [url for url in self._flag_peer_urls.get(member.name, ()) if url not in urls]
@@ -246,7 +250,7 @@ class Replica:
 
     def reconcile_peers(self) -> None:
         """Opens and closes connections so that they match the list of members. A removed member keeps its connection
-        for REMOVED_GRACE_S, to hear of its removal."""
+        for REMOVED_GRACE_S, so that it learns of its removal."""
         machine, now = self._machine, self._loop.time()
         if self.member_id in machine.cluster.removed:
             self._on_removed()
@@ -258,16 +262,16 @@ class Replica:
             self._saving = self._loop.run_in_executor(None, save_members, self._members_file, members)
         if self.bad_sources and self._publisher.is_ready:
             self.bad_sources = {
-                each
-                for each in self.bad_sources
-                if not self.transport.notify(each, PeerMessage.BAD_COPY, b"")
+                source_id
+                for source_id in self.bad_sources
+                if not self.transport.notify(source_id, PeerMessage.BAD_COPY, b"")
             }
         for member_id, record in machine.cluster.members.items():
             urls = self._urls(record.member)
             if member_id != self.member_id and self.transport.urls(member_id) != urls:
                 self.transport.set_peer(member_id, urls)
         for member_id in self._handshake.mismatched():
-            self.transport.disconnect(member_id)  # when it connects again, the handshake refuses it
+            self.transport.disconnect(member_id)  # the handshake rejects it when it reconnects
         for member_id in self.transport.peer_ids:
             if member_id not in machine.cluster.removed:
                 continue
@@ -299,7 +303,7 @@ class Replica:
             await asyncio.sleep(0.005)
 
     async def check_initial_corruption(self) -> None:
-        """--experimental-initial-corrupt-check: ends the process if this member's data differ from another's."""
+        """Implements --experimental-initial-corrupt-check: exits if this member's data differs from a voter's."""
         loop, deadline = self._loop, self._loop.time() + self._config.request_timeout_s
         peers = self.transport.peer_ids
         while loop.time() < deadline and not all(map(self.transport.connected, peers)):  # noqa: ASYNC110

@@ -1,7 +1,7 @@
-"""The sockets on which clients are served, and their authentication tokens.
+"""Opens the sockets on which clients are served, and sets up their authentication tokens.
 
-Sockets are bound early in the start, so that it fails at once if a port is taken. Clients that connect before the
-member serves wait in the socket's queue.
+Sockets are bound early in startup, so that the start fails immediately if a port is in use. Clients that connect before
+the member is serving wait in the socket's backlog.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from kvstore.transport.tls.acceptor import TlsAcceptor
 
 HINTS = {
-    errno.EADDRINUSE: ". Does an etcd or another kvstore run there? "
-    "--listen-client-urls and --listen-peer-urls choose other addresses",
+    errno.EADDRINUSE: ". Is etcd or another kvstore running there? "
+    "Use --listen-client-urls and --listen-peer-urls to choose other addresses",
     errno.EACCES: ". A port below 1024 needs root or the capability CAP_NET_BIND_SERVICE",
 }
 
@@ -53,8 +53,8 @@ async def listen(
     write_scheduler: WriteScheduler,
     read_queue: ReadQueue,
 ) -> list[Server]:
-    """sockets: for each address of --listen-client-urls, then of --listen-client-http-urls. If there are any of the
-    latter, only they serve HTTP/1.1."""
+    """Starts a server on each socket. `sockets` has one socket per address of --listen-client-urls, followed by one per
+    address of --listen-client-http-urls. If the second flag is set, only its addresses serve HTTP/1.1."""
     limits = Limits(
         max_message_bytes=config.max_request_bytes + (512 << 10),
         partial_bytes_of_all=budget.incoming_requests,
@@ -87,16 +87,16 @@ async def listen(
 
 
 def by_address(urls: Iterable[Url]) -> list[list[Url]]:
-    """The URLs that share a socket: http and https may have the same host and port, as in etcd."""
-    found: dict[Url, list[Url]] = {}
+    """Groups the URLs that share a socket. As in etcd, an http and an https URL may have the same host and port."""
+    groups: dict[Url, list[Url]] = {}
     for url in urls:
-        found.setdefault(replace(url, scheme=""), []).append(url)
-    return list(found.values())
+        groups.setdefault(replace(url, scheme=""), []).append(url)
+    return list(groups.values())
 
 
 def bind(url: Url, *, reuse_port: bool = False, listens: bool = True) -> socket.socket:
-    """Opens a socket. Clients that connect before it is served wait, or with listens=False are refused. Raises OSError,
-    whose message names the address."""
+    """Returns a bound socket. Clients that connect before it is served wait if `listens` is true, and are refused
+    otherwise. Raises OSError with a message that names the address."""
     if url.path:
         return _bind_file(url.path)
     family = socket.AF_INET6 if ":" in url.host else socket.AF_INET
@@ -117,7 +117,7 @@ def bind(url: Url, *, reuse_port: bool = False, listens: bool = True) -> socket.
 
 
 def _bind_file(path: str) -> socket.socket:
-    """Replaces a socket file that a killed process left behind, but no other file."""
+    """Binds a Unix socket. Replaces a socket file that a killed process left behind, but no other file."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         if os.path.exists(path) and stat.S_ISSOCK(os.stat(path).st_mode):
@@ -134,7 +134,7 @@ def _bind_file(path: str) -> socket.socket:
 
 
 def token_options(text: str) -> TokenOptions:
-    """Raises MemberFailed."""
+    """Parses the value of --auth-token. Raises MemberFailed."""
     try:
         return parse_options(text)
     except ValueError as error:
@@ -144,7 +144,7 @@ def token_options(text: str) -> TokenOptions:
 def open_tokens(
     options: TokenOptions, config: Config, machine: StateMachine, now: Callable[[], float]
 ) -> Tokens:
-    """Raises MemberFailed."""
+    """Returns the JWT or simple token provider that `options` selects. Raises MemberFailed."""
     try:
         if options.kind == "jwt":
             return open_jwt(options, machine.auth, wall_s=time.time)

@@ -1,9 +1,9 @@
 """Raises this member's NOSPACE alarm when its quota is reached, and disarms it when there is space again.
 
-The alarm is replicated: while it is active, every member refuses writes that take space. In etcd it stays active until
-an operator disarms it, even after compaction or deletes have freed space (etcd issue 9992). With auto_disarm it is
-disarmed when less than nine tenths of the quota have been in use for a second. Each member disarms its own alarm; the
-leader disarms those of removed members.
+The alarm is replicated: while it is active, every member rejects writes that need space. In etcd it stays active until
+an operator disarms it, even after compaction or deletes have freed space (etcd issue 9992). With `auto_disarm`, it is
+disarmed once usage has stayed below 90% of the quota for a second. Each member disarms its own alarm, and the leader
+disarms the alarms of removed members.
 """
 
 from __future__ import annotations
@@ -23,13 +23,15 @@ DISARM_AFTER_S = 1.0  # with enough free space
 
 @dataclass(eq=False, repr=False)
 class SpaceAlarm:
+    """Measures the space in use on every tick, and proposes raising or disarming the NOSPACE alarm."""
+
     driver: Driver
     machine: StateMachine
     auto_disarm: bool
     _space_since: float | None = None
     _proposing: bool = False
     _waiting: list[Callable[[], None]] = field(default_factory=list)
-    """Refused writes, answered when the alarm is raised."""
+    """The callbacks of rejected writes, whose responses wait until the alarm is raised."""
 
     def tick(self, now: float) -> None:
         machine, own = self.machine, self.driver.member_id
@@ -51,11 +53,11 @@ class SpaceAlarm:
                 log.warn("alarm disarmed", alarm="NOSPACE", used_bytes=space.used, quota_bytes=space.quota)
                 self._set(AlarmRequest.DEACTIVATE, own)
             elif self.driver.is_leader:
-                for gone in sorted(raised - machine.cluster.members.keys() - {0})[:1]:
-                    self._set(AlarmRequest.DEACTIVATE, gone)
+                for removed_id in sorted(raised - machine.cluster.members.keys() - {0})[:1]:
+                    self._set(AlarmRequest.DEACTIVATE, removed_id)
 
     def raise_if_full(self, done: Callable[[], None]) -> None:
-        """Called when a write was refused because there is no space. Raises the alarm if needed, and calls done() when
+        """Called when a write was rejected for lack of space. Raises the alarm if needed, and calls done() when
         it is active or could not be raised."""
         self.machine.space.measure()
         if self._raised() or not self.machine.space.is_full:
@@ -77,17 +79,17 @@ class SpaceAlarm:
         self._set(AlarmRequest.ACTIVATE, own)
 
     def _set(self, action: AlarmRequest.AlarmAction, member_id: int) -> None:
-        """If the proposal fails, a later tick repeats it as long as it is needed."""
+        """Proposes an alarm change. If the proposal fails, a later tick retries it if it is still needed."""
         self._proposing = True
         request = AlarmRequest(action=action, memberID=member_id, alarm=AlarmType.NOSPACE)
 
         def done(outcome: Outcome) -> None:
             self._proposing = False
             waiting, self._waiting = self._waiting, []
-            for each in waiting:
+            for callback in waiting:
                 if action == AlarmRequest.ACTIVATE:
-                    log.contained(each)
-                else:  # its write was refused while the alarm was being disarmed
-                    log.contained(self.raise_if_full, each)
+                    log.contained(callback)
+                else:  # the write was rejected while the alarm was being disarmed
+                    log.contained(self.raise_if_full, callback)
 
         self.driver.enqueue(*own_command(Kind.ALARM, request.SerializeToString()), done)

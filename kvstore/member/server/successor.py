@@ -29,7 +29,7 @@ kilobytes."""
 
 
 class SuccessorFile:
-    """The file is read at each use, so that an operator can correct it at any time."""
+    """The file `successor`. It is read at each use, so that an operator can correct it at any time."""
 
     def __init__(self, data_dir: str) -> None:
         self.path = os.path.join(os.path.abspath(data_dir), "successor")
@@ -42,11 +42,11 @@ class SuccessorFile:
         from kvstore.client.endpoints import parse_endpoints  # most members never need the client
 
         with open(self.path) as file:
-            found = parse_endpoints(file.read())
-        for each in found:
-            if each.target.startswith("unix:"):
-                raise ValueError(f"endpoint {each.name!r} is a Unix socket: expected a host and a port")
-        return found
+            parsed = parse_endpoints(file.read())
+        for endpoint in parsed:
+            if endpoint.target.startswith("unix:"):
+                raise ValueError(f"endpoint {endpoint.name!r} is a Unix socket: expected a host and a port")
+        return parsed
 
 
 def gateway_to(endpoints: Sequence[Endpoint]) -> Gateway:

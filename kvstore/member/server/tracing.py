@@ -1,10 +1,10 @@
 """Traces every put: writes a timestamp for each step to a file, for `python -m benchmarks.cases.hops`.
 
-    KVSTORE_TRACE=FILE kvstore …        or an existing folder: the file is then FOLDER/NAME.trace for the member NAME
+    KVSTORE_TRACE=FILE kvstore …        if FILE is a directory, the member NAME writes to FILE/NAME.trace
 
 install() wraps methods of the member's parts before it serves. Without the variable this module is not even imported.
-Tracing makes a member slower by some tenths, so the share of each step is meaningful, the absolute times less so. Not
-for production: the file grows with every put.
+Tracing slows a member down by tens of percent, so the relative cost of each step is more meaningful than the absolute
+times. Do not use it in production, because the file grows with every put.
 
 Each line has one or more timestamps of CLOCK_MONOTONIC in ns, which all processes of a machine share. A log entry is
 identified by its index, which is the same on every member, and a put by the index of its entry and its revision.
@@ -46,7 +46,7 @@ from raft import AppendEntries, AppendResponse, Entry, EntryID, EntryKind, Messa
 
 
 def path_of(given: str, name: str) -> str:
-    """The trace file of this member."""
+    """Returns the path of the trace file for the member `name`, given the value of KVSTORE_TRACE."""
     return os.path.join(given, f"{name}.trace") if os.path.isdir(given) else given
 
 
@@ -55,12 +55,12 @@ def _open(path: str) -> TextIO:
     if os.path.exists(path):
         with open(path, "rb") as file:
             if file.read(7) not in (b"", b"member "):
-                raise FileExistsError(errno.EEXIST, "exists and is no trace")
+                raise FileExistsError(errno.EEXIST, "exists and is not a trace file")
     return open(path, "w", encoding="ascii")
 
 
 class Put:
-    """A put of one of this member's clients. Takes the place of its callback."""
+    """Wraps the callback of a put from one of this member's clients, and records the put's timestamps."""
 
     __slots__ = ("applied", "done", "index", "proposed", "received", "revision", "tracer")
 
@@ -85,13 +85,13 @@ class Tracer:
     def __init__(self, path: str, member_id: int) -> None:
         self._file = _open(path)
         self._lines: deque[str] = deque((f"member {member_id:x}",))  # two threads append
-        self.received_at = 0  # when the data was read that is being handled
+        self.received_at = 0  # when the data that is being handled was read
         self.answering: Put | None = None  # the put whose reply is being written
         self._sent_to = 0
         self._answered: dict[int, list[Put]] = {}  # replies on a connection's output, by id(connection)
         self._watched: dict[int, list[int]] = {}  # revisions on a connection's output, by id(connection)
         self._submitted: deque[tuple[int, int, int]] = deque()
-        """(number of the Ready, its first and last entry)"""
+        """The number, first index and last index of each Ready that is not durable yet."""
 
     def write(self, *words: object) -> None:
         self._lines.append(" ".join(map(str, words)))
@@ -108,7 +108,7 @@ class Tracer:
         self.received_at = monotonic_ns()
 
     def enqueue(self, original: Callable[..., None]) -> Callable[..., None]:
-        """Takes its place."""
+        """Returns a replacement for Driver.enqueue that traces puts."""
 
         def enqueue(kind: int, payload: bytes, done: Done, *author: bytes) -> None:
             original(kind, payload, Put(self, done) if kind == Kind.PUT else done, *author)
@@ -172,7 +172,7 @@ class Tracer:
             self._answered.setdefault(id(stream.connection), []).append(self.answering)
 
     def watched(self, _: None, watch: Watch, watcher: Any, revision: int, encoded: bytes, count: int) -> None:
-        if not watcher.behind:  # else they are from history
+        if not watcher.behind:  # otherwise the events are replayed from history
             connection = getattr(watch._call, "connection", None)
             revisions = range(revision - count + 1, revision + 1)
             self._watched.setdefault(id(connection), []).extend(revisions)
@@ -186,7 +186,7 @@ class Tracer:
 
 
 def install(path: str, driver: Driver, log: WalWriter) -> Tracer:
-    """Starts the trace. To be called before the first connection, because classes in wire/ are changed."""
+    """Starts tracing. Call this before the first connection, because it patches classes in kvstore/transport/wire."""
     tracer = Tracer(path, driver.member_id)
     driver.enqueue = tracer.enqueue(driver.enqueue)  # type: ignore[method-assign]
     _wrap(WireProtocol, "_receive", before=tracer.receives)
@@ -199,7 +199,7 @@ def install(path: str, driver: Driver, log: WalWriter) -> Tracer:
     _wrap(driver, "stop", after=tracer.flush)
     _wrap(driver.node, "propose", after=tracer.proposed)
     _wrap(driver.node, "ready", after=tracer.is_ready)
-    # Before: a peer may have read the messages when the call returns.
+    # The timestamp is taken first, because a peer may already have read the messages when send() returns.
     _wrap(driver._transport, "send", before=tracer.sends)
     _wrap(log, "submit", before=tracer.submits, after=tracer.submitted)
     _wrap(log, "_post", before=tracer.synced)
@@ -212,7 +212,7 @@ def _nothing(*_: object) -> None: ...
 def _wrap(
     owner: object, name: str, *, before: Callable[..., None] = _nothing, after: Callable[..., None] = _nothing
 ) -> None:
-    """after: gets the result first."""
+    """Wraps the method `name` of `owner`. `before` gets the arguments, and `after` the result and the arguments."""
     original = getattr(owner, name)
 
     def call(*arguments: Any) -> Any:

@@ -15,7 +15,8 @@ from kvstore import log
 from kvstore.member.replication.database_check import find_corruption
 
 FIRST_AFTER_S: Final = 600.0
-"""A start after an orderly stop reads no records (file_checksum.py), and members may restart more often than weekly."""
+"""The first check runs soon, because a start after a clean shutdown reads no records (file_checksum.py), and a member
+may restart more often than weekly."""
 EVERY_S: Final = 7 * 86_400.0
 AGAIN_AFTER_S: Final = 60.0
 """The minimum time between two checks, so that repeated suspicion cannot keep the disk busy."""
@@ -54,7 +55,7 @@ class WeeklyCheck:
 
 
 def main() -> None:
-    """A member that was started before an upgrade launches its check from here. argv: the database."""
+    """The entry point for the check of a member that was started before an upgrade. argv[1] is the database's path."""
     from kvstore.member.state.storage import check_process
 
     sys.argv.append("1")

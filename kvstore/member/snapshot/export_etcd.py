@@ -46,22 +46,22 @@ from raft.types import ConfState
 
 Bucket = tuple[bytes, Iterable[tuple[bytes, bytes]]]
 Version = tuple[Buffer, Buffer]
-"""Its position in the history, and the rest of its record."""
+"""A version's position in the history, and the rest of its record."""
 RUN_BYTES = 56 << 10
 RUN_SLACK_VERSIONS = 16
 """A run may exceed RUN_BYTES by this many versions."""
 _VIEWS_ABOVE_BYTES = 1 << 10
-"""On average in a run. Views of larger records are cheaper than copies."""
+"""The average record size in a run above which records are read as views, which is then cheaper than copying them."""
 # In the history table, the revision is the key, and the fields after it are the value.
 _REVISION_BYTES = REVISION.size
 _flags_of = itemgetter(FLAGS_AT - _REVISION_BYTES)
 _value_of = itemgetter(slice(KV_AT - _REVISION_BYTES, None))
 _MORE_BYTES = ELEMENT_BYTES + schema.REVISION_BYTES - (KV_AT - _REVISION_BYTES)
-"""What a version takes in a leaf, compared with its record in the history. A tombstone takes less."""
+"""The extra bytes that a version takes in a leaf page, compared with its history record. A tombstone takes fewer."""
 
 
 def layout(reader: Reader, history: History) -> Layout:
-    """Where everything will be in the file. The keys are not read yet."""
+    """Returns the layout of the file to be written, without reading the keys yet."""
     return Layout(_others(reader, history.applied), schema.KEY, history.leaf_sizes, schema.REVISION_BYTES + 1)
 
 
@@ -73,7 +73,7 @@ def buckets(reader: Reader, history: History) -> Iterator[Bucket]:
 
 
 def _others(reader: Reader, applied: tables.Applied) -> Iterator[Bucket]:
-    """All buckets but that of the keys."""
+    """Yields all buckets except the key bucket."""
     yield schema.ALARM, _alarms(reader)
     auth, roles, accounts = users.to_etcd(reader)
     yield schema.AUTH, auth
@@ -90,34 +90,36 @@ def _others(reader: Reader, applied: tables.Applied) -> Iterator[Bucket]:
 
 
 class History:
-    """The bucket of keys: all versions that are readable after the last compaction, in runs. Where a run ends depends
-    only on them, so that members with other remains of a compaction write the same file."""
+    """The contents of the key bucket: all versions that are readable after the last compaction, divided into runs.
+
+    The run boundaries depend only on those versions, so members write the same file regardless of how far their
+    compaction has progressed."""
 
     def __init__(self, reader: Reader) -> None:
         """Reads the sizes of all versions, which takes a fraction of the time of reading them."""
         reader.see_one_commit()
         self._reader = reader
         self.applied = applied = tables.load_applied(reader)
-        self._readable: bytearray | None = None  # of each stored version, whether it is; None: all are
+        self._readable: bytearray | None = None  # a flag per stored version; None if all are readable
         sizes = reader.history_sizes()
         if applied.compacted_to < applied.compact_revision:
             is_readable = partial(_is_readable, reader, applied.compact_revision)
             self._readable = bytearray(map(is_readable, reader.history_records()))
             sizes = compress(sizes, self._readable)
-        self._counts = array("I")  # of versions, by run
+        self._counts = array("I")  # the number of versions in each run
         self.leaf_sizes = array("Q")
-        """At most so many bytes, by run."""
+        """An upper bound on the size of each run's leaf, in bytes."""
         self._plan(sizes)
 
     def _plan(self, sizes: Iterator[int]) -> None:
         count = size = 0
-        while many := list(islice(sizes, 8 * RUN_SLACK_VERSIONS)):
-            # Small ones are counted together, which takes less time.
-            step = len(many) if sum(many) < RUN_BYTES else RUN_SLACK_VERSIONS
-            for at in range(0, len(many), step):
-                some = many[at : at + step]
-                count += len(some)
-                size += sum(some)
+        while batch := list(islice(sizes, 8 * RUN_SLACK_VERSIONS)):
+            # Small versions are summed in one batch, which is faster.
+            step = len(batch) if sum(batch) < RUN_BYTES else RUN_SLACK_VERSIONS
+            for at in range(0, len(batch), step):
+                group = batch[at : at + step]
+                count += len(group)
+                size += sum(group)
                 if size >= RUN_BYTES:
                     self._add_run(count, size)
                     count = size = 0
@@ -129,7 +131,7 @@ class History:
         self.leaf_sizes.append(HEADER.size + size + _MORE_BYTES * count)
 
     def runs(self) -> Iterator[Run]:
-        """etcd's keys and values. Views among them are valid as long as the reader's transaction."""
+        """Yields etcd's keys and values for each run. Views are valid only during the reader's transaction."""
         return map(_encode, self._versions())
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
@@ -137,7 +139,7 @@ class History:
             yield from zip(keys, map(bytes, values), strict=True)
 
     def _versions(self) -> Iterator[list[Version]]:
-        """The versions of each run."""
+        """Yields the versions of each run."""
         if self._readable is not None:
             versions = compress(self._reader.history_records(), self._readable)
             for count in self._counts:
@@ -153,7 +155,7 @@ class History:
 
 
 def _encode(versions: Sequence[Version]) -> Run:
-    """etcd's keys and values for some versions."""
+    """Returns etcd's keys and values for `versions`."""
     if not versions:
         return (), ()
     revisions, records = zip(*versions, strict=True)
@@ -167,8 +169,8 @@ def _encode(versions: Sequence[Version]) -> Run:
 
 
 def _etcd_revisions(revisions: Sequence[Buffer]) -> list[bytes]:
-    """etcd's keys for these revisions: b"_" and four zero bytes come between the main and the sub-revision. Copies a
-    column of bytes at a time, which is faster than one revision at a time."""
+    """Returns etcd's keys for `revisions`, with b"_" and four zero bytes between the main revision and the
+    sub-revision. The bytes are copied column by column, which is faster than one revision at a time."""
     count, joined = len(revisions), b"".join(revisions)
     encoded = bytearray(schema.REVISION_BYTES * count)
     encoded[8 :: schema.REVISION_BYTES] = b"_" * count
@@ -189,13 +191,13 @@ def _is_readable(reader: Reader, compact_revision: int, version: Version) -> boo
     latest = reader.latest(key_of(b"".join((revision, fields))))
     if latest is None:
         return False
-    found = version_at(latest, bound(compact_revision), reader.version)
-    return found is not None and bytes(found[:_REVISION_BYTES]) == revision
+    visible = version_at(latest, bound(compact_revision), reader.version)
+    return visible is not None and bytes(visible[:_REVISION_BYTES]) == revision
 
 
 def _alarms(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
-    found = (AlarmMember(memberID=a.memberID, alarm=a.alarm) for a in tables.load_alarms(reader))
-    return iter(sorted((alarm.SerializeToString(), b"") for alarm in found))
+    alarms = (AlarmMember(memberID=a.memberID, alarm=a.alarm) for a in tables.load_alarms(reader))
+    return iter(sorted((alarm.SerializeToString(), b"") for alarm in alarms))
 
 
 def _leases(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
@@ -204,13 +206,13 @@ def _leases(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
         record.remaining_ms = record.grant_index = 0
         lease = Lease(ID=record.ID, TTL=-(-record.ttl_ms // 1000))
         if record != LeaseRecord(ID=lease.ID, ttl_ms=lease.TTL * 1000):
-            # the TTL in milliseconds, and what a stream that announces an instance needs to resume the lease
+            # This field keeps the TTL in milliseconds, and the data that an announcer needs to resume the lease.
             lease.kvstore = record.SerializeToString()
         yield key, lease.SerializeToString()
 
 
 def _quotas(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
-    """Without the usage, which can be computed from the keys."""
+    """Yields the quota records without their usage, which can be recomputed from the keys."""
     for prefix, value in reader.table(QUOTAS):
         record = QuotaRecord.FromString(value)
         record.used_bytes = record.used_keys = 0

@@ -1,8 +1,8 @@
 """The child process that makes a snapshot or a hash of a member's state.
 
-It is a process because a Python thread would slow the member's event loop down. Its LMDB read transaction keeps LMDB
-from reusing pages, so the database grows meanwhile. To keep the transaction short, the process writes to a spool file,
-not to the client, and gives up after TIMEOUT_S. It ends when the member ends.
+A separate process is used because a Python thread would slow down the member's event loop. Its read transaction keeps
+LMDB from reusing pages, so the database grows during the export. To keep the transaction short, the process writes to a
+spool file rather than to the client, and gives up after TIMEOUT_S. It exits when the member exits.
 
     argv: snapshot DATABASE MAP_BYTES  ->  its size as NUMBER; the PLACE of each block in the spool file (stdin);
                                            the SHA-256 digest of all blocks
@@ -36,8 +36,9 @@ class Aborted(Exception):
 
 
 def run(arguments: Sequence[str], spool: int, answer: Callable[[bytes], object]) -> None:
-    """Runs the command that the module docstring describes. spool: the descriptor of the spool file. If nobody reads
-    it meanwhile, it is the snapshot in the end, without the digest."""
+    """Runs the command that the module docstring describes, and passes its output to `answer`. `spool` is the
+    descriptor of the spool file. If no process reads that file during the run, it ends up as the snapshot without its
+    digest."""
     kind, database, map_bytes = arguments
     with (
         closing(open_environment(database, map_bytes=int(map_bytes), sync=False, read_only=True)) as env,
@@ -69,7 +70,7 @@ def save(database: str, map_bytes: int, path: str) -> None:
 
 
 def _abort_in_time() -> None:
-    """Raises Aborted in the main thread if the member has ended or the time is over."""
+    """Installs a timer that raises Aborted in the main thread when the member has exited or TIMEOUT_S has passed."""
     parent, deadline = os.getppid(), time.monotonic() + TIMEOUT_S
 
     def check(*_: object) -> None:
@@ -86,7 +87,7 @@ def _abort_in_time() -> None:
 
 def main() -> None:
     os.nice(NICENESS)
-    gc.disable()  # nothing here makes cycles, and looking for them takes a third of the time
+    gc.disable()  # this process creates no cycles, and collecting would take a third of its time
     _abort_in_time()
     try:
         run(sys.argv[1:], sys.stdin.fileno(), lambda data: os.write(sys.stdout.fileno(), data))

@@ -16,21 +16,21 @@ from kvstore.member.snapshot.spool import BLOCK_BYTES, NUMBER, PLACE, SpoolReade
 from kvstore.member.state.storage.backend import DATABASE
 
 _KEEP_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(64 << 20)}
-"""For glibc: a freed block is used again. By default its memory is returned, and mapped anew for the next one, which
-takes a tenth of the time."""
+"""Makes glibc reuse freed blocks. By default it unmaps each block and maps the next one, which takes a tenth of the
+export's time."""
 _MODULE = "kvstore.member.snapshot.export_process"
 _DIGEST_BYTES = 32  # of SHA-256
 
 
 class ExportFailed(Exception):
-    """The text is one line, for the client."""
+    """An export failed. The message is one line, which is sent to the client."""
 
 
 class Snapshot:
     """A snapshot that can be read while the child process makes it. The process does not wait for the reader."""
 
     def __init__(self, exporter: Exporter) -> None:
-        """Raises ExportFailed."""
+        """Creates the spool file. Raises ExportFailed."""
         import tempfile  # late, because an idle member does not need it
 
         self._exporter = exporter
@@ -42,7 +42,7 @@ class Snapshot:
         self._answers: asyncio.Queue[bytes | ExportFailed] = asyncio.Queue()
 
     async def make(self) -> None:
-        """Runs the child process to its end. If it fails, whoever reads gets ExportFailed."""
+        """Runs the child process to completion. If it fails, the reading methods raise ExportFailed."""
         try:
             async with self._exporter.process("snapshot", stdin=self._file.fileno()) as output:
                 size = await output.readexactly(NUMBER.size)
@@ -53,15 +53,15 @@ class Snapshot:
         except ExportFailed as error:
             self._answers.put_nowait(error)
         except Exception as error:
-            self._answers.put_nowait(ExportFailed(repr(error)))  # else the reader would wait for ever
+            self._answers.put_nowait(ExportFailed(repr(error)))  # otherwise the reader would wait forever
             raise
 
     async def size(self) -> int:
-        """In bytes, without the digest. To be called first."""
+        """Returns the snapshot's size in bytes, excluding the digest. Call this first."""
         return int(NUMBER.unpack(await self._answer())[0])
 
     async def read(self, parts: Sequence[memoryview]) -> None:
-        """Reads the next BLOCK_BYTES, or what is left, into these buffers, in a thread."""
+        """Reads the next block, of at most BLOCK_BYTES, into `parts`. Disk reads happen in a thread."""
         place = PLACE.unpack(await self._answer())[0]
         if self._reader.read_cached(place, parts):
             return
@@ -77,7 +77,7 @@ class Snapshot:
             raise ExportFailed(str(error)) from None
 
     async def digest(self) -> bytes:
-        """SHA-256 of all blocks. To be called last."""
+        """Returns the SHA-256 digest of all blocks. Call this last."""
         return await self._answer()
 
     async def _answer(self) -> bytes:
@@ -87,7 +87,7 @@ class Snapshot:
         return answer
 
     def close(self) -> None:
-        """Closes the file at once, and frees its space in a thread."""
+        """Closes the file immediately, and frees its space in a thread."""
         descriptor = os.dup(self._file.fileno())
         self._file.close()
         asyncio.get_running_loop().run_in_executor(None, free, descriptor)
@@ -100,20 +100,20 @@ class Exporter:
     database_dir: str  # with the member's LMDB files
     directory: str  # for temporary files
     map_bytes: int
-    on_unreadable: Callable[[], None] = lambda: None  # LMDB refuses to read a page
+    on_unreadable: Callable[[], None] = lambda: None  # called when LMDB cannot read a page
 
     def snapshot(self) -> Snapshot:
-        """Raises ExportFailed."""
+        """Returns a new Snapshot, whose make() starts the export. Raises ExportFailed."""
         return Snapshot(self)
 
     async def hash(self) -> int:
-        """CRC-32C of the whole state. Raises ExportFailed."""
+        """Returns the CRC-32C of the whole state. Raises ExportFailed."""
         async with self.process("hash", stdin=subprocess.DEVNULL) as output:
             return int(NUMBER.unpack(await output.readexactly(NUMBER.size))[0])
 
     @contextlib.asynccontextmanager
     async def process(self, kind: str, *, stdin: int) -> AsyncIterator[asyncio.StreamReader]:
-        """Runs the child process. Yields what it writes. Raises ExportFailed if that ends too early."""
+        """Runs the child process and yields its output. Raises ExportFailed if it fails or the output ends early."""
         arguments = kind, os.path.join(self.database_dir, DATABASE), str(self.map_bytes)
         try:
             async with ChildProcess(_MODULE, *arguments, stdin=stdin, environment=_KEEP_MEMORY) as child:
@@ -127,6 +127,6 @@ class Exporter:
             if isinstance(error, ChildFoundCorruption):
                 self.on_unreadable()
             for full in map(os.strerror, (errno.ENOSPC, errno.EDQUOT)):
-                if full in str(error):  # the client's own disk may well have room
+                if full in str(error):  # say whose disk is full, because the client's may have free space
                     raise ExportFailed(f"{full} on the member's machine, in {self.directory}") from None
             raise ExportFailed(str(error)) from None

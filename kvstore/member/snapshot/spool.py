@@ -1,8 +1,8 @@
 """A spool file: one process passes a stream of blocks to another, which may read them much later.
 
-The reading process opens the file, and the writing one inherits its descriptor. So both share the file's offset, which
-is used for one number: how many blocks have been read. Their places in the file are written again. With a reader that
-keeps up, the file stays small and in the processor's cache; with a slow one it grows.
+The reading process opens the file, and the writing process inherits its descriptor. They therefore share the file
+offset, which is used as a counter of the blocks that have been read. The writer reuses the slots ("places") of those
+blocks. If the reader keeps up, the file stays small and in the CPU cache. Otherwise it grows.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 BLOCK_BYTES = 256 << 10
-"""The member reads and sends one in a turn of its event loop. With 1 MiB, a put takes half as long again meanwhile."""
+"""The member reads and sends one block per event-loop iteration. With 1 MiB blocks, concurrent puts take 50% longer."""
 NUMBER = struct.Struct("<Q")
 PLACE = struct.Struct("<I")
-"""How the writer announces a block: its place in the file, in blocks."""
+"""The message with which the writer announces a block: its position in the file, in units of BLOCK_BYTES."""
 _JOINED_BYTES_MAX = 128 << 10
 
 Buffer = bytes | memoryview
 
 
 class SpoolWriter:
-    """Cuts what is written into blocks, of which only the last may be shorter, and computes their SHA-256."""
+    """Splits a stream into blocks of BLOCK_BYTES (the last may be shorter), writes them and computes their SHA-256."""
 
     def __init__(self, descriptor: int, announce: Callable[[bytes], object]) -> None:
         import hashlib  # late, because the reading process does not need OpenSSL
@@ -40,10 +40,10 @@ class SpoolWriter:
         self._size = 0  # of _parts, below BLOCK_BYTES
         self._unread: deque[int] = deque()  # places, in the order of the blocks
         self._free: list[int] = []
-        self._read = 0  # how many blocks were read when we last looked
+        self._read = 0  # the number of blocks that had been read at the last check
 
     def write(self, parts: Sequence[Buffer], size: int) -> None:
-        """Adds parts, which have this size together. They must stay valid until close()."""
+        """Appends `parts`, whose total size is `size` bytes. The buffers must stay valid until close()."""
         if self._size + size < BLOCK_BYTES:
             self._parts += parts
             self._size += size
@@ -60,7 +60,7 @@ class SpoolWriter:
         return self._digest.digest()
 
     def _hash(self) -> None:
-        """Runs on a thread, because hashing takes a quarter of the time, and no interpreter lock."""
+        """Hashes the blocks on a thread, because hashing takes a quarter of the time and releases the GIL."""
         while block := self._unhashed.get():
             self._digest.update(block)
 
@@ -75,11 +75,11 @@ class SpoolWriter:
 
     def _write_block(self, block: bytes) -> None:
         self._unhashed.put(block)
-        place, left = self._next_place(), memoryview(block)
+        place, remaining = self._next_place(), memoryview(block)
         at = place * BLOCK_BYTES
-        while left:
-            written = os.pwrite(self._descriptor, left, at)
-            at, left = at + written, left[written:]
+        while remaining:
+            written = os.pwrite(self._descriptor, remaining, at)
+            at, remaining = at + written, remaining[written:]
         self._announce(PLACE.pack(place))
 
     def _next_place(self) -> int:
@@ -102,18 +102,18 @@ class SpoolReader:
     def read(self, place: int, parts: Sequence[memoryview]) -> None:
         """Reads the next block into these buffers, one after another. Raises OSError if it is not there."""
         size = sum(map(len, parts))
-        found = os.preadv(self._descriptor, parts, place * BLOCK_BYTES)
-        if found != size:
-            raise OSError(f"{found} of {size} bytes could be read")
+        count = os.preadv(self._descriptor, parts, place * BLOCK_BYTES)
+        if count != size:
+            raise OSError(f"{count} of {size} bytes could be read")
         self._next()
 
     def read_cached(self, place: int, parts: Sequence[memoryview]) -> bool:
-        """As read(), if that does not need the disk. Whether it has done so."""
+        """Reads like read() if the block is in the page cache. Returns whether the block was read."""
         try:
-            found = os.preadv(self._descriptor, parts, place * BLOCK_BYTES, os.RWF_NOWAIT)
-        except (AttributeError, OSError):  # not on this system, or not for this file system
+            count = os.preadv(self._descriptor, parts, place * BLOCK_BYTES, os.RWF_NOWAIT)
+        except (AttributeError, OSError):  # not supported by this system or file system
             return False
-        if found != sum(map(len, parts)):
+        if count != sum(map(len, parts)):
             return False
         self._next()
         return True

@@ -21,7 +21,7 @@ _ON, _OFF = b"\1", b"\0"
 
 
 def to_etcd(reader: Reader) -> tuple[Items, Items, Items]:
-    """The items of the buckets auth, authRoles and authUsers."""
+    """Returns the items of etcd's buckets auth, authRoles and authUsers."""
     store = AuthStore()
     store.load(reader)
     state = [
@@ -49,22 +49,22 @@ def from_etcd(
     users: Iterable[tuple[bytes, bytes]],
 ) -> Users:
     """Converts the items of etcd's three buckets. Raises BadDatabase."""
-    found, stored = Users(), dict(state)
-    found.enabled = stored.get(schema.AUTH_ENABLED) == _ON
+    result, stored = Users(), dict(state)
+    result.enabled = stored.get(schema.AUTH_ENABLED) == _ON
     revision = int.from_bytes(stored.get(schema.AUTH_REVISION, b"\1"), "big")
     for key, value in roles:
         role = Role.FromString(value)
-        found.roles.append(_name(key, role.name))
-        found.operations[AUTH, role_place(found.roles[-1])] = value
+        result.roles.append(_name(key, role.name))
+        result.operations[AUTH, role_place(result.roles[-1])] = value
     for key, value in users:
         user = User.FromString(value)
-        found.users.append(_name(key, user.name))
+        result.users.append(_name(key, user.name))
         # Makes tokens from earlier auth revisions invalid.
         record = UserRecord(user=user, changed_revision=revision)
-        found.operations[AUTH, user_place(found.users[-1])] = record.SerializeToString()
-    if found.enabled or found.operations or revision > 1:
-        found.operations[AUTH, STATE_KEY] = STATE.pack(found.enabled, revision, 0)
-    return found
+        result.operations[AUTH, user_place(result.users[-1])] = record.SerializeToString()
+    if result.enabled or result.operations or revision > 1:
+        result.operations[AUTH, STATE_KEY] = STATE.pack(result.enabled, revision, 0)
+    return result
 
 
 def _encoded(message: Role | User) -> bytes:

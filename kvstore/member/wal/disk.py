@@ -1,4 +1,4 @@
-"""What the write-ahead log and snapshots ask of the operating system, and the real disk. Simulations pass their own.
+"""The Disk interface that the write-ahead log and snapshots use, and its real implementation. Simulations replace it.
 
 The process buffers nothing. Data is durable when fsync or fdatasync has returned. Short writes are continued until
 everything is written. After a failed sync the caller must stop: Linux marks the lost pages as clean, so the next fsync
@@ -17,6 +17,8 @@ _DSYNC: Final[int] = getattr(os, "RWF_DSYNC", 0)
 
 
 class RealDisk:
+    """Implements Disk with system calls."""
+
     exists = staticmethod(os.path.exists)
     close = staticmethod(os.close)
     truncate = staticmethod(os.ftruncate)
@@ -83,7 +85,7 @@ class RealDisk:
 
 
 def _write_all(handle: int, buffers: Sequence[bytes], offset: int, flags: int) -> None:
-    """Continues a short write. On a full disk, the continuation raises ENOSPC."""
+    """Writes all buffers, continuing after a short write. On a full disk, the continuation raises ENOSPC."""
     if len(buffers) > _BUFFERS_MAX:
         buffers = [b"".join(buffers)]
     total = sum(map(len, buffers))
@@ -113,14 +115,14 @@ class Disk(Protocol):
         Raises BlockingIOError if another process holds the lock."""
 
     def list(self, directory: str) -> list[str]:
-        """Returns the names in order."""
+        """Returns the names in a directory, sorted."""
 
     def exists(self, path: str) -> bool: ...
 
     def size(self, path: str) -> int: ...
 
     def open(self, path: str, *, create: bool = False) -> int:
-        """Returns a handle for reading and writing. create: start with an empty file, whatever was there."""
+        """Returns a handle for reading and writing. With `create`, the file is created or truncated."""
 
     def close(self, handle: int) -> None: ...
 

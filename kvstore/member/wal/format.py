@@ -13,7 +13,7 @@ at 0 in each segment, whose first frame records the last chain value of the segm
 from 1 through all segments without a gap.
 
 The salt is derived from the member's random data id. Without it, a client could store a value that looks like a
-frame, and a torn flush would be mistaken for damage in the middle of the log.
+frame, and a torn flush would be mistaken for corruption in the middle of the log.
 """
 
 from __future__ import annotations
@@ -65,11 +65,11 @@ class DecodeError(Exception):
 
 
 class WalError(Exception):
-    """The message is one line that says what failed, and where."""
+    """An error of the write-ahead log. The message is one line that says what failed, and where."""
 
 
 class WalCorrupt(WalError):
-    """Acknowledged data is damaged or missing. The member needs a new copy from the other members."""
+    """Acknowledged data is corrupt or missing. The member needs a new copy from the other members."""
 
     def __init__(self, path: str, offset: int, reason: str) -> None:
         super().__init__(f"write-ahead log is corrupt: {path} at byte {offset}: {reason}")
@@ -129,7 +129,7 @@ def encode_preamble(sequence: int, salt: int) -> bytes:
 
 
 def decode_preamble(data: bytes) -> tuple[int, int]:
-    """(sequence, salt). Raises DecodeError."""
+    """Returns (sequence, salt). Raises DecodeError."""
     if len(data) < PREAMBLE.size:
         raise DecodeError(f"{len(data)} bytes are fewer than a segment's preamble")
     magic, sequence, salt, crc = PREAMBLE.unpack_from(data)
@@ -175,7 +175,7 @@ def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
 
 
 def encode_frame(payload: bytes, *, number: int, chain: int, salt: int) -> tuple[list[bytes], int, int]:
-    """chain: the previous frame's. Returns (buffers to write one after another, their size, this frame's chain)."""
+    """Returns the frame's buffers, their total size and its chain value. `chain` is the previous frame's value."""
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise ValueError(f"frame of {len(payload)} bytes is larger than {PAYLOAD_BYTES_MAX}")
     chain = zlib.crc32(payload, chain)
@@ -206,22 +206,22 @@ def decode_frame(data: bytes, offset: int, *, number: int | None, chain: int, sa
     header = _decode_header(data, offset, salt)
     if header is None:
         raise DecodeError("no valid frame header")
-    length, found, expected_chain = header
-    if number is not None and found != number:
-        raise DecodeError(f"found frame {found}, expected {number}")
+    length, actual_number, expected_chain = header
+    if number is not None and actual_number != number:
+        raise DecodeError(f"found frame {actual_number}, expected {number}")
     start, end = offset + HEADER.size, offset + frame_size(length)
     if end > len(data):
-        raise DecodeError(f"frame {found} of {length} bytes does not fit its segment")
+        raise DecodeError(f"frame {actual_number} of {length} bytes does not fit its segment")
     payload = data[start : start + length]
     if zlib.crc32(payload, chain) != expected_chain:
-        raise DecodeError(f"frame {found} fails its chained CRC")
+        raise DecodeError(f"frame {actual_number} fails its chained CRC")
     if any(data[start + length : end]):
-        raise DecodeError(f"frame {found} has non-zero padding")
-    return Frame(found, expected_chain, payload, end)
+        raise DecodeError(f"frame {actual_number} has non-zero padding")
+    return Frame(actual_number, expected_chain, payload, end)
 
 
 def size_of_frame(data: bytes, offset: int, salt: int) -> int:
-    """The bytes of the frame at offset, of which perhaps not all are in data; 0 if there is none."""
+    """Returns the size of the frame at `offset`, which may extend beyond `data`, or 0 without a valid header."""
     header = _decode_header(data, offset, salt)
     return 0 if header is None else frame_size(header[0])
 
@@ -240,7 +240,8 @@ def find_later_frame(data: bytes, offset: int, *, number: int, salt: int) -> int
 
 
 def decode_records(payload: bytes) -> list[Record]:
-    """Raises DecodeError. If the frame's CRC was right, then another program wrote these records."""
+    """Returns the records of a frame. Raises DecodeError, which after a valid CRC means that another program wrote
+    them."""
     return [_decode_record(kind, payload, start, end) for kind, start, end in split_records(payload)]
 
 
@@ -249,7 +250,7 @@ def split_records(payload: bytes) -> Iterator[tuple[int, int, int]]:
     at, end = 0, len(payload)
     while at < end:
         if at + RECORD.size > end:
-            raise DecodeError("record header is cut off")
+            raise DecodeError("record header is truncated")
         kind, length = RECORD.unpack_from(payload, at)
         start = at + RECORD.size
         at = start + length
@@ -296,16 +297,19 @@ class Mark:
 
 
 class Marks:
-    """Of the whole log. Entries may have been replaced by others with the same index, which are behind them. So later
-    marks have higher indexes, and an entry is behind the last mark that does not begin after it, in the same file."""
+    """A sparse index from entry indexes to positions in the log.
+
+    An entry may be replaced by one with the same index later in the log, and the marks of replaced entries are dropped.
+    So the marks are sorted by index, and an entry lies in the same file after the last mark whose `first` is not above
+    its index."""
 
     def __init__(self, every_bytes: int = MARK_BYTES) -> None:
         self._every_bytes = every_bytes
         self._marks: list[Mark] = []
 
     def add(self, first: int, path: str, offset: int, number: int, chain: int) -> None:
-        """To be called for each frame with entries, with the fields of its mark. Remembers one in every_bytes, and
-        the first in each file."""
+        """Records a mark for the first frame with entries in each file, and then one per `every_bytes`. Call this for
+        every frame that has entries."""
         marks = self._marks
         if marks:
             last = marks[-1]
@@ -316,7 +320,7 @@ class Marks:
         marks.append(Mark(first, path, offset, number, chain))
 
     def find(self, index: int) -> Mark | None:
-        """Where to begin reading for the entry at index; None if it is before the first mark."""
+        """Returns the mark from which to read the entry at `index`, or None if the entry precedes the first mark."""
         at = bisect_right(self._marks, index, key=attrgetter("first"))
         return self._marks[at - 1] if at else None
 
@@ -327,13 +331,13 @@ class Marks:
         self._marks.clear()
 
     def sizes(self) -> list[tuple[int, int]]:
-        """For each mark: the index before it, and how many bytes of the log are before it."""
-        sizes, done, before = [], 0, None
+        """Returns, for each mark, the preceding entry index and the number of log bytes before the mark."""
+        sizes, total, previous = [], 0, None
         for mark in self._marks:
-            if before is not None and mark.path == before.path:
-                done += mark.offset - before.offset
+            if previous is not None and mark.path == previous.path:
+                total += mark.offset - previous.offset
             else:
-                done += mark.offset
-            sizes.append((mark.first - 1, done))
-            before = mark
+                total += mark.offset
+            sizes.append((mark.first - 1, total))
+            previous = mark
         return sizes

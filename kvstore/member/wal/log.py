@@ -1,11 +1,11 @@
 """The write-ahead log: preallocated segments of CRC-chained frames. Each frame costs one write and one fdatasync.
 
 Invariants
-1. Frame k+1 is written only after frame k was synced. So if frame k is damaged and a later frame is valid,
+1. Frame k+1 is written only after frame k was synced. So if frame k is corrupt and a later frame is valid,
    acknowledged data was lost: WalCorrupt, and nothing is truncated. If no later frame is valid, a crash
    interrupted the last flush, which was never acknowledged: it is overwritten with zeros.
-2. A segment appears complete: temporary name, fsync, rename, fsync of the directory. So only the last segment
-   can hold a torn frame, and never as its first.
+2. A segment is created atomically: temporary name, fsync, rename, fsync of the directory. So only the last
+   segment can hold a torn frame, and a segment's first frame is never torn.
 3. The first frame of a segment repeats the member's state (metadata, incarnation, hard state, snapshot, first
    configuration), so any number of the oldest segments can be deleted.
 4. After a failed write or sync nothing is written again, because a later fsync would succeed without the lost
@@ -78,8 +78,7 @@ class Batch:
     def add(
         self, hard_state: HardState | None, snapshot: SnapshotMeta | None, entries: Sequence[Entry]
     ) -> None:
-        """Adds what a Ready has to write. After a snapshot, the log restarts at its index, so the entries follow
-        that."""
+        """Adds the records of one Ready. A snapshot restarts the log at its index, so `entries` follow that index."""
         if hard_state is not None:
             self.hard_state = hard_state
         if snapshot is None and not entries:
@@ -109,7 +108,9 @@ class _SegmentFile:
 
 
 class Wal:
-    """Use create() or open(). When a method that writes returns, its data is durable; else it raises WalFailed."""
+    """Appends frames to the segment files, and starts and releases segments. Construct it with create() or open().
+
+    A method that writes either returns with its data durable or raises WalFailed."""
 
     def __init__(self, directory: str, disk: Disk, segment_bytes: int, state: Recovered) -> None:
         self.directory = directory
@@ -147,7 +148,7 @@ class Wal:
         disk: Disk,
         segment_bytes: int = SEGMENT_BYTES,
     ) -> Wal:
-        """Creates a log with incarnation 1. After a crash in here there is no log: exists() is False."""
+        """Creates a log with incarnation 1. A crash during this call leaves no log, so exists() returns False."""
         state = Recovered(metadata, 1, HardState(), conf_state, None, base_index=0, base_term=0, entries=[])
         wal = cls(directory, disk, segment_bytes, state)
         try:
@@ -237,8 +238,8 @@ class Wal:
         self.sealed = False
 
     def seal(self, hard_state: HardState | None = None) -> None:
-        """Writes another frame behind the last one, so that later damage to the last one is not mistaken for a torn
-        flush. The new frame itself has no such protection: hard_state may only be one that nobody relies on."""
+        """Writes one more frame, so that later corruption of the last frame is not mistaken for a torn flush. The new
+        frame has no such protection itself, so `hard_state` must be safe to lose."""
         if self.sealed and hard_state is None:
             return
         self._write(b"" if hard_state is None else encode_record(hard_state))
@@ -246,9 +247,10 @@ class Wal:
         self.sealed = True
 
     def release(self, index: int, limit: int = 1 << 32) -> int:
-        """Removes the oldest segments, at most `limit`, that hold no entry above index. The last segment stays.
-        Returns how many were removed; free_space_step() gives their space back. The directory is synced after each,
-        oldest first, so that a crash never leaves a gap between segments."""
+        """Removes up to `limit` of the oldest segments that hold no entry above `index`, but never the last segment.
+
+        Returns the number of segments removed. free_space_step() frees their disk space. The directory is synced after
+        each removal, oldest first, so that a crash never leaves a gap between segments."""
         count = 0
         while count < limit and len(self._files) > 1 and self._files[0].highest_index <= index:
             if self._failure is not None:
@@ -271,20 +273,20 @@ class Wal:
         return bool(self._released)
 
     def free_space_step(self) -> None:
-        """Gives back 1 MiB of the released segments. Deleting all 16 MiB at once took ext4 10 to 15 ms, and the slowest
-        concurrent write 7 to 25 ms; in steps of 1 MiB the slowest write took 2 to 8 ms."""
+        """Frees 1 MiB of the released segments. On ext4, deleting 16 MiB in one call takes 10 to 15 ms, and the slowest
+        concurrent write takes 7 to 25 ms. With steps of 1 MiB, the slowest write takes 2 to 8 ms."""
         if self._failure is not None:
             raise self._failure
         disk, path = self._disk, self._released[0]
         handle = -1
         try:
-            left = disk.size(path) - TRUNCATE_STEP_BYTES
-            if left <= 0:
+            remaining = disk.size(path) - TRUNCATE_STEP_BYTES
+            if remaining <= 0:
                 disk.unlink(path)
                 del self._released[0]
                 return
             handle = disk.open(path)
-            disk.truncate(handle, left)
+            disk.truncate(handle, remaining)
         except OSError as error:
             raise self._fail(error) from error
         finally:
@@ -307,7 +309,7 @@ class Wal:
         return self._failure
 
     def _write(self, payload: bytes, first: int = 0) -> None:
-        """first: the lowest index of an entry in it."""
+        """Writes and syncs one frame. `first` is the lowest entry index in `payload`, or 0 if it has no entries."""
         if self._failure is not None:
             raise self._failure
         if self._offset + frame_size(len(payload)) > self._capacity:

@@ -26,7 +26,7 @@ from raft.types import ConfState, SnapshotMeta
 PROTOCOL: Final = 1
 U64_MAX: Final = (1 << 64) - 1
 
-# Message kinds, with those of _PLAIN. These numbers are on the wire: never reuse one.
+# Message kinds. The other kinds are in _PLAIN. These numbers are on the wire: never reuse one.
 APPEND_ENTRIES: Final = 5
 APPEND_RESPONSE: Final = 6
 INSTALL_SNAPSHOT: Final = 10
@@ -48,7 +48,7 @@ def encode_conf_state(conf: ConfState) -> bytes:
 
 
 def decode_conf_state(data: bytes) -> ConfState:
-    """Raises ValueError."""
+    """Decodes the result of encode_conf_state(). Raises ValueError for invalid input."""
     try:
         fields = json.loads(data)
     except RecursionError:
@@ -112,7 +112,7 @@ _PLAIN: Final[dict[int, tuple[type, struct.Struct, str]]] = {
     12: (messages.ReadIndexResponse, struct.Struct(">BQQQB"), "term context index ok"),
     13: (messages.TimeoutNow, struct.Struct(">BQ"), "term"),
 }
-"""Kinds that are sent as they are: their class, form and fields in order. A byte at the end is a flag."""
+"""The class, struct and field names of each fixed-size message kind. A trailing byte in the struct is a boolean."""
 
 
 def _plain_encoder(kind: int, form: struct.Struct, names: list[str]) -> Callable[[messages.Message], bytes]:
@@ -158,7 +158,7 @@ def _flag(value: int) -> bool:
 def _append_entries(data: bytes, start: int, end: int, sender: int, to: int) -> messages.Message:
     at = start + _APPEND.size
     if at > end:
-        raise PeerProtocolError("AppendEntries is cut off")
+        raise PeerProtocolError("AppendEntries is truncated")
     _, term, prev_index, prev_term, commit, count = _APPEND.unpack_from(data, start)
     if count * _ENTRY.size > end - at:
         raise PeerProtocolError(f"{count} entries in {end - at} bytes")
@@ -168,11 +168,11 @@ def _append_entries(data: bytes, start: int, end: int, sender: int, to: int) -> 
     unpack, head, kinds, least_term = _ENTRY.unpack_from, _ENTRY.size, _KINDS, prev_term
     for index in range(prev_index + 1, prev_index + 1 + count):
         if at + head > end:
-            raise PeerProtocolError("entry header is cut off")
+            raise PeerProtocolError("entry header is truncated")
         entry_term, kind, size = unpack(data, at)
         at += head
         if at + size > end:
-            raise PeerProtocolError("entry data is cut off")
+            raise PeerProtocolError("entry data is truncated")
         if kind not in kinds:
             raise PeerProtocolError(f"unknown entry kind {kind}")
         if not least_term <= entry_term <= term:
@@ -191,14 +191,14 @@ def _append_response(data: bytes, start: int, end: int, sender: int, to: int) ->
     term, index, reject, hint_index, hint_term = _fields(_APPEND_RESPONSE, data, start, end)
     if _flag(reject):
         return messages.AppendResponse(sender, to, term, index, True, hint_index, hint_term)
-    # Some released members set hint_index to 1 in an accepted one. It is reserved.
+    # Some released versions set hint_index to 1 in a successful response, so the field is reserved there.
     return messages.AppendResponse(sender, to, term, index)
 
 
 def _install_snapshot(data: bytes, start: int, end: int, sender: int, to: int) -> messages.Message:
     at = start + _SNAPSHOT.size
     if at > end:
-        raise PeerProtocolError("InstallSnapshot is cut off")
+        raise PeerProtocolError("InstallSnapshot is truncated")
     _, term, index, meta_term, size = _SNAPSHOT.unpack_from(data, start)
     if at + size != end:
         raise PeerProtocolError("InstallSnapshot's conf state does not fit")

@@ -1,6 +1,5 @@
-"""Reads the write-ahead log: all of it when a member starts (Replay), and while it is written the entries that
-followers need and that are not in memory (read_entries).
-"""
+"""Reads the write-ahead log. Replay reads all of it when a member starts. read_entries() reads entries that a follower
+needs and that are no longer in memory, while the log is being written."""
 
 from __future__ import annotations
 
@@ -44,7 +43,7 @@ class Recovered:
     base_index: int  # the entry before the first
     base_term: int
     entries: list[Entry]  # without a gap
-    stored: Terms = field(default_factory=Terms)  # of the first entries, if they are not in memory
+    stored: Terms = field(default_factory=Terms)  # the terms of earlier entries that are only on disk
 
     @property
     def last_index(self) -> int:
@@ -57,7 +56,7 @@ class Recovered:
         return term
 
     def term(self, index: int) -> int | None:
-        """The term of the entry at index; None if it is not in the log."""
+        """Returns the term of the entry at `index`, or None if the entry is not in the log."""
         if index == self.base_index:
             return self.base_term
         if self.base_index < index <= self.stored.last_index:
@@ -81,7 +80,7 @@ def header_records(state: Recovered, header: SegmentHeader) -> list[Record]:
 class Replay:
     """Rebuilds the state from the segments, which are read oldest first.
 
-    Frame k+1 is written only after frame k was synced. So if frame k is damaged and any later frame is valid,
+    Frame k+1 is written only after frame k was synced. So if frame k is corrupt and any later frame is valid,
     acknowledged data was lost: WalCorrupt. If no later frame is valid, a crash interrupted the last flush, which
     was never acknowledged. The caller zeroes these `torn_bytes`, from `end` on, before it writes anything.
     A segment gets its name only when its first frame is on disk, so a first frame is never torn.
@@ -94,7 +93,7 @@ class Replay:
         self.state: Recovered | None = None
         self.number = 0  # of the next frame
         self.chain = 0  # of the last frame
-        self.end = 0  # offset behind the last frame, in the last segment read
+        self.end = 0  # offset after the last frame, in the last segment read
         self.torn_bytes = 0
         self.highest_index = 0  # of any entry in the last segment read, also of replaced ones
         self._sequence = 0
@@ -104,7 +103,8 @@ class Replay:
     def read_segment(self, path: str, sequence: int, data: bytes, *, last: bool) -> None:
         self.highest_index = 0
         self._read_first_frame(path, sequence, data)
-        # Zeros may follow the last frame. To look for their beginning from the end takes longer than all the rest.
+        # Zeros may follow the last frame. Searching backward for their start would take longer than the rest of the
+        # replay.
         while any(data[self.end : self.end + HEADER.size]) or data.count(0, self.end) < len(data) - self.end:
             try:
                 frame = decode_frame(data, self.end, number=self.number, chain=self.chain, salt=self._salt)
@@ -133,7 +133,7 @@ class Replay:
         return self.state
 
     def _read_first_frame(self, path: str, sequence: int, data: bytes) -> None:
-        """Checks that the segment continues the one before."""
+        """Reads a segment's first frame, and checks that the segment continues the previous one."""
         if self.state is not None and sequence != self._sequence + 1:
             raise WalCorrupt(path, 0, f"segment {sequence} follows segment {self._sequence}")
         offset = 0
@@ -146,7 +146,7 @@ class Replay:
             frame = decode_frame(data, offset, number=number, chain=0, salt=salt)
             self._apply_header(frame.records, sequence, len(data))
         except DecodeError as damage:
-            # If the segment before ended in damage, that is the cause: this segment was begun after its last sync.
+            # If the previous segment ended in an invalid frame, report that: it was synced before this segment began.
             raise (self._damage or WalCorrupt(path, offset, str(damage))) from None
         self._sequence, self._salt, self._damage, self.torn_bytes = sequence, salt, None, 0
         self.number, self.chain, self.end = frame.number + 1, frame.chain, frame.end
@@ -183,7 +183,8 @@ class Replay:
             raise DecodeError("the segment does not continue the one before")
 
     def _end_at_damage(self, path: str, data: bytes, damage: DecodeError, *, last: bool) -> None:
-        """Raises WalCorrupt if a later frame exists. In a segment that is not the last, the next one decides."""
+        """Handles an invalid frame, and raises WalCorrupt if a later frame exists. If the segment is not the last, the
+        next segment's header decides whether data was lost."""
         self._damage = WalCorrupt(path, self.end, str(damage))
         if last:
             later = find_later_frame(data, self.end, number=self.number, salt=self._salt)
@@ -209,7 +210,8 @@ class Replay:
                 raise DecodeError(f"a {type(record).__name__} record outside a segment's first frame")
 
     def _apply_entry(self, state: Recovered, entry: Entry) -> None:
-        """Replaces all entries from this index on. They were never committed: another leader had sent them."""
+        """Appends an entry. Existing entries from its index on are dropped: they came from another leader and were
+        never committed."""
         index, entries, stored = entry.index, state.entries, state.stored
         self.highest_index = max(self.highest_index, index)
         last = state.last_index
@@ -219,7 +221,7 @@ class Replay:
             if index == 0 or (state.snapshot is not None and index <= state.snapshot.index):
                 raise DecodeError(f"entry {index} is before the start of the log at {state.base_index}")
             # This entry replaced one in an older segment that has been released. Released segments hold applied
-            # entries only, so this entry was applied as well, and the log can start behind it.
+            # entries only, so this entry was applied as well, and the log can start after it.
             entries.clear()
             state.stored = Terms()
             state.base_index, state.base_term = index, entry.term
@@ -239,8 +241,8 @@ class FrameReader:
     def __init__(
         self, read: Callable[[int, int], bytes], offset: int, number: int, chain: int, salt: int
     ) -> None:
-        """read(offset, size) returns fewer bytes at the end of the file. The first frame is at offset, has this number,
-        and continues this chain."""
+        """`read(offset, size)` reads from the file, and returns fewer bytes at its end. The first frame is at `offset`,
+        has the number `number`, and continues the chain value `chain`."""
         self._read = read
         self._offset = offset
         self._number = number
@@ -248,7 +250,7 @@ class FrameReader:
         self._salt = salt
 
     def read(self) -> list[Frame]:
-        """The next frames, about READ_BYTES of them; none if there are no whole ones yet."""
+        """Returns about READ_BYTES of the next frames, or an empty list if no complete frame has been written yet."""
         data = self._read(self._offset, READ_BYTES)
         needed = size_of_frame(data, 0, self._salt)
         if needed > len(data):
@@ -264,9 +266,9 @@ class FrameReader:
 
 
 def read_entries(disk: Disk, mark: Mark, salt: int, wanted: StoredEntries) -> list[Entry]:
-    """Reads the first of these entries, about READ_BYTES of them, from the file that the mark is in. Returns none if
+    """Returns the first entries of `wanted`, about READ_BYTES of them, from the file of `mark`. The result is empty if
     they are not there. Raises OSError."""
-    found, size = list[Entry](), 0
+    entries, size = list[Entry](), 0
     handle = disk.open(mark.path)
     try:
         reader = FrameReader(
@@ -277,10 +279,10 @@ def read_entries(disk: Disk, mark: Mark, salt: int, wanted: StoredEntries) -> li
             for record in (record for frame in frames for record in frame.records):
                 if isinstance(record, Entry) and record.term == wanted.term:
                     if wanted.first <= record.index <= wanted.last and size < READ_BYTES:
-                        found.append(record)
+                        entries.append(record)
                         size += len(record.data)
-            if found and (found[-1].index == wanted.last or size >= READ_BYTES):
+            if entries and (entries[-1].index == wanted.last or size >= READ_BYTES):
                 break
     finally:
         disk.close(handle)
-    return found
+    return entries

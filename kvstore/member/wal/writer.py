@@ -10,8 +10,8 @@ Submissions are reported in order, and only the last one of each frame. A hard s
 changed needs no sync. It is reported as soon as everything before it is durable, and written with the next frame:
 if it is lost, the member learns the commit index again. After idle_s without work the thread seals the log.
 
-After a failed write the thread calls on_failure once and ends. Nothing is written or reported after that.
-The queue itself has no bound: raft refuses proposals above its limit of uncommitted bytes.
+After a failed write the thread calls on_failure once and exits. Nothing is written or reported after that.
+The queue itself is unbounded, because Raft rejects proposals above its limit of uncommitted bytes.
 """
 
 from __future__ import annotations
@@ -32,32 +32,35 @@ IDLE_S: Final = 0.05
 DIRECT_WRITE_BYTES_MAX: Final = 1 << 10
 DIRECT_WRITE_LATENCY_MAX_S: Final = 0.002
 SLOW_WRITES_MAX: Final = 3
-"""If so many frames in a row took longer than this, the event loop leaves the next one to the thread. One alone says
-little about the next, for which a busy machine would wake the thread late."""
+"""After this many consecutive frames slower than DIRECT_WRITE_LATENCY_MAX_S, the event loop leaves writes to the
+thread. A single slow write says little about the next one, and a busy host would wake the thread late."""
 RELEASE_EVERY_FRAMES: Final = 16
-"""Under constant load, one step of deleting old segments is done after so many frames."""
+"""Under constant load, one step of deleting old segments runs after this many frames."""
 FRAME_BYTES_TARGET: Final = 8 << 20
 """A frame that has reached this size takes no further submission."""
 
 Post = Callable[..., object]
-"""post(function, argument) calls the function on the event loop: loop.call_soon_threadsafe, or a simulation's own."""
+"""`post(function, argument)` calls the function on the event loop. It is loop.call_soon_threadsafe, except in
+simulations."""
 
 
 class _Submission:
     __slots__ = ("batch", "number")
 
     def __init__(self, number: int, batch: Batch | None) -> None:
-        """batch: None if there is nothing to write, only to report after the submissions before."""
+        """`batch` is None if there is nothing to write, and the submission only has to be reported in order."""
         self.number = number
         self.batch = batch
 
 
 _Item = _Submission | int | None
-"""An index: segments without a later entry may be deleted. None: close."""
+"""An item in the queue. An int is a log index up to which segments may be deleted, and None closes the writer."""
 
 
 class WalWriter:
-    """Owns the Wal. With threaded=False nothing runs by itself: a simulation calls flush() and idle()."""
+    """Owns the Wal, groups submissions into frames, and reports when they are durable.
+
+    With threaded=False there is no writer thread, and a simulation calls flush() and idle() instead."""
 
     def __init__(
         self,
@@ -71,7 +74,7 @@ class WalWriter:
         direct: bool = False,
         clock: Callable[[], float] = perf_counter,
     ) -> None:
-        """direct: submit() may write small frames itself."""
+        """With `direct`, submit() may write small frames on the event loop."""
         self._wal = wal
         self._post = post
         self._on_persisted = on_persisted
@@ -81,12 +84,12 @@ class WalWriter:
         self._clock = clock
         self._queue: queue.SimpleQueue[_Item] = queue.SimpleQueue()
         self._deferred: collections.deque[tuple[int, int, HardState]] = collections.deque(maxlen=64)
-        """(number, after, hard state) of those that need no sync of their own. The commit index may point at entries of
-        submission `after`, so it must not be written before them."""
+        """The hard states that need no sync of their own, as (submission number, after, hard state). The commit index
+        may refer to entries of submission `after`, so the hard state must not be written before them."""
         self._synced_number = 0  # last submission that needed a sync; only the event loop uses it
         self._persisted_number = 0  # last submission that was reported as durable
         self._write_lock = threading.Lock()  # guards the Wal and the fields from here to sync_seconds
-        self._slow_writes = 0  # of the last frames, in a row
+        self._slow_writes = 0  # the number of consecutive slow frames
         self._written_at = 0.0
         self._thread_sleeps = False  # the thread waits for the queue without a timeout
         self._release_index = 0  # 0: nothing to release
@@ -158,12 +161,12 @@ class WalWriter:
         return True
 
     def defer_hard_state(self, number: int, hard_state: HardState) -> None:
-        """Writes a hard state in which only the commit index changed with the next frame. This is not reported: it
-        would wake the thread and the event loop for nothing."""
+        """Defers a hard state in which only the commit index changed until the next frame. Its write is not reported,
+        because that would needlessly wake the thread and the event loop."""
         self._deferred.append((number, self._synced_number, hard_state))
 
     def release(self, index: int) -> None:
-        """Entries up to index are no longer needed. The thread deletes their segments when it has time."""
+        """Releases the entries up to `index`. The thread deletes their segments when it has time."""
         if not self._closed:
             self._queue.put(index)
 
@@ -175,7 +178,7 @@ class WalWriter:
         work.start()
 
     def read_now(self, wanted: StoredEntries) -> list[Entry]:
-        """The first of these entries, about 1 MiB; none if the log does not have them. Blocking."""
+        """Returns about 1 MiB of the first entries of `wanted`, or an empty list if the log lacks them. This blocks."""
         with self._write_lock:
             read = self._wal.read(wanted)
         try:
@@ -205,7 +208,7 @@ class WalWriter:
     def failed(self) -> bool:
         return self._failed
 
-    # Called on the thread; without one, by the simulation
+    # Called on the writer thread, or by a simulation that runs without it
 
     def flush(self) -> bool:
         """Writes queued submissions as one frame. Returns False if nothing was queued."""
@@ -216,7 +219,7 @@ class WalWriter:
         return bool(items)
 
     def idle(self, *, seal: bool = True) -> None:
-        """Does what can wait: seals the log, with a deferred hard state, and does a step of deleting old segments."""
+        """Does the deferred work: seals the log with any deferred hard state, and runs a step of deleting segments."""
         if self._failed:
             return
         try:
@@ -257,7 +260,7 @@ class WalWriter:
                 size += item.batch.size
 
     def _process(self, items: list[_Item]) -> bool:
-        """Returns False if the writer is to close."""
+        """Writes the submissions in `items` as one frame. Returns False if the writer has been asked to close."""
         number, release, frame = 0, 0, Batch()
         for item in items:
             if isinstance(item, int):
@@ -281,7 +284,7 @@ class WalWriter:
         return None not in items
 
     def _append(self, number: int, frame: Batch) -> None:
-        """Writes and syncs the frame. number: the last submission in it."""
+        """Writes and syncs a frame. `number` is the last submission in it."""
         frame.hard_state = self._take_deferred(number) or frame.hard_state
         began = self._clock()
         self._wal.append(frame)
@@ -318,13 +321,13 @@ class WalWriter:
         try:
             self._post(function, argument)
         except RuntimeError:
-            self._closed = True  # the event loop is closed, so nobody waits for the report
+            self._closed = True  # the event loop is closed, so nothing is waiting for the report
 
     def _fail(self, error: Exception) -> None:
         """Reports any exception, bugs included: if the thread ended silently, the member would hang."""
         self._failed = True
-        known = error if isinstance(error, WalError) else WalFailed(self._wal.directory, error)
-        self._report(self._on_failure, known)
+        failure = error if isinstance(error, WalError) else WalFailed(self._wal.directory, error)
+        self._report(self._on_failure, failure)
 
     def _close_wal(self) -> None:
         try:

@@ -1,1 +1,1 @@
-"""TLS for clients and peers: etcd's flags, contexts from files that may change, and the handshakes themselves."""
+"""TLS for clients and peers: etcd's flags, contexts that are reloaded when their files change, and handshakes."""

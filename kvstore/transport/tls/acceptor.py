@@ -1,13 +1,13 @@
 """Accepts TLS connections: does the handshake and checks the client's certificate, before the protocol gets any data.
 
-A handshake takes a millisecond of cryptography. One separate thread does all of them, one after the other, so that even
-a thousand clients that connect at once do not block the event loop; OpenSSL releases the GIL meanwhile. asyncio's own
-TLS does handshakes on the loop, keeps any number of them open for a minute, and drops the alert that would tell a
-refused client why.
+A handshake takes a millisecond of cryptography. A dedicated thread performs all handshakes in sequence, and OpenSSL
+releases the GIL while it works, so even a thousand clients that connect simultaneously do not block the event loop. In
+contrast, asyncio's TLS performs handshakes on the loop, keeps any number of them open for a minute, and drops the alert
+that would tell a client why it was rejected.
 
-A handshake that takes longer than handshake_timeout_s is aborted. If more than half_open_max are open, the oldest is
-aborted that waits for its client: honest clients need only a few round trips. Those that wait for the thread are kept,
-or none would be finished when thousands of clients come at once.
+A handshake that takes longer than `handshake_timeout_s` is aborted. If more than `half_open_max` are open, the oldest
+one that is waiting for its client is aborted, because legitimate clients need only a few round trips. Handshakes that
+are waiting for the thread are kept. Otherwise none would complete when thousands of clients connect simultaneously.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from kvstore.transport.tls.stream import TlsStream
 HANDSHAKE_TIMEOUT_S = 10.0
 HALF_OPEN_MAX = 512
 COMPUTED_PER_HALF_OPEN = 8
-"""So many times half_open_max may be open if all of them wait for the thread."""
+"""The factor by which open handshakes may exceed `half_open_max` if all of them are waiting for the thread."""
 HANDSHAKE_BYTES_MAX = 256 << 10
-"""OpenSSL accepts certificates of 100 KiB, and the first request may follow directly."""
+"""The input limit during a handshake. OpenSSL accepts 100 KiB of certificates, and the first request may follow."""
 NAMES_TIMEOUT_S = 5.0
 _HANDSHAKE_RECORD = b"\x16"  # RFC 8446, 5.1; neither HTTP/2 nor HTTP/1.1 begins with it
 REFUSALS_LOGGED_PER_S, REFUSALS_LOGGED_BURST = 1.0, 20.0
@@ -42,7 +42,7 @@ Inner = Callable[[str], asyncio.Protocol]
 
 
 class Refused(Exception):
-    """One line: why this connection is refused."""
+    """A connection is rejected. The message gives the reason in one line."""
 
 
 class TlsAcceptor:
@@ -63,12 +63,13 @@ class TlsAcceptor:
         self.tasks: set[asyncio.Task[None]] = set()
         self.pool = ThreadPoolExecutor(1, thread_name_prefix=f"tls-{reloader.settings.side}")
         self._log_limit = TokenBucket(per_s=REFUSALS_LOGGED_PER_S, burst=REFUSALS_LOGGED_BURST, now=0.0)
-        self._refusals_not_logged = 0  # since the last one that was
+        self._refusals_not_logged = 0  # since the last logged rejection
 
     def add_tls(self, inner: Inner, *, optional: bool = False) -> Callable[[], asyncio.Protocol]:
-        """A protocol factory for a server. inner(common_name) creates the protocol of an accepted connection.
-        common_name is that of the verified certificate with --client-cert-auth, else "", as in etcd. optional: clients
-        may come without TLS, too."""
+        """Returns a protocol factory for a server. `inner(common_name)` creates the protocol of an accepted connection.
+
+        As in etcd, `common_name` is the verified certificate's CN with --client-cert-auth, and "" otherwise. With
+        `optional`, clients may also connect without TLS."""
         return lambda: Handshake(self, inner, is_optional=optional)
 
     def add(self, handshake: Handshake) -> None:
@@ -84,7 +85,7 @@ class TlsAcceptor:
         self.half_open.pop(handshake, None)
 
     def log_refusal(self, address: str, reason: str) -> None:
-        """Rate-limited, because anybody can cause these lines."""
+        """Logs a rejected connection. The rate is limited, because any client can cause these lines."""
         if not self._log_limit.take(asyncio.get_running_loop().time()):
             self._refusals_not_logged += 1
             return
@@ -103,7 +104,7 @@ class TlsAcceptor:
 
 
 class Handshake(asyncio.Protocol):
-    """One connection until it is accepted."""
+    """The protocol of a connection during its TLS handshake and certificate checks."""
 
     def __init__(self, acceptor: TlsAcceptor, inner: Inner, *, is_optional: bool = False) -> None:
         self._acceptor = acceptor
@@ -142,7 +143,7 @@ class Handshake(asyncio.Protocol):
         self._received_bytes += len(data)
         if self._received_bytes > HANDSHAKE_BYTES_MAX:
             assert self._transport is not None, "data without a connection"
-            self._transport.pause_reading()  # no handshake is that long
+            self._transport.pause_reading()  # no valid handshake is this long
             if not (self.is_computing or self._is_done):
                 self.refuse(f"no handshake within {HANDSHAKE_BYTES_MAX} bytes")
                 return
@@ -200,16 +201,16 @@ class Handshake(asyncio.Protocol):
         self.is_computing = False
         if self._transport is None or self._transport.is_closing() or step.cancelled():
             if not step.cancelled():
-                step.exception()  # marks it as retrieved: the connection was refused meanwhile
+                step.exception()  # marks it as retrieved; the connection was closed during the step
             return
         if self._outgoing.pending:
             self._transport.write(self._outgoing.read())
-        problem = step.exception()
-        if isinstance(problem, Refused | OSError):  # SSLError is an OSError
-            self.refuse(explain(problem))
-        elif problem is not None:
+        error = step.exception()
+        if isinstance(error, Refused | OSError):  # SSLError is an OSError
+            self.refuse(explain(error))
+        elif error is not None:
             self.drop()
-            raise problem
+            raise error
         elif step.result():
             self._check_address()
         elif self._received_bytes > HANDSHAKE_BYTES_MAX:
@@ -218,7 +219,8 @@ class Handshake(asyncio.Protocol):
             self._step()
 
     def _check_address(self) -> None:
-        """Whether the certificate may be used from this address. Only names in it need DNS lookups."""
+        """Accepts or rejects the connection, depending on whether the certificate may be used from its address. DNS
+        lookups are needed only if the certificate has DNS names."""
         assert self._ssl is not None and self._transport is not None, "the handshake is complete"
         self._is_done = True
         certificate = self._ssl.getpeercert()
@@ -264,7 +266,7 @@ class Handshake(asyncio.Protocol):
         stream.attach(self._inner(name))
 
     def refuse(self, reason: str) -> None:
-        """Closes after sending what is pending. reason: logged unless it is ""."""
+        """Closes the connection after sending pending data. `reason` is logged unless it is empty."""
         if self._transport is None:
             return
         if reason:
@@ -302,7 +304,7 @@ _REASONS = {
 
 
 def explain(problem: BaseException) -> str:
-    """One line for the log, in Go's words if it has any, because people search for those."""
+    """Returns a line for the log. Go's wording is used where it exists, because operators search for it."""
     if isinstance(problem, ssl.SSLCertVerificationError):
         return f"tls: failed to verify certificate: {problem.verify_message}"
     if isinstance(problem, ssl.SSLError) and problem.reason:
@@ -314,11 +316,11 @@ def explain(problem: BaseException) -> str:
 
 
 async def _names_of(address: str) -> list[str]:
-    """From this machine's hosts file, and all PTR records: getnameinfo() gives only one of them."""
-    loop, found = asyncio.get_running_loop(), list[str]()
+    """Returns the names of an address from the hosts file and all PTR records. getnameinfo() returns only one."""
+    loop, names = asyncio.get_running_loop(), list[str]()
     with contextlib.suppress(OSError):
-        found.append((await loop.getnameinfo((address, 0), socket.NI_NAMEREQD))[0])
-    return found + await loop.run_in_executor(None, _ptr_records, address)
+        names.append((await loop.getnameinfo((address, 0), socket.NI_NAMEREQD))[0])
+    return names + await loop.run_in_executor(None, _ptr_records, address)
 
 
 def _ptr_records(address: str) -> list[str]:
@@ -331,5 +333,5 @@ def _ptr_records(address: str) -> list[str]:
 
 
 async def _addresses_of(name: str) -> list[str]:
-    found = await asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    return [str(each[4][0]) for each in found]
+    infos = await asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_STREAM)
+    return [str(info[4][0]) for info in infos]

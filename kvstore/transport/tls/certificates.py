@@ -16,13 +16,13 @@ Certificate = Mapping[str, Any]
 
 
 def common_name(certificate: Certificate) -> str:
-    """The subject's CN, the last one if there are several, "" if there is none."""
-    found = ""
+    """Returns the subject's CN: the last one if there are several, or "" if there is none."""
+    last_cn = ""
     for attributes in certificate.get("subject", ()):
         for name, value in attributes:
             if name == "commonName":
-                found = value
-    return found
+                last_cn = value
+    return last_cn
 
 
 def dns_names(certificate: Certificate) -> list[str]:
@@ -30,16 +30,16 @@ def dns_names(certificate: Certificate) -> list[str]:
 
 
 def addresses(certificate: Certificate) -> list[str]:
-    """IP addresses among the alternative names, in canonical form."""
-    found = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "IP Address"]
-    return [canonical(value.strip()) for value in found]
+    """Returns the IP addresses among the subject alternative names, in canonical form."""
+    values = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "IP Address"]
+    return [canonical(value.strip()) for value in values]
 
 
 def canonical(address: str) -> str:
-    """An IP address as it is compared: an IPv4 client of an IPv6 socket has its IPv4 address, and that of a link is
-    without the interface. Raises ValueError."""
-    found = ipaddress.ip_address(address.partition("%")[0])
-    return str(getattr(found, "ipv4_mapped", None) or found)
+    """Returns an IP address in the form used for comparison. An IPv4-mapped IPv6 address becomes an IPv4 address, and a
+    link-local address loses its interface suffix. Raises ValueError."""
+    parsed = ipaddress.ip_address(address.partition("%")[0])
+    return str(getattr(parsed, "ipv4_mapped", None) or parsed)
 
 
 def matches_host(certificate: Certificate, host: str) -> bool:
@@ -52,7 +52,7 @@ def matches_host(certificate: Certificate, host: str) -> bool:
 
 
 def _matches(pattern: str, host: str) -> bool:
-    """`*` matches exactly one label, the first (RFC 6125)."""
+    """Returns whether `host` matches `pattern`. A wildcard matches exactly one label, the leftmost (RFC 6125)."""
     pattern, host = pattern.lower().rstrip("."), host.lower().rstrip(".")
     if not pattern or not host:
         return False
@@ -63,8 +63,8 @@ def _matches(pattern: str, host: str) -> bool:
 
 
 def refusal(settings: TlsSettings, certificate: Certificate) -> str:
-    """Why the settings' allowed names refuse this certificate; "" if they accept it, or if there are none. As in etcd
-    they apply to dialed members too, and only to verified certificates."""
+    """Returns why the allowed CNs or host names reject this certificate, or "" if they accept it or none are set. As in
+    etcd, they also apply to dialed members, and only to verified certificates."""
     if settings.allowed_cns and common_name(certificate) not in settings.allowed_cns:
         why = f'its CN is "{common_name(certificate)}"'
     elif settings.allowed_hostnames and not any(
@@ -78,7 +78,7 @@ def refusal(settings: TlsSettings, certificate: Certificate) -> str:
 
 
 def revocation(revoked: frozenset[int], serials: Iterable[int]) -> str:
-    """Why a chain with these serial numbers is refused; "" if none of them is revoked."""
+    """Returns why a chain with these serial numbers is rejected, or "" if none of them is revoked."""
     for serial in serials:
         if serial in revoked:
             return f"transport: certificate serial {serial:x} revoked"
@@ -86,17 +86,18 @@ def revocation(revoked: frozenset[int], serials: Iterable[int]) -> str:
 
 
 def address_refusal(certificate: Certificate, address: str) -> str | None:
-    """Why a certificate may not be used from this address; "" if it may, None if DNS has to tell: see name_refusal().
-    etcd's rule for members that connect: the address must be in the certificate's SAN, or belong to a DNS name in
-    it."""
-    own, names = addresses(certificate), dns_names(certificate)
-    if not own and not names:
+    """Returns why a certificate may not be used from `address`, "" if it may, or None if name_refusal() must decide.
+
+    This is etcd's rule for connecting members: the address must be in the certificate's SANs, or belong to a DNS name
+    in them."""
+    ips, names = addresses(certificate), dns_names(certificate)
+    if not ips and not names:
         return ""
-    if canonical(address) in own:
+    if canonical(address) in ips:
         return ""
     if names:
         return None
-    listed = ", ".join(own)
+    listed = ", ".join(ips)
     return f"x509: certificate is valid for {listed}, not {address}"
 
 
@@ -107,11 +108,12 @@ async def name_refusal(
     names_of: Callable[[str], Any],
     addresses_of: Callable[[str], Any],
 ) -> str:
-    """The part of the rule that needs DNS: forward lookups, then a reverse one. names_of(address) and
-    addresses_of(name) are awaited; their errors count as no result.
+    """Completes address_refusal() with forward DNS lookups and then a reverse lookup. Returns the reason to reject the
+    certificate, or "". `names_of(address)` and `addresses_of(name)` are awaited, and their errors count as no result.
 
-    Besides etcd's lookups, the host that the reverse one finds is looked up in the domain of each wildcard. In
-    Kubernetes it finds kvstore-0.members.default.svc.cluster.local, and *.members.default.svc is for that, too."""
+    In addition to etcd's lookups, the host from the reverse lookup is resolved in the domain of each wildcard. In
+    Kubernetes, the reverse lookup returns kvstore-0.members.default.svc.cluster.local, which *.members.default.svc
+    should also cover."""
     address = canonical(address)
 
     async def has_address(host: str) -> bool:
@@ -131,8 +133,8 @@ async def name_refusal(
     return f'tls: "{address}" does not match any of DNSNames [{" ".join(dns_names(certificate))}]'
 
 
-async def _lookup(ask: Callable[[str], Any], question: str) -> list[str]:
+async def _lookup(resolve: Callable[[str], Any], query: str) -> list[str]:
     try:
-        return list(await ask(question))
-    except (OSError, ValueError):  # a name that is none
+        return list(await resolve(query))
+    except (OSError, ValueError):  # the name is unknown or invalid
         return []

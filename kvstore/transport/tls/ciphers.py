@@ -42,5 +42,5 @@ def check(names: Sequence[str]) -> None:
 
 
 def tls12_names(names: Sequence[str]) -> list[str]:
-    """OpenSSL's names of the suites below TLS 1.3, in the order given."""
+    """Returns OpenSSL's names for the suites in `names` that predate TLS 1.3, in the same order."""
     return [OPENSSL_NAMES[name] for name in names if name in OPENSSL_NAMES]

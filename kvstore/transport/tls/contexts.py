@@ -1,5 +1,5 @@
-"""Creates TLS contexts from the settings. Only this module reads certificates, keys, CAs and revocation lists.
-Blocking."""
+"""Creates TLS contexts from the settings. Only this module reads certificates, keys, CAs and revocation lists. Its
+functions block on file I/O."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from kvstore.transport.tls.verification import new_context
 
 ALPN = {"client": ("h2", "http/1.1"), "peer": ("http/1.1",)}
 """The application protocols of each side's listeners, the preferred one first (RFC 7301 3.2). Proxies offer both, and
-pass on gRPC only over h2."""
+forward gRPC only over h2."""
 _VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 
 
 @dataclass(frozen=True)
 class Material:
-    """What was read from the files at one time. server: None without a certificate to listen with. client: for dialing
-    peers, else None."""
+    """The contexts and revoked serial numbers from one reading of the files. `server` is None if there is no
+    certificate to listen with. `client` is for dialing peers, and is None on the side that serves clients."""
 
     server: ssl.SSLContext | None
     client: ssl.SSLContext | None
@@ -29,7 +29,7 @@ class Material:
 
 
 def load(settings: TlsSettings) -> Material:
-    """Raises TlsError."""
+    """Reads the files that `settings` names. Raises TlsError."""
     server = client = None
     if settings.serves:
         server = _server(settings)
@@ -73,8 +73,8 @@ def _set_versions(context: ssl.SSLContext, settings: TlsSettings) -> None:
         context.maximum_version = _VERSIONS[settings.max_version]
     if not settings.cipher_suites:
         return
-    wanted = ciphers.tls12_names(settings.cipher_suites)
-    if not wanted:  # only suites of TLS 1.3 are named, so TLS 1.2 is off
+    suites = ciphers.tls12_names(settings.cipher_suites)
+    if not suites:  # only suites of TLS 1.3 are named, so TLS 1.2 is off
         if settings.max_version == "TLS1.2":
             raise TlsError(
                 "--cipher-suites has no suite for TLS1.2, and --tls-max-version allows nothing else"
@@ -82,7 +82,7 @@ def _set_versions(context: ssl.SSLContext, settings: TlsSettings) -> None:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         return
     try:
-        context.set_ciphers(":".join(wanted))
+        context.set_ciphers(":".join(suites))
     except ssl.SSLError:
         offered: set[str] = set()
     else:
@@ -93,14 +93,12 @@ def _set_versions(context: ssl.SSLContext, settings: TlsSettings) -> None:
 
 
 def load_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
-    """Raises TlsError."""
+    """Loads a certificate and its private key into `context`. Raises TlsError."""
     for path in (cert_file, key_file):
         _check_readable(path)
 
     def no_password() -> str:
-        raise TlsError(
-            f"{key_file}: the private key is encrypted, and there is nobody to ask for its password"
-        )
+        raise TlsError(f"{key_file}: the private key is encrypted; provide a key without a password")
 
     try:
         context.load_cert_chain(cert_file, key_file, password=no_password)
@@ -139,8 +137,8 @@ def _plain(reason: str) -> str:
 
 
 def _revoked(path: str) -> frozenset[int]:
-    """Serial numbers in a revocation list. Its signature and its dates are not checked, as in etcd."""
-    from cryptography import x509  # takes some 11 MB, so it is loaded only if there is a list
+    """Returns the serial numbers in a revocation list. As in etcd, its signature and dates are not checked."""
+    from cryptography import x509  # takes about 11 MB, so it is loaded only if there is a list
 
     _check_readable(path)
     with open(path, "rb") as file:
@@ -160,7 +158,7 @@ def _revoked(path: str) -> frozenset[int]:
 
 
 def refusal(settings: TlsSettings, ssl_object: ssl.SSLObject, revoked: frozenset[int]) -> str:
-    """Why the other side's certificate is refused although TLS has accepted it; "" if it is not, or there is none."""
+    """Returns the reason to reject a certificate that passed the handshake, or "" if it is acceptable or absent."""
     certificate = ssl_object.getpeercert()
     if not certificate:
         return ""
@@ -169,16 +167,16 @@ def refusal(settings: TlsSettings, ssl_object: ssl.SSLObject, revoked: frozenset
 
 
 def serials(ssl_object: ssl.SSLObject) -> Iterator[int]:
-    """Serial numbers of the verified chain: the certificate and the CAs above it."""
+    """Yields the serial numbers of the verified chain: the certificate and its CAs."""
     from cryptography import x509
 
     below_313 = getattr(ssl_object, "_sslobj", None)
     chain = getattr(ssl_object, "get_verified_chain", None) or getattr(below_313, "get_verified_chain", None)
-    found = chain() if chain is not None else None
-    if not found:
+    verified = chain() if chain is not None else None
+    if not verified:
         der = ssl_object.getpeercert(binary_form=True)
-        found = [der] if der else []
-    for certificate in found:
+        verified = [der] if der else []
+    for certificate in verified:
         der = certificate if isinstance(certificate, bytes) else certificate.public_bytes(_ENCODING_DER)
         yield x509.load_der_x509_certificate(der).serial_number
 

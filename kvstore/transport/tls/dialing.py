@@ -10,34 +10,36 @@ from kvstore.transport.tls.reloader import CertificateReloader
 
 
 class Dialing:
+    """Provides the TLS context for dialing peers, and checks their certificates (peers.connection.Security)."""
+
     def __init__(self, reloader: CertificateReloader) -> None:
         self._reloader = reloader
         self._domain = ""
 
     def found_in_dns(self, domain: str) -> None:
-        """The members' URLs come from SRV records of this domain, which may be forged. So their certificates have to be
-        for the domain, unless --peer-trusted-ca-file says whose certificates count, as in etcd."""
+        """Records that the members' URLs come from SRV records of `domain`, which can be spoofed. As in etcd, their
+        certificates must then be valid for the domain, unless --peer-trusted-ca-file is set."""
         if not self._reloader.settings.trusted_ca_file:
             self._domain = domain
 
     def name_of(self, host: str) -> str:
-        """What the certificate of the member at this host has to be for."""
+        """Returns the name for which the certificate of the member at `host` must be valid."""
         return (self._domain or host).removesuffix(".")
 
     @property
     def verifies(self) -> bool:
-        """Whether a dialed member has to prove with its certificate that it belongs at the URL. With --peer-auto-tls it
-        does not."""
+        """Whether the certificate of a dialed member is verified against its URL. This is False with
+        --peer-auto-tls."""
         return not self._reloader.settings.self_signed
 
     async def context(self) -> ssl.SSLContext:
-        """The context for the current files, which are read in a thread."""
+        """Returns the context for the current files, which are read in a thread."""
         loop = asyncio.get_running_loop()
         material = await loop.run_in_executor(None, self._reloader.current)
         assert material.client is not None, "settings for peers have a client context"
         return material.client
 
     def refusal(self, ssl_object: ssl.SSLObject) -> str:
-        """Why the certificate of the dialed member is refused although TLS has accepted it; "" if it is not. etcd
-        checks the revocation list only for members that connect to it."""
+        """Returns the reason to reject a dialed member's certificate that passed the handshake, or "" if there is none.
+        Unlike this method, etcd checks the revocation list only for incoming connections."""
         return refusal(self._reloader.settings, ssl_object, self._reloader.revoked)

@@ -1,4 +1,4 @@
-"""What goes wrong with certificates. Apart from the rest, which a member without TLS does not load."""
+"""TLS errors. They have their own module so that a member without TLS need not load the rest of the package."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import sys
 
 
 class TlsError(Exception):
-    """One line: what is wrong with which file."""
+    """A TLS file or setting is unusable. The message is one line that says which one, and why."""
 
 
 def is_tls_error(problem: BaseException) -> bool:
-    """Whether it is an ssl.SSLError. Does not import ssl: without that, nothing can have raised one."""
+    """Returns whether `problem` is an ssl.SSLError, without importing ssl. If ssl is not loaded, it cannot be one."""
     ssl = sys.modules.get("ssl")
     return ssl is not None and isinstance(problem, ssl.SSLError)

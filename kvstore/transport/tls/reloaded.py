@@ -1,4 +1,4 @@
-"""What was made of files, and is made again when they were replaced or rewritten, as renewed certificates are."""
+"""A value that is loaded from files and reloaded when they change, for example when a certificate is renewed."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
-Stamp = tuple[int, int, int] | None  # inode, size, time of change; None: no such file
+Stamp = tuple[int, int, int] | None  # inode, size and modification time; None if the file is missing
 
 
 class Reloaded(Generic[T]):
-    """If changed files cannot be used, what was made before stays in use, and each further call tries again."""
+    """Caches the result of `load` until one of the files changes. If a reload fails, the previous value stays in use
+    and every later call retries."""
 
     def __init__(
         self,
@@ -20,17 +21,17 @@ class Reloaded(Generic[T]):
         failure: type[Exception],
         tell: Callable[[list[str], str], None],
     ) -> None:
-        """failure: what load() raises. tell(changed files, what is wrong with them): "" where nothing is. A problem is
-        told once."""
+        """`failure` is the exception type that `load` raises. `tell(changed_files, error)` is called after a reload,
+        with "" if it succeeded. The same error is reported only once."""
         self._load = load
         self._failure = failure
         self._tell = tell
         self._problem = ""
-        self._stamps = {path: _stamp(path) for path in paths}  # before reading: a change meanwhile is noticed
+        self._stamps = {path: _stamp(path) for path in paths}  # before loading, to catch a concurrent change
         self.last = load()
 
     def current(self) -> T:
-        """Blocking, usually for microseconds."""
+        """Returns the value, reloading it if a file has changed. This blocks, usually for microseconds."""
         stamps = {path: _stamp(path) for path in self._stamps}
         changed = [path for path, stamp in stamps.items() if stamp != self._stamps[path]]
         if not changed:
@@ -48,9 +49,10 @@ class Reloaded(Generic[T]):
 
 
 def _stamp(path: str) -> Stamp:
-    """Changes when the file is replaced or rewritten, or a symbolic link is pointed elsewhere, as Kubernetes does."""
+    """Returns a value that changes when the file is replaced or rewritten, or when a symbolic link is retargeted, as
+    Kubernetes does."""
     try:
-        found = os.stat(path)
+        status = os.stat(path)
     except OSError:
         return None
-    return found.st_ino, found.st_size, found.st_mtime_ns
+    return status.st_ino, status.st_size, status.st_mtime_ns

@@ -27,8 +27,8 @@ class Url(Protocol):
 
 
 def open_side(settings: TlsSettings, data_dir: str, urls: Sequence[Url]) -> CertificateReloader | None:
-    """Called at start. None if this side's flags ask for no TLS. urls: the listen URLs. Creates the certificate of
-    --auto-tls. Blocking. Raises TlsError."""
+    """Loads the TLS files of one side at startup, or returns None if its flags do not enable TLS. `urls` are the listen
+    URLs. With --auto-tls, the certificate is created first. This blocks, and raises TlsError."""
     if settings.auto:
         from kvstore.transport.tls import self_signed  # loads cryptography, which is not needed otherwise
 
@@ -58,18 +58,18 @@ class CertificateReloader:
         self._files = Reloaded(settings.files, lambda: load(settings), TlsError, self._tell)
 
     def current(self) -> Material:
-        """The material in the files, or the last that could be read. Blocking, usually for microseconds."""
+        """Returns the current material, or the last valid one. This blocks, usually for microseconds."""
         with self._lock:
             return self._files.current()
 
     @property
     def revoked(self) -> frozenset[int]:
-        """Serial numbers, as of the last check."""
+        """The revoked serial numbers, as of the last check."""
         return self._files.last.revoked
 
     def _tell(self, changed: list[str], problem: str) -> None:
         if problem:
-            text = "cannot use the changed TLS files; going on with those before"
+            text = "cannot use the changed TLS files; keeping the previous certificates"
             log.error(text, side=self.settings.side, changed=changed, error=problem)
         else:
-            log.info("took over changed TLS files", side=self.settings.side, changed=changed)
+            log.info("reloaded TLS certificates", side=self.settings.side, changed=changed)

@@ -2,8 +2,8 @@
 
     DATA_DIR/fixtures/client/{cert,key}.pem    DATA_DIR/fixtures/peer/{cert,key}.pem
 
-It protects against eavesdropping, but does not prove who the member is, except to clients that have cert.pem as their
-CA. An expired one is replaced at the next start.
+The certificate protects against eavesdropping, but authenticates the member only to clients that use cert.pem as their
+CA. An expired certificate is replaced at the next start.
 """
 
 from __future__ import annotations
@@ -21,30 +21,30 @@ from kvstore.transport.tls.settings import TlsSettings
 
 
 def with_certificate(settings: TlsSettings, data_dir: str, hosts: Sequence[str]) -> TlsSettings:
-    """The settings with the certificate of --auto-tls, which is created if there is none. hosts: the listen addresses,
-    for the certificate's names. Raises TlsError."""
+    """Returns the settings with the --auto-tls certificate, which is created if it is missing or expired. `hosts` are
+    the listen addresses, which become the certificate's names. Raises TlsError."""
     if not settings.auto:
         return settings
     if settings.serves:
         log.warn(f"ignoring {settings.side} auto TLS since certs given")
         return settings
-    folder = os.path.join(os.path.abspath(data_dir), "fixtures", settings.side)
-    cert_file, key_file = os.path.join(folder, "cert.pem"), os.path.join(folder, "key.pem")
+    directory = os.path.join(os.path.abspath(data_dir), "fixtures", settings.side)
+    cert_file, key_file = os.path.join(directory, "cert.pem"), os.path.join(directory, "key.pem")
     try:
         if not _is_valid(cert_file, key_file):
-            os.makedirs(folder, mode=0o700, exist_ok=True)
+            os.makedirs(directory, mode=0o700, exist_ok=True)
             _make(cert_file, key_file, hosts, settings.validity_years)
     except OSError as error:
-        raise TlsError(f"cannot make a certificate in {folder}: {error.strerror}") from None
-    made = replace(settings, cert_file=cert_file, key_file=key_file, self_signed=True)
+        raise TlsError(f"cannot make a certificate in {directory}: {error.strerror}") from None
+    updated = replace(settings, cert_file=cert_file, key_file=key_file, self_signed=True)
     if settings.side == "client" or not settings.trusted_ca_file:
-        return made
+        return updated
     log.warn(
         "ignoring --peer-trusted-ca-file: with --peer-auto-tls anybody may connect as a member. To use the CA, "
         "give --peer-cert-file and --peer-key-file",
         path=settings.trusted_ca_file,
     )
-    return replace(made, trusted_ca_file="")
+    return replace(updated, trusted_ca_file="")
 
 
 def _is_valid(cert_file: str, key_file: str) -> bool:
@@ -58,11 +58,11 @@ def _is_valid(cert_file: str, key_file: str) -> bool:
         ends = x509.load_pem_x509_certificate(data).not_valid_after_utc
     except ValueError:
         raise TlsError(
-            f"{cert_file} is no certificate: delete it, and the next start makes a new one"
+            f"{cert_file} is not a valid certificate: delete it, and a new one is created at the next start"
         ) from None
     if ends > datetime.datetime.now(datetime.UTC):
         return True
-    log.warn("the self-signed certificate has run out and is replaced", path=cert_file, not_after=str(ends))
+    log.warn("the self-signed certificate has expired; replacing it", path=cert_file, not_after=str(ends))
     return False
 
 
@@ -103,14 +103,14 @@ def _make(cert_file: str, key_file: str, hosts: Sequence[str], years: int) -> No
 
 
 def _distinct(hosts: Sequence[str]) -> list[str]:
-    """Without wildcard addresses. localhost and the loopback addresses are included together."""
-    found = dict.fromkeys(host for host in hosts if host not in ("", "0.0.0.0", "::"))
-    if not found or "localhost" in found or "127.0.0.1" in found:
-        found |= dict.fromkeys(("localhost", "127.0.0.1", "::1"))
-    return list(found)
+    """Returns the distinct hosts without wildcard addresses. localhost and the loopback addresses go together."""
+    distinct = dict.fromkeys(host for host in hosts if host not in ("", "0.0.0.0", "::"))
+    if not distinct or "localhost" in distinct or "127.0.0.1" in distinct:
+        distinct |= dict.fromkeys(("localhost", "127.0.0.1", "::1"))
+    return list(distinct)
 
 
-def _name(host: str):  # type: ignore[no-untyped-def]  # its type is only there once the library is loaded
+def _name(host: str):  # type: ignore[no-untyped-def]  # the return type is in a lazily imported library
     from cryptography import x509
 
     with contextlib.suppress(ValueError):
@@ -119,7 +119,7 @@ def _name(host: str):  # type: ignore[no-untyped-def]  # its type is only there 
 
 
 def _write(path: str, data: bytes, *, mode: int) -> None:
-    """Atomic, and never readable by others in between."""
+    """Writes a file atomically. The temporary file already has `mode`, so a key is never readable by other users."""
     temporary = path + ".tmp"
     with contextlib.suppress(FileNotFoundError):
         os.unlink(temporary)

@@ -14,7 +14,7 @@ VERSIONS = ("TLS1.2", "TLS1.3")
 
 @dataclass(frozen=True)
 class TlsSettings:
-    """Settings of one side: towards clients, or between peers. Paths are as given, "" for none."""
+    """The TLS settings of one side: for clients or for peers. Paths are as given in the flags, or "" if unset."""
 
     side: Side
     cert_file: str = ""
@@ -36,7 +36,7 @@ class TlsSettings:
 
     @property
     def serves(self) -> bool:
-        """There is a certificate to listen with."""
+        """Whether there is a certificate to listen with."""
         return bool(self.cert_file and self.key_file)
 
     @property
@@ -59,7 +59,7 @@ class TlsSettings:
 
 
 def from_flags(values: Mapping[str, Any]) -> tuple[TlsSettings, TlsSettings]:
-    """(towards clients, between peers), from parsed flags. Raises ValueError for contradicting flags."""
+    """Returns the client settings and the peer settings from parsed flags. Raises ValueError if flags conflict."""
     _check_versions(values)
     common = {
         "validity_years": values["self-signed-cert-validity"],
@@ -80,7 +80,8 @@ def from_flags(values: Mapping[str, Any]) -> tuple[TlsSettings, TlsSettings]:
 
 
 def _side(side: Side, prefix: str, values: Mapping[str, Any], common: Mapping[str, Any]) -> TlsSettings:
-    """prefix: of the side's flags; most of those that are about its clients begin with the side."""
+    """Returns the settings of one side. Its flags start with `prefix`, except that most of the flags that restrict
+    connecting clients start with the side's name."""
     return TlsSettings(
         side=side,
         cert_file=values[f"{prefix}cert-file"],
@@ -119,8 +120,8 @@ def _check_side(side: TlsSettings) -> None:
     if side.side == "peer" and side.auto and not side.serves:
         if side.client_cert_auth or side.allowed_cns or side.allowed_hostnames:
             raise ValueError(
-                "--peer-auto-tls makes certificates that no member can verify: with --peer-client-cert-auth "
-                "or --peer-cert-allowed-* give --peer-cert-file and --peer-key-file"
+                "--peer-auto-tls makes certificates that no member can verify: to use --peer-client-cert-auth "
+                "or --peer-cert-allowed-*, set --peer-cert-file and --peer-key-file"
             )
     if side.allowed_cns and side.allowed_hostnames:
         raise ValueError(
@@ -130,7 +131,7 @@ def _check_side(side: TlsSettings) -> None:
 
 
 def check_listeners(side: TlsSettings, urls: Iterable[Any]) -> None:
-    """Raises ValueError where a URL with TLS has no certificate to be served with."""
+    """Raises ValueError if a URL uses TLS but there is no certificate to serve it with."""
     for url in urls:
         if url.scheme not in ("https", "unixs") or side.serves or side.auto:
             continue

@@ -13,11 +13,11 @@ from collections.abc import Iterable
 from typing import Any, cast
 
 _READ_BYTES = 256 << 10
-_WRITE_BYTES = 256 << 10  # encrypted at once, so that no more than this is in memory twice
+_WRITE_BYTES = 256 << 10  # encrypted per call, so that no more than this is in memory twice
 
 
 class TlsStream(asyncio.Transport, asyncio.Protocol):
-    """Reading begins with attach()."""
+    """Encrypts and decrypts the data of one connection. Reading begins with attach()."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 break
             except ssl.SSLZeroReturnError:
                 data = b""
-            except ssl.SSLError:  # a manipulated record, or no TLS record
+            except ssl.SSLError:  # a tampered record, or data that is not TLS
                 self._flush()  # sends the alert
                 self.abort()
                 return
@@ -73,7 +73,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 self._protocol.data_received(data)
             else:
                 self._end()
-        self._flush()  # reading may produce output: a key update
+        self._flush()  # reading can produce output, such as a key update
 
     def _end(self) -> None:
         if self._ended or self._protocol is None:
@@ -131,14 +131,14 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         if self._outgoing.pending:
             self._under.write(self._outgoing.read())
 
-    # Both ways
+    # Both directions
 
     def close(self) -> None:
         """Sends what was written, then close_notify, and does not wait for the other side's."""
         if self._closing:
             return
         self._closing = True
-        with contextlib.suppress(ssl.SSLError):  # usual: the other side has not sent its close_notify yet
+        with contextlib.suppress(ssl.SSLError):  # expected if the other side has not sent close_notify yet
             self._ssl.unwrap()
         self._flush()
         self._under.close()

@@ -1,13 +1,13 @@
-"""TLS contexts that accept the same certificates as Go, and so as etcd and its clients.
+"""TLS contexts that accept the same certificates as Go, and therefore as etcd and its clients.
 
-Python's ssl module takes a certificate's common name for a host name where there is no alternative name. Go does not,
-and RFC 9525 forbids it.
+Python's ssl module treats a certificate's common name as a host name if there is no subject alternative name. Go does
+not, and RFC 9525 forbids it.
 
-OpenSSL is stricter than Go in two points:
+OpenSSL is stricter than Go in two ways:
 
-  - If several trusted CAs have the same name, as during a change of CA, it tries only the first. Go tries each.
-  - It requires a key usage that suits TLS, and does not know anyExtendedKeyUsage. Go checks only the extended key usage
-    (RFC 5280 4.2.1.12).
+  - If several trusted CAs have the same name, as during a CA rotation, it tries only the first. Go tries each.
+  - It requires a key usage that suits TLS, and does not recognize anyExtendedKeyUsage. Go checks only the extended
+    key usage (RFC 5280 4.2.1.12).
 
 The ssl module gives no access to either, but OpenSSL has callbacks for both. They are set here through ctypes, in
 the library that the ssl module uses. In a Python with statically linked OpenSSL that library cannot be reached, and
@@ -38,13 +38,13 @@ _Verified = ctypes.CFUNCTYPE(_int, _int, _pointer)
 
 
 class _OpenSsl:
-    """The library, and the callbacks to which it has pointers. Raises AttributeError or OSError if it cannot be
-    reached."""
+    """The OpenSSL library, and the callbacks that must stay alive because it holds pointers to them. The constructor
+    raises AttributeError or OSError if the library is not accessible."""
 
     def __init__(self) -> None:
         import _ssl
 
-        self._library = ctypes.CDLL(_ssl.__file__)  # finds the symbols of what that is linked with
+        self._library = ctypes.CDLL(_ssl.__file__)  # also resolves symbols of the libraries that _ssl links
         self._x509_check_issued = self._function("X509_check_issued", _int, _pointer, _pointer)
         self._x509_verify = self._function("X509_verify", _int, _pointer, _pointer)
         self._public_key = self._function("X509_get0_pubkey", _pointer, _pointer)
@@ -81,7 +81,7 @@ class _OpenSsl:
 
     @contextlib.contextmanager
     def _stores_made(self) -> Iterator[list[int]]:
-        """Collects the addresses of the certificate stores that this thread creates meanwhile."""
+        """Collects the addresses of the certificate stores that this thread creates inside the `with` block."""
         self._thread_local.stores = stores = list[int]()
         try:
             yield stores
@@ -102,13 +102,13 @@ class _OpenSsl:
         self._drop_errors()  # otherwise the ssl module would report them as a failed handshake
         return int(has_signed)
 
-    def _verifier(self, wanted: int) -> Callable[[int, int], int]:
+    def _verifier(self, required_usage: int) -> Callable[[int, int], int]:
         def verified(is_good: int, verification: int) -> int:
             """Called with the result for each certificate. Returns 1 to accept it."""
             if is_good or self._error(verification) != _INVALID_PURPOSE:
                 return is_good
             usage = self._extended_usage(self._certificate(verification))
-            if usage != _NO_EXTENDED_USAGE and not usage & (wanted | _ANY_USAGE):
+            if usage != _NO_EXTENDED_USAGE and not usage & (required_usage | _ANY_USAGE):
                 return 0
             self._set_error(verification, _OK)
             return 1
@@ -128,8 +128,8 @@ _loading = threading.Lock()
 
 
 def new_context(protocol: ssl._SSLMethod) -> ssl.SSLContext:
-    """An ssl.SSLContext for PROTOCOL_TLS_SERVER or PROTOCOL_TLS_CLIENT. Any thread may call it."""
-    with _loading:  # a second one would be freed, while OpenSSL calls its callbacks
+    """Returns an ssl.SSLContext for PROTOCOL_TLS_SERVER or PROTOCOL_TLS_CLIENT. This function is thread-safe."""
+    with _loading:  # a second _OpenSsl instance would be freed while OpenSSL still calls its callbacks
         openssl = _openssl()
     context = ssl.SSLContext(protocol) if openssl is None else openssl.context(protocol)
     context.hostname_checks_common_name = False
@@ -137,13 +137,14 @@ def new_context(protocol: ssl._SSLMethod) -> ssl.SSLContext:
 
 
 def https_context() -> ssl.SSLContext:
-    """For HTTP clients: trusts the system's CAs."""
+    """Returns a context for HTTP clients that trusts the system's CAs."""
     return with_rules_of_go(ssl.create_default_context())
 
 
 def with_rules_of_go(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Changes a context of ssl.create_default_context(), and returns it. From Python 3.13 on, that refuses certificates
-    that Go and curl accept, such as those without an authority key identifier."""
+    """Applies Go's verification rules to a context from ssl.create_default_context(), and returns it. Since Python
+    3.13, such a context rejects certificates that Go and curl accept, such as those without an authority key
+    identifier."""
     context.hostname_checks_common_name = False
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     return context

@@ -1,8 +1,8 @@
-"""Client addresses whose new connections are left unread for a while, because an earlier one was closed for a fault.
+"""Penalizes a client address after one of its connections was closed for a protocol violation.
 
-Every new connection starts with full token buckets, so a client that reconnects at once could flood without end. One
-flood is enough for a penalty; other protocol faults may be mistakes and must come often. Open connections from the same
-address go on. Pure.
+New connections from a penalized address are not read for a while. Every connection starts with full token buckets, so
+without a penalty a client could flood indefinitely by reconnecting. One flood is enough for a penalty. Other violations
+may be mistakes, so they count only if they are frequent. Existing connections from the address are not affected. Pure.
 """
 
 from __future__ import annotations
@@ -13,14 +13,17 @@ from kvstore.shared.token_bucket import TokenBucket
 
 ADDRESSES_MAX: Final = 1_000
 FAULTS_PER_S, FAULTS_BURST = 1.0, 10.0
-"""More than well-meaning clients reach: grpc-go, told that it pings too often, halves its rate each time."""
+"""The tolerated rate of violations, which well-behaved clients stay below. For example, grpc-go halves its ping rate
+each time it is told that it pings too often."""
 
 
 class AddressPenalties:
+    """Tracks the violations and penalties of up to ADDRESSES_MAX client addresses. Times are in seconds."""
+
     def __init__(self, wait_s: float) -> None:
         self._wait_s = wait_s
-        self._until: dict[str, float] = {}  # end of the penalty by address, the earliest first
-        self._faults: dict[str, TokenBucket] = {}  # by address, the longest quiet first
+        self._until: dict[str, float] = {}  # when each address's penalty ends, earliest first
+        self._faults: dict[str, TokenBucket] = {}  # by address, least recent violation first
 
     def flooded(self, address: str, now: float) -> None:
         self._until.pop(address, None)
@@ -31,7 +34,7 @@ class AddressPenalties:
             del self._until[other]
 
     def faulted(self, address: str, now: float) -> None:
-        """A connection from there broke the protocol or a limit, but did not flood."""
+        """Records that a connection from `address` violated the protocol or a limit, other than by flooding."""
         faults = self._faults.pop(address, None)
         if faults is None:
             faults = TokenBucket(per_s=FAULTS_PER_S, burst=FAULTS_BURST, now=now)
@@ -42,6 +45,6 @@ class AddressPenalties:
             self.flooded(address, now)
 
     def wait_s(self, address: str, now: float) -> float:
-        """How long to leave a new connection unread; usually 0."""
+        """Returns the seconds to wait before reading a new connection from `address`, which is usually 0."""
         until = self._until.get(address)
         return 0.0 if until is None else max(0.0, until - now)

@@ -1,8 +1,8 @@
-"""Metrics of all client connections: calls by method and client version, their outcome, bytes, slow requests.
+"""Metrics for all client connections: RPCs by method and client version, their outcomes, bytes, and slow requests.
 
-connection.py and sender.py count as they go, one attribute at a time, because that code runs for every call. Latency
-is taken of every sixteenth unary call, or of each with `exact`. Whether any other call was slow is one comparison of
-its start with `now`, which the protocol and the ticks set: no call asks the system for the time.
+connection.py and sender.py update the counters directly, because that code runs for every RPC. Latency is measured for
+every sixteenth unary RPC, or for all of them with `exact`. The other RPCs are checked for slowness by comparing their
+start time with `now`, which the protocol and the ticks update, so they never read the system clock.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 CODES: Final = 17
 TIMED: Final = float("-inf")
-"""Stands in Stream.opened_at of a call whose latency is taken: earlier than any time of a clock, so that it counts as
-slow in any case."""
-NEVER_S: Final = 1e100  # finite: a call with TIMED began before that, too
+"""The value of Stream.opened_at for an RPC whose latency is measured. It precedes any clock reading, so the RPC always
+takes the code path for slow requests."""
+NEVER_S: Final = 1e100  # finite, so that TIMED is still below now - NEVER_S
 SAMPLED: Final = 15  # a mask: one call in sixteen
 COARSE_CLOCK_S: Final = 0.1
 """The time in seconds by which CallMetrics.now may lag: one tick. With a lower threshold for slow calls, every call is
@@ -33,7 +33,7 @@ SLOW_LINES_PER_S: Final = 10
 
 
 class CallCounts:
-    """Calls of one method by clients of one API version."""
+    """The counters for the RPCs of one method from clients of one API version."""
 
     __slots__ = ("codes", "handling", "ok", "path", "received", "requests", "sent", "started", "version")
 
@@ -50,6 +50,8 @@ class CallCounts:
 
 
 class CallMetrics:
+    """Holds the RPC counters and byte totals that all connections share, samples latency, and logs slow requests."""
+
     def __init__(
         self,
         *,
@@ -58,8 +60,8 @@ class CallMetrics:
         slow_after_s: float = NEVER_S,
         usages: Usages | None = None,
     ) -> None:
-        """clock: monotonic seconds, the same that connections are given; without it no latency is taken.
-        slow_after_s: unary calls that take longer are logged."""
+        """`clock` returns monotonic seconds, and must be the clock that the connections use. Without it, latency is not
+        measured. Unary RPCs that take longer than `slow_after_s` are logged."""
         self.clock = clock
         self.exact = exact
         self.slow_after_s = slow_after_s
@@ -69,8 +71,8 @@ class CallMetrics:
         self.time_mask = -1 if clock is None else 0 if times_all else SAMPLED
         """A call is timed if `started & time_mask` is 0."""
 
-        self.partial_bytes = 0  # requests of all connections that have arrived in part
-        self.queued_bytes = 0  # replies of all connections that no window or socket has taken yet
+        self.partial_bytes = 0  # of partially received requests, across all connections
+        self.queued_bytes = 0  # of responses waiting for flow control or a socket, across all connections
         self.usages = usages or Usages()
         self.received_bytes = 0
         self.sent_bytes = 0
@@ -80,27 +82,28 @@ class CallMetrics:
         self._logged = 0
 
     def counts(self, path: str, version: str) -> CallCounts:
-        """version: as the client gives it. Only VERSIONS_MAX of them are told apart."""
+        """Returns the counters for a method and the version that the client reports. Versions beyond the first
+        VERSIONS_MAX count as UNKNOWN_VERSION."""
         version = version or UNKNOWN_VERSION
         if version not in self._versions:
             if len(self._versions) >= VERSIONS_MAX:
                 version = UNKNOWN_VERSION
             self._versions.add(version)
-        found = self._counts.get((path, version))
-        if found is None:
-            found = self._counts[path, version] = CallCounts(path, version)
-        return found
+        entry = self._counts.get((path, version))
+        if entry is None:
+            entry = self._counts[path, version] = CallCounts(path, version)
+        return entry
 
     def all(self) -> list[CallCounts]:
         return list(self._counts.values())
 
     def start_timing(self, stream: Stream) -> None:
-        """Takes this call's latency."""
+        """Starts measuring the latency of this RPC."""
         if self.clock is not None:
             stream.opened_at, stream.timed_from = TIMED, self.clock()
 
     def ended(self, stream: Stream, status: int) -> None:
-        """Counts the end of any call but a unary one that succeeded: the sender counts those itself."""
+        """Counts the end of an RPC. Successful unary RPCs do not come here, because the sender counts them."""
         stream.head.counts.codes[status if 0 <= status < CODES else Status.UNKNOWN] += 1
         if stream.handler is None and stream.opened_at < self.now - self.slow_after_s:
             self.record_latency(stream, status, stream.pending_bytes)
@@ -119,7 +122,7 @@ class CallMetrics:
             self._log_slow(stream, seconds, status, response_bytes)
 
     def _log_slow(self, stream: Stream, seconds: float, status: int, response_bytes: int) -> None:
-        """One line a call, at most SLOW_LINES_PER_S: when one call is slow, many are."""
+        """Logs a slow RPC, up to SLOW_LINES_PER_S lines per second, because slow RPCs tend to come in large numbers."""
         if self.now - self._logging_since >= 1:
             if self._logged > SLOW_LINES_PER_S:
                 log.warn("more requests took too long", count=self._logged - SLOW_LINES_PER_S)

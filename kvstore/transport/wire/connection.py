@@ -1,5 +1,5 @@
-"""The server side of one HTTP/2 connection as a state machine: bytes in, handler calls and bytes out. No I/O, no clock.
-Pure.
+"""The server side of one HTTP/2 connection, as a state machine that turns received bytes into handler calls and output.
+It performs no I/O and reads no clock. Pure.
 
 receive(data, now) parses whole frames and calls services directly. Their replies collect in the `sender`'s output until
 the protocol takes it, so there is one write for each event-loop iteration. Flow control is exact in both directions, on
@@ -7,7 +7,7 @@ the fast path too. If the peer breaks the protocol or a limit, receive() raises 
 
 Invariants:
   1. Stream numbers are odd and ascending. A stream that is not in `streams` and not above `last_stream` is closed.
-  2. Every header block is decoded, even of refused and closed streams: else the HPACK table would go out of sync.
+  2. Every header block is decoded, even for refused and closed streams, to keep the HPACK table in sync.
 """
 
 from __future__ import annotations
@@ -37,20 +37,21 @@ from kvstore.transport.wire.sender import Sender, Stream
 
 _WINDOW_UPDATE_AT: Final = 1 << 20
 _FIELDS_PER_CONTROL: Final = 8  # this many fields above FIELDS_FREE cost as much to decode as a control frame
-# receive() stops after an amount of work, so that other clients get a turn. Work is measured in small DATA frames.
+# receive() yields after a budget of work, so that other clients are served. The unit of work is one small DATA frame.
 _BYTES_PER_COST_LOG: Final = 10
 """1 KiB of data costs as much as a small frame: checking a transaction with a hundred puts takes half a millisecond."""
 _CALL_COST: Final = 6
-_UNCACHED_CALL_COST: Final = 40  # on top of that, for a call whose head is not cached, or that is a stream
+_UNCACHED_CALL_COST: Final = 40  # in addition, for an RPC with uncached headers or a streaming RPC
 _MESSAGE_COST: Final = 4  # on an open stream, such as one that creates a watch
 _CONTROL_COST: Final = 2
 _RESET_COST: Final = 20
-"""Resets are rare, except in a rapid reset attack, which this spreads over more iterations."""
-_DECODED_BYTES_PER_COST: Final = 20  # a Huffman-coded byte takes 0.2 us, a small frame 4
+"""Resets are rare outside a rapid reset attack. The high cost spreads such an attack over more iterations."""
+_DECODED_BYTES_PER_COST: Final = 20  # a Huffman-coded byte takes 0.2 us, and a small frame 4 us
 _MESSAGES_PER_COST: Final = 2
-"""Messages that are handed over together cost less than a frame each."""
-# A client above one of these is throttled: its many small reads, or its unfinished messages, could take a whole core.
-_THROTTLE_ABOVE_STREAMS: Final = 1_000  # open when another one is opened
+"""Messages that are delivered in a batch cost less than one frame each."""
+# A client above one of these limits is throttled, because its many small reads or unfinished messages could use a whole
+# core.
+_THROTTLE_ABOVE_STREAMS: Final = 1_000  # streams that are open when the client opens another
 _THROTTLE_ABOVE_BYTES: Final = 4 << 20  # of unfinished messages
 _SMALL_REQUEST_BYTES: Final = 32 << 10
 """A request up to this size is never rejected because of others, so stalled uploads cannot block ordinary calls."""
@@ -59,10 +60,14 @@ TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"  # clients know that 
 TakeMessages = Callable[[list[bytes]], None]
 
 OpenHttp = Callable[[Stream, bool], StreamHandler]
-"""Called with a plain HTTP request and whether a body follows. The handler receives the body piece by piece."""
+"""Called with a plain HTTP request and whether a body follows. The handler receives the body in chunks."""
 
 
 class Connection:
+    """Parses the frames of one client connection, tracks its streams, enforces its limits and calls the RPC handlers.
+
+    Responses are framed and queued by `sender`."""
+
     def __init__(
         self,
         methods: Methods,
@@ -73,8 +78,8 @@ class Connection:
         call_metrics: CallMetrics | None = None,
         open_http: OpenHttp | None = None,
     ) -> None:
-        """on_output is called when there is output to write outside receive(). call_metrics is shared by all
-        connections of a member. open_http: answers requests that are not gRPC."""
+        """`on_output` is called when there is output to write outside receive(). `call_metrics` is shared by all
+        connections of a member. `open_http` handles requests that are not gRPC."""
         self.common_name = ""  # of the client's verified certificate; set by the protocol
         self.remote = ""  # the client's address; set by the protocol
         self.usage = NOBODY  # set by the protocol
@@ -83,16 +88,16 @@ class Connection:
         self._call_metrics = call_metrics or CallMetrics()
         self.heads = HeadReader(methods, limits, self._call_metrics)
         self.sender = Sender(limits, self._call_metrics, on_output, self._stop_opening)
-        self.unparsed = b""  # input that is not parsed yet: a part of a frame, or all that has_more speaks of
+        self.unparsed = b""  # a partial frame, or all remaining input while has_more is set
         self.has_received_preface = False  # the client has shown that it speaks HTTP/2
-        self.streams: dict[int, Stream] = {}  # open ones, by number
+        self.streams: dict[int, Stream] = {}  # the open streams, by number
         self.last_stream = 0  # the highest number that the client has used
         self.is_closing = False  # new streams are refused
         self.has_more = False  # received frames are left to parse
-        self.is_throttled = False  # its last input cost too much: the protocol reads more slowly
+        self.is_throttled = False  # the last input was expensive, so the protocol reads more slowly
         self.next_deadline: float | None = None
-        self._waiting: dict[int, Callable[[], None]] = {}  # calls whose large reply waits for room, by stream
-        # BatchHandler.messages of open streams that have it, by number.
+        self._waiting: dict[int, Callable[[], None]] = {}  # RPCs that wait for has_room, by stream
+        # The BatchHandler.messages method of each open stream whose handler has one, by stream number.
         self._batched: dict[int, TakeMessages] = {}
         self.unacknowledged_bytes = 0  # received since the last window update for the connection
         self._partial_bytes = 0  # of messages that are incomplete, or not handed to the service yet
@@ -119,8 +124,8 @@ class Connection:
         self.sender.output.append(
             frame(h2.SETTINGS, 0, 0, b"".join(h2.SETTING.pack(*pair) for pair in settings))
         )
-        more = limits.connection_window_bytes - h2.DEFAULT_WINDOW
-        self.sender.output.append(frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(more)))
+        increment = limits.connection_window_bytes - h2.DEFAULT_WINDOW
+        self.sender.output.append(frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(increment)))
 
     @property
     def is_idle(self) -> bool:
@@ -128,14 +133,15 @@ class Connection:
 
     @property
     def throttle_factor(self) -> float:
-        """Multiplier of the throttle delay: one for each 4 MiB of unfinished messages, at least 1."""
+        """The multiplier for the throttle delay: 1 per 4 MiB of unfinished messages, and at least 1."""
         return max(1.0, self._partial_bytes / _THROTTLE_ABOVE_BYTES)
 
     # Receiving
 
     def receive(self, data: bytes, now: float) -> None:
-        """Parses data from the socket. If that is much work, only a slice is done and has_more is set: call again,
-        with b"" if nothing new has come. Raises ConnectionFault, after which nothing may be received."""
+        """Parses data from the socket. If the work exceeds the budget, parsing stops and `has_more` is set. The caller
+        must then call again, with b"" if no new data has arrived. Raises ConnectionFault, after which receive() must
+        not be called again."""
         self.now = now
         self.sender.is_corked = True
         try:
@@ -156,8 +162,8 @@ class Connection:
             self.has_received_preface, at = True, len(h2.PREFACE)
         if not self.has_more:
             self.is_throttled = False
-        left, seen, last = self._limits.slice_frames, self.heads.seen, self.last_stream
-        while end - at >= FRAME_BYTES and left > 0:
+        budget, seen, last = self._limits.slice_frames, self.heads.seen, self.last_stream
+        while end - at >= FRAME_BYTES and budget > 0:
             high, low, kind, flags, number = FRAME.unpack_from(data, at)
             size = high << 8 | low
             if size > h2.MAX_FRAME_BYTES:
@@ -171,44 +177,44 @@ class Connection:
             if self._block is not None and kind != h2.CONTINUATION:
                 raise ConnectionFault(h2.PROTOCOL_ERROR, "a header block was interrupted")
             if kind == h2.DATA:
-                left -= 1 + (size >> _BYTES_PER_COST_LOG)
+                budget -= 1 + (size >> _BYTES_PER_COST_LOG)
                 if number in self._batched and not flags:
                     count, after = self._batch(
-                        number, data, start - FRAME_BYTES, (left + 1) * _MESSAGES_PER_COST
+                        number, data, start - FRAME_BYTES, (budget + 1) * _MESSAGES_PER_COST
                     )
                     if count:
-                        left -= count // _MESSAGES_PER_COST
+                        budget -= count // _MESSAGES_PER_COST
                         at = after
                         continue
                 if not flags:
-                    left -= _MESSAGE_COST
+                    budget -= _MESSAGE_COST
                 self._data(number, flags, data[start:stop])
                 continue
             if kind == h2.HEADERS:
-                left -= _CALL_COST
+                budget -= _CALL_COST
                 head = seen.get(data[start:stop]) if flags == h2.END_HEADERS else None
                 if head is None or head.fast_handler is None:
-                    left -= _UNCACHED_CALL_COST
+                    budget -= _UNCACHED_CALL_COST
                 else:
                     after = self._fast_call(head, head.fast_handler, number, data, stop)
                     if after:
                         at = after
-                        left -= 1
+                        budget -= 1
                         continue
                 self._headers(number, flags, data[start:stop])
             elif kind == h2.CONTINUATION:
-                left -= _CONTROL_COST
+                budget -= _CONTROL_COST
                 self._continuation(number, flags, data[start:stop])
             elif kind == h2.WINDOW_UPDATE:
-                left -= _CONTROL_COST
+                budget -= _CONTROL_COST
                 self._window_update(number, data[start:stop])
             else:
-                left -= _RESET_COST if kind == h2.RST_STREAM else _CONTROL_COST
+                budget -= _RESET_COST if kind == h2.RST_STREAM else _CONTROL_COST
                 self._control_frames.receive(self, kind, flags, number, data[start:stop])
             if self.heads.decoded_bytes:
-                left -= self.heads.decoded_bytes // _DECODED_BYTES_PER_COST
+                budget -= self.heads.decoded_bytes // _DECODED_BYTES_PER_COST
                 self.heads.decoded_bytes = 0
-        self.has_more = left <= 0 and end - at >= FRAME_BYTES
+        self.has_more = budget <= 0 and end - at >= FRAME_BYTES
         self.unparsed = data[at:]
         if self._partial_bytes > _THROTTLE_ABOVE_BYTES or (
             self.last_stream > last and len(self.streams) > _THROTTLE_ABOVE_STREAMS
@@ -219,9 +225,10 @@ class Connection:
             self.unacknowledged_bytes = 0
 
     def _fast_call(self, head: Head, handler: UnaryHandler, number: int, data: bytes, at: int) -> int:
-        """Handles the common unary call in one step: its head is cached, and the frame at `at` is its whole request.
-        Returns where that frame ends, or 0 and does nothing if anything is unusual: the general path decides then.
-        This saves a tenth of a put's CPU on the leader."""
+        """Handles the common case of a unary RPC whose headers are cached and whose whole request is the frame at `at`.
+
+        Returns the offset after that frame. If anything is unusual, it does nothing and returns 0, and the general path
+        takes over. This saves a tenth of a put's CPU time on the leader."""
         if (
             len(data) - at < MESSAGE_HEADS.size
             or number <= self.last_stream
@@ -230,13 +237,13 @@ class Connection:
             or len(self.streams) >= self._limits.max_concurrent_streams
         ):
             return 0
-        high, low, kind, flags, same, compressed, length = MESSAGE_HEADS.unpack_from(data, at)
+        high, low, kind, flags, data_stream, compressed, length = MESSAGE_HEADS.unpack_from(data, at)
         size: int = high << 8 | low
         stop = at + FRAME_BYTES + size
         if (
             kind != h2.DATA
             or flags != h2.END_STREAM
-            or same & 0x7FFF_FFFF != number
+            or data_stream & 0x7FFF_FFFF != number
             or compressed
             or length != size - PREFIX_BYTES
             or stop > len(data)
@@ -257,8 +264,8 @@ class Connection:
         return stop
 
     def _batch(self, number: int, data: bytes, at: int, count_max: int) -> tuple[int, int]:
-        """Hands over the messages of many DATA frames at once. Returns their number and where the last frame ends, or
-        (0, at) if there are none: the general path decides then."""
+        """Delivers the messages of consecutive DATA frames in one batch. Returns their count and the offset after the
+        last frame, or (0, at) if the general path has to handle the frame."""
         stream = self.streams[number]
         if stream.remote_closed or stream.reader is None or stream.reader.partial_bytes:
             return 0, at
@@ -351,13 +358,13 @@ class Connection:
 
     def _refuse(self, stream: Stream, flags: int) -> None:
         assert stream.head.refusal is not None, "a head without a method has its refusal"
-        done = h2.END_HEADERS | h2.END_STREAM
-        self.sender.emit(frame(h2.HEADERS, done, stream.number, stream.head.refusal))
+        end_flags = h2.END_HEADERS | h2.END_STREAM
+        self.sender.emit(frame(h2.HEADERS, end_flags, stream.number, stream.head.refusal))
         if not flags & h2.END_STREAM:
             self.sender.emit(frame(h2.RST_STREAM, 0, stream.number, h2.U32.pack(h2.NO_ERROR)))
 
     def _trailers_received(self, number: int, flags: int) -> None:
-        """A second header block on a stream is the end of the request."""
+        """Handles a second header block on a stream, which ends the request."""
         stream = self.streams.get(number)
         if stream is None:
             return  # the stream is closed, and the block has been decoded
@@ -437,7 +444,7 @@ class Connection:
             self._data_taken(stream, flags)
 
     def _data_taken(self, stream: Stream, flags: int) -> None:
-        """Ends the request, or reopens the window: a unary message, too, may be larger than the stream's window."""
+        """Ends the request or reopens the window. Even a unary message may be larger than the stream's window."""
         if flags & h2.END_STREAM:
             self._end_of_requests(stream)
         else:
@@ -454,14 +461,14 @@ class Connection:
     def _window_update(self, number: int, payload: bytes) -> None:
         if len(payload) != 4:
             raise ConnectionFault(h2.FRAME_SIZE_ERROR, "WINDOW_UPDATE is four bytes")
-        more = h2.U32.unpack(payload)[0] & h2.WINDOW_MAX
-        if not more:
+        increment = h2.U32.unpack(payload)[0] & h2.WINDOW_MAX
+        if not increment:
             raise ConnectionFault(h2.PROTOCOL_ERROR, "window update of nothing")
         stream = self.streams.get(number)
         if stream is not None:
-            self.sender.add_window(stream, more)
+            self.sender.add_window(stream, increment)
         elif not number:
-            self.sender.add_connection_window(more)
+            self.sender.add_connection_window(increment)
         elif number > self.last_stream:
             raise ConnectionFault(h2.PROTOCOL_ERROR, f"WINDOW_UPDATE on idle stream {number}")
         self.sender.send_blocked()
@@ -471,22 +478,22 @@ class Connection:
         assert reader is not None, "the caller made one"
         before = reader.partial_bytes
         try:
-            found = reader.feed(payload)
+            messages = reader.feed(payload)
         except MessageFault as error:
             self._release_partial(before)
             stream.reader = None
             self._end(stream, error.status, error.reason)
             return []
         self._count_partial(reader.partial_bytes - before)
-        return found
+        return messages
 
     def _release_partial(self, size: int) -> None:
         self._partial_bytes -= size
         self._call_metrics.partial_bytes -= size
 
-    def _count_partial(self, more: int) -> None:
-        self._partial_bytes += more
-        self._call_metrics.partial_bytes += more
+    def _count_partial(self, size: int) -> None:
+        self._partial_bytes += size
+        self._call_metrics.partial_bytes += size
         if self._partial_bytes > self._limits.partial_bytes:
             raise ConnectionFault(h2.ENHANCE_YOUR_CALM, "too many unfinished messages")
 
@@ -509,8 +516,8 @@ class Connection:
 
     @property
     def has_room(self) -> bool:
-        """Whether another large reply may be produced now. For a throttled client, parse all received input first: it
-        may cancel this very call."""
+        """Whether another large reply may be produced now. For a throttled client, all received input is parsed first,
+        because it may cancel the RPC in question."""
         return self.sender.has_room and not (self.has_more and self.is_throttled)
 
     @property
@@ -519,12 +526,11 @@ class Connection:
         return self.sender.is_turn_budget_spent or (bool(self._waiting) and self.has_room)
 
     def when_room(self, stream: Stream, go_on: Callable[[], None]) -> None:
-        """Calls go_on() once another large reply may be produced."""
+        """Calls `go_on` once another large reply may be produced."""
         self._waiting[stream.number] = go_on
 
     def resume(self) -> None:
-        """Continues with the large replies that wait for room, in order. To be called once an iteration if
-        needs_resume."""
+        """Resumes the waiting large replies, in order. Call this once per iteration while `needs_resume` is true."""
         self.sender.resume()
         while self._waiting and self.has_room:
             log.contained(self._waiting.pop(next(iter(self._waiting))))
@@ -546,11 +552,11 @@ class Connection:
             stream.message = None
 
     def _end(self, stream: Stream, status: int, message: str) -> None:
-        """Ends a call and drops its queued messages. Tells the service, unless it has finished the call itself."""
-        is_known, handler = stream.trailers is not None, stream.handler
+        """Ends an RPC and drops its queued messages. Notifies the service, unless it has finished the RPC itself."""
+        is_finished, handler = stream.trailers is not None, stream.handler
         self.sender.drop(stream)
         self.sender.finish(stream, status, message)
-        if handler is not None and not is_known:
+        if handler is not None and not is_finished:
             log.contained(handler.cancelled)
 
     def cancel(self, stream: Stream) -> None:
@@ -563,7 +569,7 @@ class Connection:
         stream.handler = None
 
     def reset(self, stream: Stream) -> None:
-        """Aborts an incomplete reply, so that the client does not take it for complete."""
+        """Aborts an incomplete reply, so that the client does not mistake it for a complete one."""
         self.sender.emit(frame(h2.RST_STREAM, 0, stream.number, h2.U32.pack(h2.INTERNAL_ERROR)))
         self.sender.drop(stream)
         self.forget(stream)
@@ -594,8 +600,8 @@ class Connection:
         self.abandon()
 
     def lost(self) -> bool:
-        """The socket is closed: cancels the calls. True if some are left, because cancelling all would block the loop:
-        to be called again in a later iteration."""
+        """Cancels a batch of RPCs after the socket has closed, because cancelling all of them could block the event
+        loop. Returns True if some remain, in which case the caller must call again in a later iteration."""
         self.abandon(self._limits.slice_frames // _CALL_COST + 1)
         if self.is_idle:
             self.sender.close()

@@ -1,7 +1,8 @@
-"""Handles the frames of a connection that carry neither a request nor a window: RST_STREAM, PING and SETTINGS.
+"""Handles the frames that carry neither a request nor a window update: RST_STREAM, PING and SETTINGS.
 
-They cost a client next to nothing and the server some work each, so they are rate-limited. The connection counts other
-cheap frames here as well, such as empty DATA. A client above a limit loses its connection.
+These frames are nearly free for a client to send but cost the server some work, so they are rate-limited. The
+connection also counts other cheap frames here, such as empty DATA frames. A client that exceeds a limit is
+disconnected.
 """
 
 from __future__ import annotations
@@ -17,12 +18,14 @@ if TYPE_CHECKING:
     from kvstore.transport.wire.connection import Connection
 
 _PING_STRIKES_MAX: Final = 2
-_THROTTLE_ABOVE_RESETS: Final = 10  # at once, or beyond its rate
+_THROTTLE_ABOVE_RESETS: Final = 10  # in a burst, or in excess of the allowed rate
 _STREAMS_PER_CONTROL: Final = 100
 """A change of the initial window counts as one control frame for this many open streams."""
 
 
 class ControlFrames:
+    """Processes and rate-limits the control frames of one connection."""
+
     def __init__(self, limits: Limits, now: float) -> None:
         self._limits = limits
         self._resets = TokenBucket(per_s=limits.resets_per_s, burst=limits.resets_burst, now=now)
@@ -37,7 +40,7 @@ class ControlFrames:
             raise ConnectionFault(h2.ENHANCE_YOUR_CALM, "too many control frames")
 
     def receive(self, connection: Connection, kind: int, flags: int, number: int, payload: bytes) -> None:
-        """Handles one frame. number: its stream, 0 for the connection. Raises ConnectionFault."""
+        """Handles one frame. `number` is its stream, or 0 for the connection. Raises ConnectionFault."""
         if kind == h2.RST_STREAM:
             self._reset(connection, number, payload)
         elif kind == h2.PING:
@@ -89,7 +92,7 @@ class ControlFrames:
             return
         self.count(connection.now)
         streams, sender = connection.streams, connection.sender
-        before = sender.stream_window
+        old_window = sender.stream_window
         for setting, value in h2.SETTING.iter_unpack(payload):
             if setting == h2.INITIAL_WINDOW_SIZE:
                 if value > h2.WINDOW_MAX:
@@ -99,10 +102,10 @@ class ControlFrames:
                 if not h2.MAX_FRAME_BYTES <= value <= 0xFF_FFFF:
                     raise ConnectionFault(h2.PROTOCOL_ERROR, "frame size out of range")
                 sender.frame_bytes = min(value, 1 << 20)
-        if sender.stream_window != before:
-            # Applied once, however often the frame has the setting, and rate-limited: every stream is changed.
+        if sender.stream_window != old_window:
+            # This touches every stream, so it is rate-limited, and applied once even if the frame repeats the setting.
             self.count(connection.now, len(streams) / _STREAMS_PER_CONTROL)
             for stream in streams.values():
-                sender.add_window(stream, sender.stream_window - before)
+                sender.add_window(stream, sender.stream_window - old_window)
         sender.output.append(frame(h2.SETTINGS, h2.ACK, 0))
         sender.send_blocked()

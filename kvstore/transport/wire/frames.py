@@ -1,5 +1,5 @@
-"""HTTP/2 as numbers (RFC 9113), for both ends of a connection: frames, header fields that touch no HPACK table, and the
-error that ends a connection."""
+"""HTTP/2 constants and encoding (RFC 9113) for both clients and servers: frames, literal header fields that do not use
+the HPACK table, and the error that closes a connection."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ NO_ERROR, PROTOCOL_ERROR, INTERNAL_ERROR, FLOW_CONTROL_ERROR = 0, 1, 2, 3
 STREAM_CLOSED, FRAME_SIZE_ERROR, REFUSED_STREAM, CANCEL = 5, 6, 7, 8
 COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 9, 11
 TOO_MANY_PINGS: Final = "too_many_pings"
-"""gRPC clients know this reason, and ping less often after it."""
+"""gRPC clients recognize this GOAWAY reason, and ping less often afterward."""
 
 
 class ConnectionFault(Exception):
-    """The peer broke the protocol or a limit: it gets a GOAWAY with this code, then the connection is closed."""
+    """The peer violated the protocol or a limit. It receives a GOAWAY with `code`, and the connection is closed."""
 
     def __init__(self, code: int, reason: str) -> None:
         super().__init__(reason)
@@ -37,8 +37,8 @@ class ConnectionFault(Exception):
 
     @property
     def is_flood(self) -> bool:
-        """Whether the peer sent too much of what costs more to read than to send. Frequent pings are no flood: they
-        come from well-meaning clients with too short a keepalive interval."""
+        """Whether the peer sent too much data that costs more to process than to send. Frequent pings do not count as a
+        flood, because they come from legitimate clients whose keepalive interval is too short."""
         return self.code == ENHANCE_YOUR_CALM and self.reason != TOO_MANY_PINGS
 
 
@@ -48,7 +48,7 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
 
 
 def unpadded(payload: bytes, flags: int) -> bytes:
-    """A DATA or HEADERS payload without its padding."""
+    """Returns a DATA or HEADERS payload without its padding. Raises ConnectionFault."""
     if not flags & PADDED:
         return payload
     if not payload or payload[0] >= len(payload):
@@ -57,13 +57,13 @@ def unpadded(payload: bytes, flags: int) -> bytes:
 
 
 def literal(name: str, value: str) -> bytes:
-    """One header field, not indexed and with its full name, so that it means the same to every decoder at any time."""
+    """Encodes a header field as a literal without indexing, so that decoding it does not depend on the HPACK table."""
     encoded_name, encoded_value = name.encode("latin-1"), value.encode("latin-1")
     return b"\x00" + _length(len(encoded_name)) + encoded_name + _length(len(encoded_value)) + encoded_value
 
 
 def _length(size: int) -> bytes:
-    """An HPACK integer with a 7-bit prefix (RFC 7541 5.1)."""
+    """Encodes an HPACK integer with a 7-bit prefix (RFC 7541 5.1)."""
     if size < 0x7F:
         return bytes((size,))
     out, size = bytearray((0x7F,)), size - 0x7F

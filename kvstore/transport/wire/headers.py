@@ -1,8 +1,8 @@
-"""Header blocks: decodes and caches those of requests, and encodes those of replies.
+"""Decodes and caches the header blocks of requests, and encodes those of replies.
 
-Clients repeat the same block for every call of one kind. While the HPACK dynamic table does not change, equal blocks
-mean the same, so decoded heads are cached by the bytes of their block. Any change of the table clears the cache. Reply
-headers never use the dynamic table, so they are constants.
+Clients repeat the same block for every RPC of one kind. As long as the HPACK dynamic table does not change, identical
+blocks decode identically, so decoded heads are cached by the bytes of their block. Any change to the table clears the
+cache. Reply headers never use the dynamic table, so they are constants.
 """
 
 from __future__ import annotations
@@ -21,30 +21,32 @@ from kvstore.transport.wire.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, 
 from kvstore.transport.wire.limits import Limits
 
 CLOCK_LAG_S: Final = 0.002
-"""How far the event loop's clock may be behind: libuv cuts it to milliseconds, and may read one that moves only every
-millisecond. A deadline computed from it is later by this time. etcd's Go client repeats a call, a write too, if a
-member ends it before the client's own deadline has passed."""
+"""The maximum lag of the event loop's clock, in seconds. libuv truncates the time to milliseconds, and may read a clock
+that advances only once per millisecond. Deadlines are extended by this much, because etcd's Go client retries an RPC,
+even a write, if a member ends it before the client's own deadline."""
 DEADLINE_TEXT: Final = "context deadline exceeded"
 _TIMEOUT: Final = re.compile(rb"(\d{1,8})([HMSmun])")
 _UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 REPLY_HEADERS: Final = b"\x88\x0f\x10\x10application/grpc"
-""":status 200 and the content type, neither indexed."""
+"""The encoded fields `:status: 200` and `content-type: application/grpc`. Neither is added to the dynamic table."""
 OK_TRAILERS: Final = b"\x00\x0bgrpc-status\x010"
 _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _MESSAGE_BYTES_MAX: Final = 4096
 _VERSION_LENGTH_MAX: Final = 32
 INVALID_VERSION: Final = "etcdserver: invalid client api version"
-"""Sent if the version is no UTF-8, and so cannot be the label of a metric (etcd 3.6 and later)."""
+"""The error for a version that is not valid UTF-8 and so cannot be a metric label, as in etcd 3.6 and later."""
 FIELDS_FREE: Final = 64  # clients send fewer in one header block; more count as control frames
 _UNCOUNTED: Final = CallCounts("", "")
-# Blocks that clients repeat are smaller; a thousand large ones would fill memory.
+# Larger blocks are not cached. Those that clients repeat are small, and a thousand large ones would waste memory.
 _REMEMBERED_BYTES_MAX: Final = 4096
 Fields = list[tuple[bytes, bytes]]
 
 
 class Head:
-    """A decoded request header block. refusal: reply headers that say why it cannot be served. is_grpc False: a plain
-    HTTP request; its refusal is for listeners without an HTTP server."""
+    """A decoded request header block.
+
+    If the request cannot be served, `refusal` holds the reply headers that say why. `is_grpc` is False for a plain HTTP
+    request, whose `refusal` is used only by listeners without an HTTP server."""
 
     __slots__ = (
         "_metadata",
@@ -61,21 +63,21 @@ class Head:
 
     def __init__(self, fields: Fields, counts: CallCounts) -> None:
         self.fields = fields
-        self.counts = counts  # metrics of such calls; unused without a method
+        self.counts = counts  # the metrics for RPCs with this head; unused without a method
         self.method: UnaryMethod | StreamMethod | None = None
         self.fast_handler: UnaryHandler | None = None
-        """The method's handler, if no header needs more than a call of it."""
+        """The method's handler if the fast path may call it, that is, if no header needs extra processing."""
         self.timeout_s: float | None = None
         self.encoding = b"identity"
         self.refusal: bytes | None = None
         self.is_grpc = True
-        self.author = b""  # of calls without a user, once one has asked: a head belongs to one connection
+        self.author = b""  # cached for RPCs without a user; safe because a head belongs to one connection
         self._metadata: Mapping[str, str] | None = None
 
     @property
     def metadata(self) -> Mapping[str, str]:
-        """Created on first use. Of a repeated name the first value counts, as in etcd: clients with call credentials
-        send their token twice."""
+        """The request metadata, built on first use. As in etcd, the first value of a repeated name wins, because
+        clients with call credentials send their token twice."""
         if self._metadata is None:
             self._metadata = {
                 name.decode("latin-1").lower(): value.decode("utf-8", "replace")
@@ -93,7 +95,7 @@ class HeadReader:
         self._call_metrics = call_metrics or CallMetrics()
         self._entries_max = limits.head_cache_entries
         self._decoder = Decoder(max_header_list_size=limits.header_list_bytes)
-        self.seen: dict[bytes, Head] = {}  # the cache, by block; others only read it
+        self.seen: dict[bytes, Head] = {}  # the cache, by block; read-only outside this class
         self.decoded_bytes = 0  # not served from the cache; the connection reads and resets it
 
     def read(self, block: bytes) -> Head:
@@ -146,21 +148,21 @@ def _interpret(fields: Fields, methods: Methods, call_metrics: CallMetrics) -> H
     elif head.timeout_s is not None and head.timeout_s < 0:
         head.refusal = refusal(Status.INTERNAL, "malformed grpc-timeout")
     elif head.timeout_s == 0:
-        # etcd's Go client repeats a write that has just timed out. It must not take effect a second time.
+        # etcd's Go client retries a write that has just timed out. It must not take effect a second time.
         head.refusal = refusal(Status.DEADLINE_EXCEEDED, DEADLINE_TEXT)
     elif head.encoding not in (b"identity", b"gzip"):
         text = f'grpc: Decompressor is not installed for grpc-encoding "{head.encoding.decode("latin-1")}"'
         head.refusal = refusal(Status.UNIMPLEMENTED, text) + literal("grpc-accept-encoding", "identity,gzip")
     else:
-        wanted = path.decode("latin-1")
-        head.method = methods.get(wanted)
+        method_path = path.decode("latin-1")
+        head.method = methods.get(method_path)
         if head.method is None:
-            head.refusal = refusal(Status.UNIMPLEMENTED, unknown_method(wanted, methods))
+            head.refusal = refusal(Status.UNIMPLEMENTED, unknown_method(method_path, methods))
         elif (client_version := _text(version)) is None:
             head.method = None
             head.refusal = refusal(Status.INVALID_ARGUMENT, INVALID_VERSION)
         else:
-            head.counts = call_metrics.counts(wanted, client_version[:_VERSION_LENGTH_MAX])
+            head.counts = call_metrics.counts(method_path, client_version[:_VERSION_LENGTH_MAX])
             if isinstance(head.method, UnaryMethod) and head.timeout_s is None and len(fields) <= FIELDS_FREE:
                 head.fast_handler = head.method.handler
     return head
@@ -183,7 +185,7 @@ def unknown_method(path: str, methods: Methods) -> str:
 
 
 def trailers(status: int, message: str) -> bytes:
-    """grpc-status, and grpc-message if there is one, percent-encoded as gRPC requires."""
+    """Encodes grpc-status and, if `message` is not empty, a percent-encoded grpc-message."""
     block = literal("grpc-status", str(int(status)))
     if message:
         block += literal("grpc-message", _escaped(message))
@@ -191,19 +193,19 @@ def trailers(status: int, message: str) -> bytes:
 
 
 def _escaped(message: str) -> str:
-    """Percent-encoded, then truncated, never within an escape: one character becomes up to twelve, and the block must
-    fit one frame and the 8 KiB of headers that grpc-core accepts."""
+    """Percent-encodes a message and truncates it, but never within an escape. One character can expand to twelve, and
+    the block must fit in one frame and in the 8 KiB of headers that grpc-core accepts."""
     escaped = quote(message[:_MESSAGE_BYTES_MAX], safe=_PRINTABLE)[:_MESSAGE_BYTES_MAX]
     at = escaped.rfind("%", -2)
     return escaped[:at] if at >= 0 else escaped
 
 
 def refusal(status: int, message: str) -> bytes:
-    """A complete reply without a message: headers and trailers in one block."""
+    """Returns a trailers-only reply: the headers and trailers in one block."""
     return REPLY_HEADERS + trailers(status, message)
 
 
 def timeout_s(value: bytes) -> float:
-    """Seconds in a grpc-timeout header; -1 if it is malformed."""
+    """Returns the value of a grpc-timeout header in seconds, or -1 if it is malformed."""
     match = _TIMEOUT.fullmatch(value)
     return int(match[1]) * _UNITS[match[2]] if match else -1.0

@@ -1,9 +1,10 @@
-"""Plain HTTP requests on HTTP/2 streams. The HTTP/1.1 server gets each as a separate connection.
+"""Serves plain HTTP requests on HTTP/2 streams, by passing each to the HTTP/1.1 server as a separate connection.
 
     HEADERS, DATA ─► Http1Bridge ─► "POST /v3/kv/put HTTP/1.1 …" ─► the HTTP/1.1 server's protocol
     HEADERS, DATA ◄─ ReplyReader ◄─ "HTTP/1.1 200 OK …"          ◄─┘
 
-So probes, /version, /metrics and the JSON gateway are served over both versions. Section numbers are those of RFC 9113.
+This makes probes, /version, /metrics and the JSON gateway available over both HTTP versions. Section numbers in
+comments refer to RFC 9113.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ _UNREAD_BYTES_MAX: Final = 1 << 20  # of a reply; above it the HTTP/1.1 server h
 
 
 REFUSE_REST_AFTER_S: Final = 0.1
-"""When a reply is complete before the request is, the rest of the request is refused after this time. Clients such as
-curl 7 drop a reply that comes together with the reset."""
+"""If a reply completes before its request, the stream is reset after this many seconds. Clients such as curl 7 drop a
+reply that arrives together with the reset."""
 
 
 class Malformed(ValueError):
@@ -81,12 +82,12 @@ class ReplyReader:
     """Parses the reply of the HTTP/1.1 server to one request."""
 
     def __init__(self, *, to_head: bool) -> None:
-        """to_head: the request was a HEAD, whose reply has no body."""
+        """`to_head` says whether the request was a HEAD request, whose reply has no body."""
         self._to_head = to_head
         self._buffer = bytearray()
         self._in_body = False
         self._is_chunked = False
-        self._left = 0  # bytes left of the body; -1: it ends with the connection
+        self._left = 0  # remaining bytes of the body, or -1 if the body ends when the connection closes
         self.has_ended = False
 
     @property
@@ -94,31 +95,31 @@ class ReplyReader:
         return self._in_body and not self._is_chunked and self._left < 0
 
     def feed(self, data: bytes) -> list[ReplyHead | bytes]:
-        """Returns what is complete now: heads, of which all but the last are interim replies, and pieces of the
-        body."""
+        """Returns the parts that `data` completes: heads and chunks of the body. All heads but the last are interim
+        replies."""
         self._buffer += data
-        found: list[ReplyHead | bytes] = []
-        while not self.has_ended and self._step(found):
+        parts: list[ReplyHead | bytes] = []
+        while not self.has_ended and self._step(parts):
             pass
-        return found
+        return parts
 
-    def _step(self, found: list[ReplyHead | bytes]) -> bool:
-        """Returns False if more data is needed."""
+    def _step(self, parts: list[ReplyHead | bytes]) -> bool:
+        """Parses the next part of the reply. Returns False if more data is needed."""
         if not self._in_body:
-            return self._read_head(found)
+            return self._read_head(parts)
         if self._is_chunked:
-            return self._read_chunk(found)
+            return self._read_chunk(parts)
         if not self._buffer:
             return False
-        piece = bytes(self._buffer if self._left < 0 else self._buffer[: self._left])
-        del self._buffer[: len(piece)]
-        found.append(piece)
+        chunk = bytes(self._buffer if self._left < 0 else self._buffer[: self._left])
+        del self._buffer[: len(chunk)]
+        parts.append(chunk)
         if self._left > 0:
-            self._left -= len(piece)
+            self._left -= len(chunk)
             self.has_ended = not self._left
         return True
 
-    def _read_head(self, found: list[ReplyHead | bytes]) -> bool:
+    def _read_head(self, output: list[ReplyHead | bytes]) -> bool:
         end = self._buffer.find(b"\r\n\r\n")
         if end < 0:
             return False
@@ -128,17 +129,17 @@ class ReplyReader:
         head = ReplyHead(
             int(first.split(" ")[1]), [(name.lower(), value.strip()) for name, _, value in parts]
         )
-        found.append(head)
+        output.append(head)
         if head.status >= 200:
-            given = dict(head.fields)
+            fields = dict(head.fields)
             self._in_body = True
-            self._is_chunked = given.get("transfer-encoding") == "chunked"
-            self._left = int(given.get("content-length", -1))
+            self._is_chunked = fields.get("transfer-encoding") == "chunked"
+            self._left = int(fields.get("content-length", -1))
             is_empty = self._to_head or head.status in (204, 304) or not (self._left or self._is_chunked)
             self.has_ended = is_empty
         return True
 
-    def _read_chunk(self, found: list[ReplyHead | bytes]) -> bool:
+    def _read_chunk(self, parts: list[ReplyHead | bytes]) -> bool:
         end = self._buffer.find(b"\r\n")
         if end < 0:
             return False
@@ -149,16 +150,16 @@ class ReplyReader:
         begin = end + 2
         if len(self._buffer) < begin + size + 2:
             return False
-        found.append(bytes(self._buffer[begin : begin + size]))
+        parts.append(bytes(self._buffer[begin : begin + size]))
         del self._buffer[: begin + size + 2]
         return True
 
 
 class Http1Bridge(asyncio.Transport):
-    """One request: the handler of its HTTP/2 stream, and the transport of the HTTP/1.1 server."""
+    """Bridges one request. It is both the handler of the HTTP/2 stream and the transport of the HTTP/1.1 server."""
 
     def __init__(self, stream: Stream, connection: asyncio.Transport, factory: Http1Factory) -> None:
-        """connection: the client's, for its address and certificate."""
+        """`connection` is the client's transport, which provides its address and certificate."""
         super().__init__()
         self._stream = stream
         self._connection = connection
@@ -189,7 +190,7 @@ class Http1Bridge(asyncio.Transport):
     # The stream's handler
 
     def message(self, data: bytes) -> None:
-        """A piece of the body."""
+        """Forwards a chunk of the request body."""
         self._receive(b"%x\r\n%b\r\n" % (len(data), data))
 
     def half_closed(self) -> None:
@@ -249,18 +250,18 @@ class Http1Bridge(asyncio.Transport):
             self._end()
 
     def _end(self) -> None:
-        """Ends the request. The protocol is informed later, because it may have called this itself."""
+        """Ends the request. The protocol is notified later, because this call may come from the protocol itself."""
         self._is_closing = True
         self._loop.call_soon(self._disconnect, None)
         if not self._stream.remote_closed:
             self._loop.call_later(REFUSE_REST_AFTER_S, self._stream.refuse_rest)
 
-    def _disconnect(self, problem: Exception | None) -> None:
+    def _disconnect(self, error: Exception | None) -> None:
         self._is_closing = True
         self._unread.clear()
         protocol, self._protocol = self._protocol, None
         if protocol is not None:
-            protocol.connection_lost(problem)
+            protocol.connection_lost(error)
 
     def is_closing(self) -> bool:
         return self._is_closing
@@ -292,5 +293,5 @@ class Http1Bridge(asyncio.Transport):
         self._protocol = protocol
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """The information about the client's connection, except its socket, which all its streams share."""
+        """Returns information about the client's connection, but not its socket, which all its streams share."""
         return default if name == "socket" else self._connection.get_extra_info(name, default)

@@ -1,4 +1,4 @@
-"""Limits of one client connection. Each comment names the attack or the fault that the limit is for."""
+"""The limits of one client connection. The comments name the attack or failure that a limit guards against."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from kvstore.shared.scheduler import STEP_ITEMS
 
 @dataclass(frozen=True)
 class Limits:
-    """Sizes in bytes, times in seconds, rates per second."""
+    """Sizes are in bytes, times in seconds, and rates per second."""
 
-    max_message_bytes: int = (3 << 19) + (512 << 10)  # etcd: --max-request-bytes and 512 KiB on top
+    max_message_bytes: int = (3 << 19) + (512 << 10)  # as in etcd: --max-request-bytes plus 512 KiB
     max_concurrent_streams: int = 10_000  # etcd's is unlimited; this is above what its clients open
     stream_window_bytes: int = 4 << 20  # above any message, so that a unary call never waits for an update
     connection_window_bytes: int = 1 << 30
@@ -20,11 +20,11 @@ class Limits:
     header_list_bytes: int = 64 << 10  # HPACK bomb
     partial_bytes: int = 40 << 20  # of unfinished messages, over all streams
     partial_bytes_of_all: int = 1 << 62  # the same over all connections; above it large calls are rejected
-    turn_bytes: int = 512 << 10  # of replies produced at once, in half a millisecond: many large calls
-    sent_bytes: int = 1 << 20  # in one turn of the event loop: a large reply to a client with a large window
+    turn_bytes: int = 512 << 10  # of replies produced per iteration (about 0.5 ms): many large RPCs
+    sent_bytes: int = 1 << 20  # sent per iteration: a large reply to a client with a large window
     queued_bytes: int = 256 << 20  # of replies that the client does not read, or opens no window for
-    congested_bytes: int = 8 << 20  # of unsent replies; above it further ranges are not read yet
-    congested_bytes_of_all: int = 32 << 20  # the same over all connections, for clients that are behind
+    congested_bytes: int = 8 << 20  # of unsent replies; above it further range requests wait
+    congested_bytes_of_all: int = 32 << 20  # the same over all connections; affects only slow clients
     resets_per_s: float = 200.0  # rapid reset (CVE-2023-44487)
     resets_burst: float = 1000.0
     control_frames_per_s: float = 1000.0  # PING, SETTINGS and empty-DATA floods

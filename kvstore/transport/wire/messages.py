@@ -13,11 +13,11 @@ PREFIX: Final = struct.Struct(">BI")
 PREFIX_BYTES: Final = PREFIX.size
 _PIECE_BYTES_MIN: Final = 1024
 MESSAGE_HEADS: Final = struct.Struct(">HBBBIBI")
-"""A frame's head, and that of the message in it."""
+"""A frame header followed by the prefix of the gRPC message in that frame."""
 
 
 class MessageFault(Exception):
-    """The stream fails with this status; the connection goes on."""
+    """The stream fails with `status`, but the connection stays open."""
 
     def __init__(self, status: Status, reason: str) -> None:
         super().__init__(reason)
@@ -28,8 +28,9 @@ class MessageFault(Exception):
 class MessageReader:
     """Splits a stream's DATA into messages. Holds one message at most, and the rest of the frame after it.
 
-    A partial message is kept as the pieces it arrived in, and joined once when complete: a growing buffer would be
-    copied again and again. Small pieces are merged, because an object for each would take more memory than its bytes.
+    A partial message is kept as the chunks in which it arrived, and is joined once when it is complete, because a
+    growing buffer would be copied repeatedly. Small chunks are merged, because an object per chunk would take more
+    memory than the data.
     """
 
     __slots__ = ("_compressed", "_encoding", "_held", "_max_bytes", "_pieces", "_size", "_small")
@@ -48,12 +49,12 @@ class MessageReader:
         return self._held if self._size < 0 else self._held + PREFIX_BYTES
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The messages that data completes. Raises MessageFault."""
-        found: list[bytes] = []
+        """Returns the messages that `data` completes. Raises MessageFault."""
+        messages: list[bytes] = []
         if self._held:
             self._keep(data)
             if self._held < (PREFIX_BYTES if self._size < 0 else self._size):
-                return found
+                return messages
             data = self._take()
         at, end = 0, len(data)
         while True:
@@ -70,10 +71,10 @@ class MessageReader:
             message = data[at : at + self._size]  # no copy if it is all of data
             at += self._size
             self._size = -1
-            found.append(self._decompressed(message) if self._compressed else message)
+            messages.append(self._decompressed(message) if self._compressed else message)
         if at < end:
             self._keep(data[at:])
-        return found
+        return messages
 
     def _keep(self, data: bytes) -> None:
         self._held += len(data)
@@ -93,7 +94,7 @@ class MessageReader:
         return data
 
     def _decompressed(self, message: bytes) -> bytes:
-        """The unpacked message. Stops one byte past the limit: a small gzip message may expand without end."""
+        """Decompresses a message. Stops one byte past the limit, because a small gzip message can expand enormously."""
         if self._encoding != b"gzip":
             raise MessageFault(Status.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
         unpacker = zlib.decompressobj(wbits=31)
@@ -111,11 +112,13 @@ class MessageReader:
 def whole_messages(
     data: bytes, at: int, stream: int, count_max: int, max_bytes: int
 ) -> tuple[list[bytes], int]:
-    """The messages of a stream's DATA frames from `at` on, as long as each frame has one whole message and no flag, as
-    small messages have. Returns them and the position after their frames."""
-    found: list[bytes] = []
+    """Returns the messages in a stream's consecutive DATA frames from offset `at`, and the offset after those frames.
+
+    It continues as long as each frame holds exactly one message and has no flags, which is typical of small
+    messages."""
+    messages: list[bytes] = []
     end = len(data)
-    while end - at >= MESSAGE_HEADS.size and len(found) < count_max:
+    while end - at >= MESSAGE_HEADS.size and len(messages) < count_max:
         high, low, kind, flags, number, compressed, length = MESSAGE_HEADS.unpack_from(data, at)
         size: int = high << 8 | low
         if (
@@ -130,13 +133,13 @@ def whole_messages(
             break
         heads = data[at : at + MESSAGE_HEADS.size]
         step = FRAME_BYTES + size
-        # Messages of the same length follow with the same heads, which need not be decoded.
-        while at + step <= end and len(found) < count_max and data.startswith(heads, at):
-            found.append(data[at + MESSAGE_HEADS.size : at + step])
+        # Following messages of the same length have identical headers, which need not be decoded again.
+        while at + step <= end and len(messages) < count_max and data.startswith(heads, at):
+            messages.append(data[at + MESSAGE_HEADS.size : at + step])
             at += step
         if at + step > end:
             break
-    return found, at
+    return messages, at
 
 
 def _too_large(size: int, limit: int) -> MessageFault:

@@ -35,23 +35,23 @@ _HTTP1_VERBS: Final = (
     b"CONNECT ",
 )
 PENALTY_BUFFER_BYTES_MAX: Final = 16 << 10
-"""How much a connection under a penalty may send before it is closed. A client's first messages are smaller."""
+"""A penalized connection is closed if it sends more than this. A normal client's first messages are smaller."""
 READ_YIELD_BYTES: Final = 128 << 10
-"""After a read of this size other connections get a turn. libuv would read up to 32 times as much (uv__read)."""
+"""After a read of this size, the connection yields to others. libuv would read up to 32 times as much (uv__read)."""
 THROTTLE_DELAY_S: Final = 0.002
-"""Delay before reading more from a throttled client, producing more replies for a slow reader, or cancelling more calls
-of a closed connection. Longer than one put, so that other clients get a turn."""
+"""The delay before reading more from a throttled client, or producing more replies for a slow reader. It is longer than
+one put, so that other clients are served in between."""
 BEHIND_ITERATIONS: Final = 4
-"""While the server is behind, a busy connection is read in only one of so many iterations (ReadQueue)."""
+"""While the server is behind, busy connections are read only once per this many iterations (ReadQueue)."""
 CLOSE_S: Final = 0.00003
-"""What it takes to close a socket. The event loop does that later, where it cannot be measured."""
+"""The estimated seconds to close a socket. The event loop closes it later, where the time cannot be measured."""
 THROTTLE_ONLY_IF_OTHERS_WITHIN_S: Final = 0.05
 """If no other connection was active for this long, throttled clients are not delayed."""
 
 
 @dataclass
 class Shared:
-    """What all connections of a server share."""
+    """The state that all connections of a server share."""
 
     methods: Methods
     limits: Limits
@@ -61,20 +61,21 @@ class Shared:
     read_queue: ReadQueue
     penalties: AddressPenalties
     connections: set[WireProtocol] = field(default_factory=set)
-    is_ending: bool = False  # also those that are accepted and not made yet, as during a TLS handshake
+    is_ending: bool = False  # also aborts accepted connections that are still in their TLS handshake
 
 
 class WireProtocol(asyncio.Protocol):
-    """One connection on the client port. Its first bytes tell whether it speaks HTTP/2 or HTTP/1.1."""
+    """The asyncio protocol of one connection on the client port. It detects HTTP/2 or HTTP/1.1 from the first bytes,
+    moves data between the socket and the Connection, and runs the deadline and keepalive timers."""
 
     def __init__(self, shared: Shared, common_name: str = "") -> None:
-        """common_name: of the client's certificate; names the user over gRPC only."""
+        """`common_name` is the CN of the client's certificate. It identifies the user only for gRPC requests."""
         self._shared = shared
         self._common_name = common_name
         self._loop = asyncio.get_running_loop()
         self._call_metrics, self._read_queue = shared.call_metrics, shared.read_queue
         self._host = self._address = ""  # the client's, without and with its port
-        self._late = b""  # received when there was no time for it
+        self._late = b""  # input that was deferred because the time slice was used up
         self._transport: asyncio.Transport | None = None
         self._connection: Connection | None = None
         self._early = b""  # received before it was clear which protocol the client uses, or during a penalty
@@ -176,7 +177,7 @@ class WireProtocol(asyncio.Protocol):
             self._end()
             return
         except Exception:
-            self.abort()  # of a service: nobody may wait for the answer
+            self.abort()  # a service has failed, and the client must not be left waiting for a response
             raise
         # A reset produces no output, but it may have ended the last call that closing waits for.
         if connection.sender.output or self._closing:
@@ -190,7 +191,7 @@ class WireProtocol(asyncio.Protocol):
             self._set_timer(deadline)
 
     def _resume_reading_later(self, connection: Connection, new_bytes: int) -> None:
-        """Continues when other connections have had a turn. Nothing is read from the socket until then."""
+        """Pauses reading from the socket until other connections have been served."""
         if self._transport is None or self._transport.is_closing():
             return
         queue = self._read_queue
@@ -212,16 +213,16 @@ class WireProtocol(asyncio.Protocol):
             self._receive(connection, b"")
 
     def _sniff(self, data: bytes) -> Connection | None:
-        """Creates the HTTP/2 state machine if the first bytes are its preface. None: too few bytes yet, or the
-        connection was passed to the HTTP/1.1 server or closed."""
+        """Returns a new HTTP/2 state machine if the first bytes are the HTTP/2 preface. Returns None if more bytes are
+        needed, or if the connection was passed to the HTTP/1.1 server or closed."""
         if data[: len(PREFACE)] == PREFACE[: len(data)]:
             if len(data) < len(PREFACE) and data[:4] != b"PRI ":
                 self._early = data
                 return None
             self._early = b""
             return self._open_connection()
-        words = any(verb.startswith(data[: len(verb)]) for verb in _HTTP1_VERBS)
-        if words and self._shared.http1_factory is not None:
+        is_http1 = any(verb.startswith(data[: len(verb)]) for verb in _HTTP1_VERBS)
+        if is_http1 and self._shared.http1_factory is not None:
             self._switch_to_http1(data)
         else:
             self._end()
@@ -259,7 +260,8 @@ class WireProtocol(asyncio.Protocol):
         protocol.data_received(data)
 
     def eof_received(self) -> bool:
-        """True: it is closed later, because thousands may end at the same moment."""
+        """Returns True to defer the close if the time slice is used up, because thousands of clients may disconnect
+        simultaneously."""
         if self._read_queue.time.left > 0:
             self._read_queue.time.charge(CLOSE_S)
             return False
@@ -286,7 +288,7 @@ class WireProtocol(asyncio.Protocol):
         if self._connection is not None and self._connection.lost():
             self._read_queue.add(self._end_calls)
         else:
-            self._connection = None  # which refers to this object
+            self._connection = None  # breaks a reference cycle
         self._read_queue.time.spend()
 
     def pause_writing(self) -> None:
@@ -321,7 +323,7 @@ class WireProtocol(asyncio.Protocol):
             usage.seconds += perf_counter() - began
             usage.sent_bytes += len(data)
             if transport.get_write_buffer_size() > self._shared.limits.queued_bytes:
-                transport.abort()  # a client that asks without reading: replies without DATA obey no window
+                transport.abort()  # the client is not reading, and replies without DATA have no flow control
                 return
         if connection.needs_resume:
             self._schedule_resume()
@@ -329,8 +331,8 @@ class WireProtocol(asyncio.Protocol):
             self._end()
 
     def _schedule_resume(self) -> None:
-        """Continues with large replies in the next event-loop iteration, or after THROTTLE_DELAY_S while the client
-        has not taken earlier ones."""
+        """Resumes large replies in the next event-loop iteration, or after THROTTLE_DELAY_S if the client has not read
+        the earlier ones yet."""
         late = self._connection is not None and self._connection.sender.is_behind
         if self._resuming is not None:
             if late or not self._resumes_late:
@@ -350,7 +352,7 @@ class WireProtocol(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at = deadline
-        # So late that the clock has reached the deadline then.
+        # The margin ensures that the clock has reached the deadline when the timer fires.
         self._timer = self._loop.call_at(deadline + CLOCK_LAG_S, self._deadline_passed)
 
     def _deadline_passed(self) -> None:
@@ -381,11 +383,11 @@ class WireProtocol(asyncio.Protocol):
             wait = self._shared.limits.keepalive_interval_s - silent
             self._keepalive = self._loop.call_later(wait, self._check_alive)
             return
-        asked = self._loop.time()
+        pinged_at = self._loop.time()
         connection.sender.emit(frame(PING, 0, 0, b"kvstore\0"))
 
         def check_response() -> None:
-            if self._last_received < asked and self._transport is not None:
+            if self._last_received < pinged_at and self._transport is not None:
                 self._transport.abort()
             else:
                 self._check_alive()
@@ -415,12 +417,12 @@ class WireProtocol(asyncio.Protocol):
 
 
 class ReadQueue:
-    """Divides the event loop's time among connections that have received something at the same moment, such as those of
-    all clients that lost another member. Small input of many connections is handled at once, as usual.
+    """Divides the event loop's time among connections that receive data simultaneously, for example when the clients of
+    a failed member reconnect. Input that fits in the time slice is handled immediately, without queuing.
 
-    Connections that are new in the queue go first. Those that have more to do than was done at once follow, in turns.
-    While the server is behind with what it has accepted, only one of these goes on in BEHIND_ITERATIONS iterations:
-    the more they hand in, and the more time that takes, the longer others would wait.
+    Connections that are new in the queue go first. Those with leftover work follow in round-robin order. While the
+    server has a backlog of accepted requests, only one of those runs per BEHIND_ITERATIONS iterations, because more
+    input from them would make other clients wait longer.
     """
 
     def __init__(
@@ -429,7 +431,7 @@ class ReadQueue:
         time: TimeSlice | None = None,
         is_behind: Callable[[], bool] = lambda: False,
     ) -> None:
-        """is_behind: whether the server has accepted more than it has done."""
+        """`is_behind` returns whether the server has accepted requests that it has not processed yet."""
         self._loop = loop
         self._is_behind = is_behind
         self.time = time or Scheduler(loop.call_soon).time_slice()
@@ -438,16 +440,16 @@ class ReadQueue:
         self._is_scheduled = False
         self._iterations = 0
         self._last_reader = 0
-        self.switched_at = float("-inf")  # when data last came from another connection than before
+        self.switched_at = float("-inf")  # when input last came from a different connection than before
 
     def begin(self, reader: int, now: float) -> None:
-        """This connection's input is handled now."""
+        """Records that the input of the connection with the ID `reader` is being handled, and starts timing it."""
         if reader != self._last_reader:
             self._last_reader, self.switched_at = reader, now
         self.time.start()
 
     def add(self, go_on: Callable[[], None], *, is_new: bool = False) -> None:
-        """Calls go_on() in one of the next iterations."""
+        """Calls `go_on` in one of the next iterations."""
         (self._new if is_new else self._old).append(go_on)
         self._schedule()
 
@@ -462,7 +464,7 @@ class ReadQueue:
             self._call(self._new.popleft())
         self._iterations += 1
         is_skipped = self._iterations % BEHIND_ITERATIONS and self._is_behind()
-        # Without those that are added meanwhile, because they had their turn.
+        # Connections that are queued again during this loop wait for a later iteration.
         for number in range(0 if is_skipped else len(self._old)):
             if number and (self.time.left <= 0 or self._is_behind()):
                 break
@@ -470,18 +472,19 @@ class ReadQueue:
         if self._new or self._old:
             self._schedule()
 
-    def _call(self, go_on: Callable[[], None]) -> None:
+    def _call(self, callback: Callable[[], None]) -> None:
         try:
-            go_on()
-        except Exception as error:  # of one connection: the others must go on
-            context = {"message": "a connection could not go on", "exception": error}
+            callback()
+        except Exception as error:  # one connection's failure must not affect the others
+            context = {"message": "a connection could not continue", "exception": error}
             self._loop.call_exception_handler(context)
 
 
 class WriteScheduler:
     """Lets each connection with output write once, at the end of the current event-loop iteration.
 
-    After a turn of the replication driver that answered clients they write at once, one iteration earlier.
+    When a pass of the replication driver has produced responses, they are written immediately, which saves an
+    iteration.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -500,6 +503,6 @@ class WriteScheduler:
         for flush in waiting:
             try:
                 flush()
-            except Exception as error:  # of one connection: the others must still write
+            except Exception as error:  # one connection's failure must not keep the others from writing
                 context = {"message": "a connection could not write", "exception": error}
                 self._loop.call_exception_handler(context)

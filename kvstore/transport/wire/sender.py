@@ -1,5 +1,5 @@
-"""The sending half of a connection: calls (Stream), and how their replies become frames on `output`, as far as the
-flow-control windows and the socket allow. The rest is queued. No I/O, no clock. Pure.
+"""The sending half of a connection. It turns the replies of RPCs (Stream) into frames on `output`, as far as the
+flow-control windows and the socket allow, and queues the rest. It performs no I/O and reads no clock. Pure.
 
 Invariants:
   1. Data on `output` fitted the connection's and the stream's window when it was added.
@@ -47,6 +47,8 @@ def _nothing() -> None: ...
 
 
 class Sender:
+    """Frames the replies of one connection, applies flow control, and limits the memory that unsent replies use."""
+
     def __init__(
         self,
         limits: Limits,
@@ -61,7 +63,7 @@ class Sender:
         self._on_output = on_output
         self._on_over_limit = on_over_limit
         self.output: list[bytes | memoryview] = []
-        self.is_corked = False  # the one who corked it takes `output` afterwards
+        self.is_corked = False  # suppresses on_output; the caller that sets it takes `output` afterward
         self.is_over_limit = False  # the client leaves too much unread: the protocol aborts the connection
         self.is_turn_budget_spent = False  # no more large replies until the connection's next resume()
         self.ping_strikes = 0  # pings that came too early, since the last message was sent
@@ -74,14 +76,14 @@ class Sender:
         self._output_bytes = 0  # on `output`, roughly: some small frames are not counted
         self._unsent_bytes = 0  # queued since `output` was last taken
         self._is_socket_full = False
-        self._is_held_back = False  # there was enough to send in this turn, and more is queued
+        self._is_held_back = False  # this iteration's send limit was reached, and more is queued
 
     def close(self) -> None:
-        """Forgets who listens. They refer to this object, and would have to wait for the garbage collector."""
+        """Drops the callbacks, which form reference cycles that only the garbage collector could free."""
         self._on_output = self._on_over_limit = _nothing
 
     def take_output(self) -> list[bytes | memoryview]:
-        """Hands over everything to be written, in order."""
+        """Returns and clears the output, in the order in which it must be written."""
         output, self.output = self.output, []
         if self._output_bytes + self._unsent_bytes > self._limits.turn_bytes:
             self.is_turn_budget_spent = True
@@ -89,8 +91,8 @@ class Sender:
         return output
 
     def reply(self, stream: Stream, message: bytes) -> None:
-        """Ends a unary call with OK. A reply that fits the windows and the smallest frame size is packed as three
-        frames at once; others take the general path, which also counts their bytes."""
+        """Ends a unary RPC with OK. A reply that fits the windows and the minimum frame size is packed directly into
+        three frames. Other replies take the general path, which also counts their bytes."""
         size = len(message) + PREFIX_BYTES
         number = stream.number
         if (
@@ -132,12 +134,12 @@ class Sender:
 
     def _reply_large(self, stream: Stream, framed: Sequence[bytes]) -> None:
         self.send_parts(stream, framed)
-        self._unsent_bytes += stream.pending_bytes  # output will be taken: the headers are on it
+        self._unsent_bytes += stream.pending_bytes  # take_output() will follow, since the headers are queued
         self.finish(stream, 0, "")
 
     def send(self, stream: Stream, message: bytes) -> None:
-        """Sends or queues one message of a stream. One that fits the windows and the smallest frame size is not copied:
-        the same may go to a thousand watchers."""
+        """Sends or queues one message of a stream. A message that fits the windows and the minimum frame size is not
+        copied, because the same message may go to a thousand watchers."""
         size = len(message) + PREFIX_BYTES
         if (
             size > self.window
@@ -177,7 +179,7 @@ class Sender:
         self._queue(stream, (framed,), size)
 
     def send_parts(self, stream: Stream, framed: Sequence[bytes]) -> None:
-        """send_message() for a large message in parts, of which the first is its prefix."""
+        """Sends or queues a large message that is given in parts. The first part is its prefix."""
         self.send_message(stream, framed[0])
         if not stream.cancelled:
             self._queue(stream, framed[1:], sum(map(len, framed)) - len(framed[0]))
@@ -196,7 +198,7 @@ class Sender:
             stream.connection.abandon()
 
     def finish(self, stream: Stream, status: int, message: str) -> None:
-        """Ends a call with trailers, behind its queued messages."""
+        """Ends an RPC with trailers, after its queued messages."""
         block = OK_TRAILERS if not status and not message else trailers(status, message)
         if not stream.headers_sent:
             block = REPLY_HEADERS + block
@@ -208,13 +210,13 @@ class Sender:
             self._send_trailers(stream)
 
     def send_head(self, stream: Stream, block: bytes) -> None:
-        """Reply headers of a plain HTTP request."""
+        """Sends the reply headers of a plain HTTP request."""
         flags = h2.END_HEADERS
         for at in range(0, len(block), h2.MAX_FRAME_BYTES):
-            piece = block[at : at + h2.MAX_FRAME_BYTES]
+            fragment = block[at : at + h2.MAX_FRAME_BYTES]
             kind = h2.CONTINUATION if at else h2.HEADERS
             is_last = at + h2.MAX_FRAME_BYTES >= len(block)
-            self.emit(frame(kind, flags if is_last else 0, stream.number, piece))
+            self.emit(frame(kind, flags if is_last else 0, stream.number, fragment))
 
     def end_data(self, stream: Stream) -> None:
         """Ends a plain HTTP reply, after what is still queued."""
@@ -231,7 +233,7 @@ class Sender:
             self._abort_over_limit()
 
     def _abort_over_limit(self) -> None:
-        """The client requests more than it reads. Drops all output; the protocol then aborts the connection."""
+        """Drops all output because the client requests more than it reads. The protocol then aborts the connection."""
         self.is_over_limit = True
         self._on_over_limit()
         self.output.clear()
@@ -240,13 +242,13 @@ class Sender:
 
     def _send_trailers(self, stream: Stream) -> None:
         assert stream.trailers is not None, "finish() has set them"
-        stream.handler = None  # which refers to the stream: there are no cycles for the garbage collector
+        stream.handler = None  # breaks a reference cycle, so that the garbage collector is not needed
         if stream.trailers == NO_TRAILERS:
             self.emit(frame(h2.DATA, h2.END_STREAM, stream.number))
             stream.connection.forget(stream)
             return
-        done = h2.END_HEADERS | h2.END_STREAM
-        self.emit(frame(h2.HEADERS, done, stream.number, stream.trailers))
+        end_flags = h2.END_HEADERS | h2.END_STREAM
+        self.emit(frame(h2.HEADERS, end_flags, stream.number, stream.trailers))
         if not stream.remote_closed:
             self.emit(frame(h2.RST_STREAM, 0, stream.number, h2.U32.pack(h2.NO_ERROR)))
         stream.connection.forget(stream)
@@ -276,7 +278,7 @@ class Sender:
             raise ConnectionFault(h2.FLOW_CONTROL_ERROR, "window update out of range")
 
     def resume(self) -> None:
-        """Another turn of the event loop has begun."""
+        """Resets the send budget for a new event-loop iteration, and sends data that was held back."""
         self.is_turn_budget_spent = False
         if self._is_held_back:
             self._is_held_back = False
@@ -290,7 +292,7 @@ class Sender:
         self.send_blocked()
 
     def send_blocked(self) -> None:
-        """Sends queued data in order, as far as possible. Handlers of streams that have sent all may then send more."""
+        """Sends as much queued data as possible, in order, and notifies the handlers of streams that have drained."""
         while self._blocked and self.window > 0 and not (self._is_socket_full or self._is_held_back):
             stream = next(iter(self._blocked.values()))
             if self._send_pending(stream):
@@ -300,7 +302,7 @@ class Sender:
                     log.contained(stream.handler.drained)
 
     def _send_pending(self, stream: Stream) -> bool:
-        """Sends as much of a stream's queue as the windows allow. Whether the queue is empty now."""
+        """Sends as much of a stream's queue as the windows allow. Returns whether the queue is now empty."""
         pending = stream.pending
         while pending and not self._is_socket_full:
             data = pending[0]
@@ -312,13 +314,13 @@ class Sender:
                 return False
             room = min(room, self._limits.sent_bytes - self._output_bytes)
             if room <= 0:
-                # The protocol copies all output together, which takes long for a reply of 100 MB.
+                # The protocol joins all output into one buffer, which would take too long for a 100 MB reply.
                 self._is_held_back = self.is_turn_budget_spent = True
                 return False
             if size > room:
-                # A view, because copying the rest each time would take quadratic time.
-                whole = memoryview(data)
-                data, pending[0], size = whole[:room], whole[room:], room
+                # Use a view, because copying the remainder each time would take quadratic time.
+                view = memoryview(data)
+                data, pending[0], size = view[:room], view[room:], room
             else:
                 pending.popleft()
             self.window -= size
@@ -334,20 +336,20 @@ class Sender:
         return True
 
     def _emit_data(self, number: int, data: bytes | memoryview) -> None:
-        """Cuts data into frames. They are views: the protocol copies everything together."""
+        """Splits data into frames. They are views, because the protocol copies all output when it joins it."""
         size, step = len(data), self.frame_bytes
         if size > step:
             view = memoryview(data)
             head = FRAME.pack(step >> 8, step & 0xFF, h2.DATA, 0, number)
-            whole = (size - 1) // step * step  # without the last frame
-            frames: list[bytes | memoryview] = [head] * (2 * (whole // step))
-            frames[1::2] = [view[at : at + step] for at in range(0, whole, step)]
+            full_bytes = (size - 1) // step * step  # without the last frame
+            frames: list[bytes | memoryview] = [head] * (2 * (full_bytes // step))
+            frames[1::2] = [view[at : at + step] for at in range(0, full_bytes, step)]
             if not self.output and not self.is_corked:
                 self._on_output()
             self.output += frames
-            self._output_bytes += whole
-            data = view[whole:]
-            size -= whole
+            self._output_bytes += full_bytes
+            data = view[full_bytes:]
+            size -= full_bytes
         self.emit(FRAME.pack(size >> 8, size & 0xFF, h2.DATA, 0, number))
         self.emit(data)
 
@@ -365,13 +367,14 @@ class Sender:
 
     @property
     def has_room(self) -> bool:
-        """Whether another large reply may be produced now: few bytes were in this turn, and few are waiting."""
-        made = self._output_bytes + self._unsent_bytes
-        return made <= self._limits.turn_bytes and not self.is_turn_budget_spent and not self.is_congested
+        """Whether another large reply may be produced now: this iteration's budget is not spent, and the connection is
+        not congested."""
+        produced = self._output_bytes + self._unsent_bytes
+        return produced <= self._limits.turn_bytes and not self.is_turn_budget_spent and not self.is_congested
 
 
 class _Waiting:
-    """Stream handler of a unary call whose service wants to know of its cancellation."""
+    """The stream handler of a unary RPC whose service wants to be notified of its cancellation."""
 
     def __init__(self, tell: Callable[[], None]) -> None:
         self.cancelled = tell
@@ -385,13 +388,14 @@ class _Waiting:
 
 
 class Stream:
-    """One call, which has an HTTP/2 stream of its own: what services see of it (kvstore/rpc.py), and its send queue.
+    """One RPC and its HTTP/2 stream. It implements the interfaces that services use (kvstore/rpc.py), and holds the
+    send queue.
 
         open ── END_STREAM from the client ──► half closed ── reply/finish ──► closed
         open or half closed ── RST_STREAM, deadline, connection lost ──► closed, cancelled
 
-    The connection drops a finished or reset stream. A service may still call its methods; they do nothing then. Has
-    slots, because one is created for each call."""
+    The connection drops a finished or reset stream. A service may still call its methods, which then do nothing. The
+    class uses slots because an instance is created for every RPC."""
 
     __slots__ = (
         "cancelled",
@@ -420,7 +424,7 @@ class Stream:
         self.connection = connection
         self.number = number
         self.head = head
-        self.opened_at = opened_at  # seconds, or TIMED: then timed_from has the start, by a finer clock
+        self.opened_at = opened_at  # in seconds, or TIMED if timed_from holds a more precise start
         self.timed_from: float  # set only if opened_at is TIMED
         self.window = window  # bytes that we may send on this stream
         self.unacknowledged_bytes = 0  # received since the last window update
@@ -464,14 +468,14 @@ class Stream:
         head, connection = self.head, self.connection
         if head.author and not user:
             return head.author
-        found = author(connection.usage.address, user, connection.common_name, head.counts.path)
+        encoded = author(connection.usage.address, user, connection.common_name, head.counts.path)
         if not user:
-            head.author = found
-        return found
+            head.author = encoded
+        return encoded
 
     @property
     def buffered_bytes(self) -> int:
-        """CONGESTED if the whole connection is congested and this stream still has unsent data."""
+        """The unsent bytes of this stream, or CONGESTED if there are any and the whole connection is congested."""
         if self.pending_bytes and self.connection.sender.is_congested:
             return CONGESTED
         return self.pending_bytes
@@ -503,7 +507,7 @@ class Stream:
     # A plain HTTP request
 
     def send_head(self, block: bytes) -> None:
-        """Sends reply headers, encoded; more than once where there are interim ones."""
+        """Sends an encoded block of reply headers. Interim replies cause more than one call."""
         if not self.cancelled and self.trailers is None:
             self.headers_sent = True
             self.connection.sender.send_head(self, block)
@@ -521,7 +525,7 @@ class Stream:
             self.connection.reset(self)
 
     def refuse_rest(self) -> None:
-        """The reply is complete: what is left of the request need not be sent (RFC 9113 8.1)."""
+        """Tells the client not to send the rest of the request, because the reply is complete (RFC 9113 8.1)."""
         if not self.remote_closed:
             self.connection.sender.emit(frame(h2.RST_STREAM, 0, self.number, h2.U32.pack(h2.NO_ERROR)))
 

@@ -22,8 +22,8 @@ AddTls = Callable[[Callable[[str], asyncio.Protocol]], Callable[[], asyncio.Prot
 
 
 BACKLOG: Final = 4096
-"""Connections that wait to be accepted, for when thousands of clients start at once. The kernel's own limit is the
-same."""
+"""The listen backlog, sized for thousands of clients that connect simultaneously. It equals the kernel's default
+limit."""
 
 
 class Server:
@@ -62,7 +62,7 @@ class Server:
         await self._end_connections(grace_s)
 
     async def switch_protocol(self, make_protocol: Callable[[], asyncio.Protocol], grace_s: float) -> None:
-        """New connections get another protocol. The open ones are ended as close() does."""
+        """Serves new connections with another protocol, and closes the existing ones as close() does."""
         self._make_protocol = make_protocol
         await self._end_connections(grace_s)
 

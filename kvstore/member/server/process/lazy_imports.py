@@ -1,11 +1,12 @@
-"""Keeps modules out of a member's memory that it does not use, although others import them for it.
+"""Saves memory by deferring modules that a member's dependencies import but the member does not use.
 
-Python's own modules, protobuf and uvloop import at their top what few of their functions need. A member without TLS
-would hold OpenSSL, which is 5 MiB. Both functions have to run before these modules are imported.
+The standard library, protobuf and uvloop import modules at the top level that only a few of their functions need. For
+example, a member without TLS would load OpenSSL, which takes 5 MiB. Both public functions here must run before those
+dependencies are imported.
 
-A module that is imported late comes from the files as they are then, which an upgrade may have replaced. So only what
-stands alone is imported late: modules of the standard library, packages that the member has used nothing of before, and
-tables of constants. Our own modules are imported at the start (docs/explanation/architecture.md).
+A late import reads the files as they are at that time, and an upgrade may have replaced them. So only self-contained
+modules are imported late: standard library modules, packages that the member has not used at all, and tables of
+constants. kvstore's own modules are imported at startup (docs/explanation/architecture.md).
 """
 
 from __future__ import annotations
@@ -19,26 +20,26 @@ from typing import Any
 SELDOM_USED = (
     "ast",  # by inspect
     "calendar",  # by protobuf, for timestamps
-    "google.protobuf.internal.python_message",  # protobuf in Python, where there is none in C
+    "google.protobuf.internal.python_message",  # the Python fallback for protobuf's C implementation
     "hpack.huffman_table",  # by hpack, for headers that a client has compressed
     "ipaddress",  # by urllib.parse, for IPv6 addresses in brackets
     "linecache",  # by traceback
-    "locale",  # by subprocess, for texts
+    "locale",  # by subprocess, for text mode
     "tokenize",  # by inspect
 )
 _lock = allocate_lock()
 
 
 def defer() -> None:
-    """Puts a placeholder in the place of each module that is not imported yet."""
+    """Installs a placeholder for each module in SELDOM_USED that has not been imported yet."""
     for name in SELDOM_USED:
         sys.modules.setdefault(name, _Placeholder(name))
-    for name, attribute, instead in (
+    for name, attribute, replacement in (
         ("ast", "NodeVisitor", _NodeVisitor),
         ("hpack.huffman_table", "decode_huffman", _decode_huffman),
     ):
         if isinstance(module := sys.modules[name], _Placeholder):
-            setattr(module, attribute, instead)
+            setattr(module, attribute, replacement)
 
 
 class _Placeholder(ModuleType):
@@ -46,7 +47,7 @@ class _Placeholder(ModuleType):
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__") and name != "__all__":
-            raise AttributeError(name)  # whoever looks through all modules would import them
+            raise AttributeError(name)  # otherwise code that scans sys.modules would trigger the import
         return getattr(_imported(self.__name__), name)
 
 
@@ -58,7 +59,7 @@ def _imported(name: str) -> ModuleType:
 
 
 class _NodeVisitor:
-    """For ast.NodeVisitor, which a class of inspect inherits from. It finds the source of a class, and imports ast."""
+    """A stand-in for ast.NodeVisitor, the base of a class in inspect. Using that class to find source imports ast."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(_imported("ast").NodeVisitor, name).__get__(self)
@@ -69,8 +70,8 @@ def _decode_huffman(data: bytes) -> Any:
 
 
 def import_event_loop_without_tls() -> None:
-    """Imports asyncio and uvloop without ssl, so that this event loop cannot encrypt. Others can import ssl later, as
-    aiohttp does."""
+    """Imports asyncio and uvloop without ssl, so the event loop cannot use TLS. Other packages, such as aiohttp, can
+    still import ssl later."""
     if not {"asyncio", "ssl"}.isdisjoint(sys.modules):
         return
     sys.modules["ssl"] = _NoTls("ssl")
@@ -81,8 +82,8 @@ def import_event_loop_without_tls() -> None:
 
 
 class _NoTls(ModuleType):
-    """Has every name that is read while the event loop is imported: numbers, and classes that nothing is an instance
-    of."""
+    """A stand-in for ssl while the event loop is imported. Its constants are 0, and its classes cannot be
+    instantiated."""
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):

@@ -1,4 +1,4 @@
-"""Every client is an open file. Shells allow a process 1,024 of them, and more if it asks."""
+"""Raises the open file limit, because each client needs a file descriptor and the default soft limit is often 1,024."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import resource
 
 
 def raise_limit() -> None:
-    """Raises this process's limit of open files as far as it may, as Go programs such as etcd do."""
-    allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if allowed != most:
-        with contextlib.suppress(OSError, ValueError):  # macOS allows less than it says
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    """Raises this process's soft limit on open files to the hard limit, as Go programs such as etcd do."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != hard:
+        with contextlib.suppress(OSError, ValueError):  # macOS allows less than it reports
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -15,22 +15,22 @@ READY, STOPPING = b"READY=1", b"STOPPING=1"
 
 
 def extend_start_timeout(seconds: float) -> None:
-    """Asks to wait for the start that many seconds from now."""
+    """Asks the service manager to extend the start timeout to `seconds` from now."""
     notify(b"EXTEND_TIMEOUT_USEC=%d" % (seconds * 1_000_000))
 
 
 class Watchdog:
-    """Reports twice in each WatchdogSec= of the unit that the event loop runs (sd_watchdog_enabled(3))."""
+    """Reports that the event loop is alive, twice per WatchdogSec= interval of the unit (sd_watchdog_enabled(3))."""
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
         self._environment = environment
-        own = str(os.getpid())
-        limit_us = environment.get("WATCHDOG_USEC", "") if environment.get("WATCHDOG_PID", own) == own else ""
+        pid = str(os.getpid())
+        limit_us = environment.get("WATCHDOG_USEC", "") if environment.get("WATCHDOG_PID", pid) == pid else ""
         self._interval_s = int(limit_us) / 2e6 if limit_us.isdigit() else math.inf
         self._due = -math.inf if math.isfinite(self._interval_s) else math.inf
 
     def tick(self, now: float) -> None:
-        """now: monotonic seconds."""
+        """Sends a report if one is due. `now` is in monotonic seconds."""
         if now >= self._due:
             self._due = now + self._interval_s
             notify(b"WATCHDOG=1", self._environment, socket.MSG_DONTWAIT)

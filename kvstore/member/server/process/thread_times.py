@@ -1,4 +1,4 @@
-"""What the scheduler of the system knows of the event loop's thread."""
+"""Reads the operating system's scheduler statistics for the event loop's thread."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import time
 
 
 def thread_times() -> tuple[float, float]:
-    """The seconds that this process has run, and that this thread has waited for a processor: behind other processes,
-    or because its control group was throttled. The latter is 0 where the system does not tell. Other threads count as
-    its own work, because they hold the GIL."""
+    """Returns the CPU time of this process and the time that this thread has waited for a CPU, both in seconds.
+
+    A thread waits behind other processes or because its cgroup is throttled. The wait time is 0 if the system does not
+    report it. The CPU time includes the other threads, because they hold the GIL while they run."""
     try:
         with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
             waited_ns = int(file.read(100).split()[1])

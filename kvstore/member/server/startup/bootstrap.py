@@ -1,7 +1,7 @@
 """Finds out which cluster a member without a log belongs to, and which id it has there.
 
-It either founds a new cluster with others, or joins a running one. Nothing is written here: the functions compare
-the flags, the log and the answers of other members, and raise MemberFailed if these contradict each other.
+Such a member either founds a new cluster with others or joins a running one. Nothing is written here: the functions
+compare the flags, the log and the responses of other members, and raise MemberFailed if these contradict each other.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from raft.membership import EMPTY_CONF, decode, initial
 if TYPE_CHECKING:
     from kvstore.transport.tls.dialing import Dialing
 
-JOIN_TIMEOUT_S = 10.0  # for any member of the cluster to answer a new one
-LAG_TIMEOUT_S = 5.0  # for a member to answer that has applied the addition of a new one
+JOIN_TIMEOUT_S = 10.0  # for any member of the cluster to respond to a new member
+LAG_TIMEOUT_S = 5.0  # for a response from a member that has applied the new member's addition
 
 
 async def find_members(config: Config) -> Config:
-    """Returns the configuration with the initial cluster, which a discovery service or DNS may have to name. Raises
-    ConfigError."""
+    """Returns the configuration with the initial cluster, from a discovery service or DNS if the flags request that.
+    Raises ConfigError."""
     if config.discovery is not None and not config.initial_cluster_text:
-        # Imports a client, which other starts need not load.
+        # Imported late, because it loads the client, which is otherwise not needed.
         from kvstore.member.server.startup.discovery_bootstrap import discover_members
 
         return await discover_members(config, config.discovery)
@@ -50,9 +50,9 @@ async def find_members(config: Config) -> Config:
 async def found_cluster(config: Config, security: Dialing | None) -> tuple[WalMetadata, ConfState]:
     """Returns the identity and first configuration of a member that has no log.
 
-    Asks the other members first. If one has already seen a member with this id, this member has lost its log and with
-    it its votes: voting again could elect two leaders, so the start fails. If they already run a cluster, this member
-    joins it: when a member is added, --initial-cluster-state=existing is easily forgotten."""
+    The other members are asked first. If one of them has already seen this member ID, this member has lost its log and
+    the record of its votes. Voting again could elect two leaders, so the start fails. If the others already run a
+    cluster, this member joins it, because operators easily forget --initial-cluster-state=existing."""
     config.check_initial_cluster()
     ids = founding_ids(config)
     own, cluster_id = ids[config.name], initial_cluster.cluster_id(ids.values())
@@ -63,7 +63,8 @@ async def found_cluster(config: Config, security: Dialing | None) -> tuple[WalMe
             code = welcome.code if welcome is not None else ""
             if code == "already-bootstrapped":
                 raise MemberFailed(bootstrapped_text(own, config.data_dir))
-            # "removed": it lost its disk, was removed, and may have been added again with another id.
+            # "removed" means that this member lost its disk and was removed. It may have been added again with a new
+            # ID.
             if code in ("cluster-mismatch", "removed"):
                 log.warn(
                     "a cluster runs already: joining it, as with --initial-cluster-state=existing", url=url
@@ -95,16 +96,16 @@ async def join_cluster(config: Config, security: Dialing | None) -> WalMetadata:
         added = {(cluster_id, member.ID) for cluster_id, member in listed if member.ID not in started}
         if len(added) == 1:
             return _metadata(*added.pop())
-        # A member may lag: it does not list the new one yet, or still lists the one that had this address before. Where
-        # all have answered, the leader has, too.
+        # A lagging member may not list the new member yet, or may still list the previous member at this address. If
+        # all members have responded, the leader is among them, so there is nothing to wait for.
         if (len(welcomes) == len(_others(config)) and not added) or loop.time() > deadline:
             break
         await asyncio.sleep(0.2)
     if started:
         raise MemberFailed(bootstrapped_text(max(started), config.data_dir))
-    known = "; ".join(",".join(member.peerURLs) for member in welcomes[0].members)
+    member_urls = "; ".join(",".join(member.peerURLs) for member in welcomes[0].members)
     raise MemberFailed(
-        f"no member of the cluster has the peer URLs {','.join(own_urls)} (they have: {known}): "
+        f"no member of the cluster has the peer URLs {','.join(own_urls)} (they have: {member_urls}): "
         "add it first, with `kvctl member add`"
     )
 
@@ -115,10 +116,11 @@ def _others(config: Config) -> dict[str, list[str]]:
 
 
 async def ask_cluster(config: Config, security: Dialing | None) -> list[PeerWelcome]:
-    """Returns the cluster's id and members as every other member names them that answers, at least one. Tries for
-    JOIN_TIMEOUT_S, because a member that is starting, stopping or overloaded does not answer at once."""
+    """Returns the responses of the other members, each with the cluster's ID and member list. Retries for up to
+    JOIN_TIMEOUT_S, because a member that is starting, stopping or overloaded may not respond. Raises MemberFailed if
+    none responds."""
     loop, hello = asyncio.get_running_loop(), PeerHello(channel="members")
-    asked = _others(config)
+    others = _others(config)
 
     async def ask(urls: Sequence[str]) -> PeerWelcome | None:
         for url in urls:
@@ -128,18 +130,18 @@ async def ask_cluster(config: Config, security: Dialing | None) -> list[PeerWelc
         return None
 
     deadline, backoff = loop.time() + JOIN_TIMEOUT_S, Backoff(0.05, 1.0)
-    while asked:
-        welcomes = await asyncio.gather(*(ask(urls) for urls in asked.values()))
-        if answers := [welcome for welcome in welcomes if welcome is not None]:
-            return answers
+    while others:
+        welcomes = await asyncio.gather(*(ask(urls) for urls in others.values()))
+        if responses := [welcome for welcome in welcomes if welcome is not None]:
+            return responses
         pause_s = backoff.next_s()
         if loop.time() + pause_s > deadline:
             break
         if backoff.failures == 1:
-            log.info("waiting for a member of the cluster to answer", urls=_urls(asked))
+            log.info("waiting for a member of the cluster to answer", urls=_urls(others))
         await asyncio.sleep(pause_s)
     raise MemberFailed(
-        f"could not retrieve cluster information from the given URLs: {', '.join(_urls(asked)) or 'none given'}"
+        f"could not retrieve cluster information from the given URLs: {', '.join(_urls(others)) or 'none given'}"
     )
 
 
@@ -168,8 +170,8 @@ def founding_members(config: Config, directory: DataDir, start: Start) -> list[M
             f"the log in {directory.wal} was created with other members and has no entry yet: "
             "give the same --initial-cluster as at the first start"
         )
-    # All founders must write the same records. From DNS no founder knows the others' names, so all are left out;
-    # each member publishes its name when it serves.
+    # All founders must write identical records. With DNS discovery no founder knows the others' names, so all names are
+    # omitted. Each member publishes its name when it starts serving.
     return [
         MemberRecord(
             member=Member(
@@ -190,7 +192,7 @@ def flag_peer_urls(config: Config) -> Mapping[str, Sequence[str]]:
 
 def peer_urls(machine: StateMachine, start: Start, seeds: Sequence[Member]) -> dict[int, list[str]]:
     """Returns the peer URLs of every other member by id, also of members whose addition is logged but not applied.
-    seeds: members named by ask_cluster(), for a member whose state and log are empty."""
+    `seeds` are the members from ask_cluster(), which a member with an empty state and log needs."""
     records = list(machine.cluster.members.values())
     for entry in start.entries:
         if entry.kind == EntryKind.CONFIG and entry.index > start.applied:

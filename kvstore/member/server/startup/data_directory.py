@@ -1,4 +1,4 @@
-"""Opens a member's data directory. If etcd's files are in it, kvstore's own are kept in a folder beside them."""
+"""Opens a member's data directory. If it contains etcd's files, kvstore keeps its own in a subdirectory."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from kvstore.member.wal.log import Wal
 
 
 class Predecessor(Protocol):
-    """The etcd whose place this member takes."""
+    """The etcd member that this member replaces."""
 
     async def follow(self, driver: Driver) -> None:
-        """Copies its log. Returns when it has stopped."""
+        """Copies etcd's log, and returns when etcd has stopped."""
 
     def settle(self) -> None:
-        """kvstore's cluster has a leader: from now on the two histories differ."""
+        """Called when the kvstore cluster has a leader. From then on, its history diverges from etcd's."""
 
 
 TakeOver = Callable[[Config], tuple[DataDir, Predecessor | None]]
-"""Opens a data directory that holds etcd's files. It belongs to what surrounds a member (kvstore/backup)."""
+"""Opens a data directory that holds etcd's files. It is implemented outside the member, in kvstore/backup."""
 _ETCD_SEGMENT = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}\.wal")
 
 
@@ -35,7 +35,7 @@ def open_directory(config: Config, take_over: TakeOver) -> tuple[DataDir, Predec
     path = config.data_dir
     if Wal.exists(os.path.join(path, "member", "wal"), RealDisk()) or not has_etcd(path):
         if config.dry_run:
-            raise MemberFailed(f"--dry-run is for the data directory of an etcd, which {path} is not")
+            raise MemberFailed(f"--dry-run needs an etcd data directory, but {path} is not one")
         directory = acquire(path)
         link_log(directory, config.wal_dir)
         return directory, None

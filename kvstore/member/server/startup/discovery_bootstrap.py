@@ -1,7 +1,7 @@
 """--discovery and --discovery-endpoints: the members of a new cluster find one another at a discovery service.
 
-Whoever sets up the cluster stores its size under a token of its own. Each member registers there, and waits until as
-many have. The first ones found the cluster, in the order of their registration; a member that comes later is refused.
+The operator stores the cluster's size under a unique token. Each member registers under that token and waits until that
+many members have registered. Those members found the cluster, in order of registration. Later ones are rejected.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from kvstore.member.settings.discovery import DiscoverySettings
 from kvstore.shared.backoff import Backoff
 
 PREFIX = "/_etcd/registry"  # of the v3 protocol's keys
-RETRY_S = (1.0, 30.0)  # first and longest pause before a service that does not answer is asked again
-WAIT_S = 60.0  # a wait for others is renewed so often, since what is between may drop a silent connection
+RETRY_S = (1.0, 30.0)  # the initial and maximum backoff for a service that does not respond
+WAIT_S = 60.0  # a watch is restarted this often, because a proxy or firewall may drop an idle connection
 
 
 @dataclass(frozen=True)
@@ -46,13 +46,13 @@ async def discover_members(config: Config, settings: DiscoverySettings) -> Confi
 
 
 async def _join(registry: Registry, own: Registration) -> str:
-    backoff, is_registered, told = Backoff(*RETRY_S), False, -1
+    backoff, is_registered, logged_count = Backoff(*RETRY_S), False, -1
     while True:
         try:
             size = _parse_size(await registry.size(), registry)
-            known = await registry.registrations()
-            if own.member not in [each.member for each in known[:size]]:
-                if len(known) >= size:
+            registered = await registry.registrations()
+            if own.member not in [each.member for each in registered[:size]]:
+                if len(registered) >= size:
                     raise ConfigError(
                         f"discovery: cluster is full: {size} members are registered already. "
                         "To add this one, use `kvctl member add` and --initial-cluster-state=existing"
@@ -61,12 +61,14 @@ async def _join(registry: Registry, own: Registration) -> str:
                     await registry.register(own)
                     is_registered = True
                     continue
-            if len(known) >= size:
-                log.info("found the members at the discovery service", members=[each.peers for each in known])
-                return ",".join(each.peers for each in known[:size])
-            if told != len(known):
-                told = len(known)
-                log.info("waiting for the other members to register", registered=told, size=size)
+            if len(registered) >= size:
+                log.info(
+                    "found the members at the discovery service", members=[each.peers for each in registered]
+                )
+                return ",".join(each.peers for each in registered[:size])
+            if logged_count != len(registered):
+                logged_count = len(registered)
+                log.info("waiting for the other members to register", registered=logged_count, size=size)
             await registry.wait()
             backoff.reset()
         except ConfigError:
@@ -87,10 +89,10 @@ def _parse_size(text: str | None, registry: Registry) -> int:
 
 
 class KeyRegistry:
-    """A token at a discovery service. etcd's v3 protocol: keys in a running etcd or kvstore."""
+    """A token at a discovery service that uses etcd's v3 protocol: keys in a running etcd or kvstore cluster."""
 
     errors: tuple[type[Exception], ...] = (ClientError,)
-    """Raised by every method if the service cannot be reached, or has an error of its own. It is asked again."""
+    """The exceptions that methods raise if the service is unreachable or fails. The caller retries after them."""
 
     def __init__(self, settings: DiscoverySettings) -> None:
         self._root = f"{PREFIX}/{settings.token}"
@@ -110,20 +112,19 @@ class KeyRegistry:
         self._revision = 0
 
     async def size(self) -> str | None:
-        found = (await self._client.get(f"{self._root}/_config/size")).kvs
-        return found[0].value.decode(errors="replace") if found else None
+        kvs = (await self._client.get(f"{self._root}/_config/size")).kvs
+        return kvs[0].value.decode(errors="replace") if kvs else None
 
     async def register(self, own: Registration) -> None:
         await self._client.put(f"{self._root}/members/{own.member}", own.peers)
 
     async def registrations(self) -> list[Registration]:
-        """Returns them in the order in which they came."""
-        found = await self._client.get(f"{self._root}/members/", prefix=True)
-        self._revision = found.revision
-        in_order = sorted(found.kvs, key=lambda each: each.create_revision)
+        """Returns the registrations, oldest first."""
+        result = await self._client.get(f"{self._root}/members/", prefix=True)
+        self._revision = result.revision
+        in_order = sorted(result.kvs, key=lambda kv: kv.create_revision)
         return [
-            Registration(each.key.decode().rpartition("/")[2], each.value.decode().strip())
-            for each in in_order
+            Registration(kv.key.decode().rpartition("/")[2], kv.value.decode().strip()) for kv in in_order
         ]
 
     async def wait(self) -> None:
@@ -141,7 +142,7 @@ class KeyRegistry:
 
 
 class HttpRegistry:
-    """The same with etcd's v2 protocol: a directory of the v2 API, at a service such as etcd 3.5 with --enable-v2."""
+    """A token at a discovery service that uses etcd's v2 protocol, such as etcd 3.5 with --enable-v2."""
 
     def __init__(self, settings: DiscoverySettings) -> None:
         import aiohttp
@@ -156,38 +157,38 @@ class HttpRegistry:
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=https_context()))
 
     async def size(self) -> str | None:
-        found = await self._call("GET", "/_config/size")
-        return str(found["node"]["value"]) if found else None
+        body = await self._call("GET", "/_config/size")
+        return str(body["node"]["value"]) if body else None
 
     async def register(self, own: Registration) -> None:
         await self._call("PUT", f"/{own.member}", data={"value": own.peers})
 
     async def registrations(self) -> list[Registration]:
-        found = await self._call("GET", "")
-        nodes = [each for each in (found or {"node": {}})["node"].get("nodes", []) if not each.get("dir")]
-        nodes.sort(key=lambda each: each["createdIndex"])
-        return [Registration(each["key"].rpartition("/")[2], each["value"]) for each in nodes]
+        body = await self._call("GET", "")
+        nodes = [node for node in (body or {"node": {}})["node"].get("nodes", []) if not node.get("dir")]
+        nodes.sort(key=lambda node: node["createdIndex"])
+        return [Registration(node["key"].rpartition("/")[2], node["value"]) for node in nodes]
 
     async def wait(self) -> None:
         query = f"?wait=true&recursive=true&waitIndex={self._index + 1}"
         waiting = self._session.get(self._url + query, proxy=self._proxy, timeout=self._wait_timeout)
         with contextlib.suppress(TimeoutError):
-            async with waiting as answer:
-                await answer.read()
+            async with waiting as response:
+                await response.read()
 
     async def _call(
         self, method: str, path: str, data: dict[str, str] | None = None
     ) -> dict[str, Any] | None:
-        """Returns the answer, or None if there is no such key."""
+        """Returns the JSON body of the response, or None if the key does not exist."""
         async with self._session.request(
             method, self._url + path, data=data, proxy=self._proxy, timeout=self._request_timeout
-        ) as answer:
-            self._index = int(answer.headers.get("X-Etcd-Index", self._index))
-            if answer.status == 404:
+        ) as response:
+            self._index = int(response.headers.get("X-Etcd-Index", self._index))
+            if response.status == 404:
                 return None
-            answer.raise_for_status()
-            found: dict[str, Any] = json.loads(await answer.read())
-            return found
+            response.raise_for_status()
+            body: dict[str, Any] = json.loads(await response.read())
+            return body
 
     async def close(self) -> None:
         await self._session.close()

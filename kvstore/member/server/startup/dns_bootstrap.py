@@ -12,19 +12,19 @@ from kvstore.shared import srv_records
 
 
 def resolve_members(config: Config) -> Config:
-    """Returns the configuration with the initial cluster from DNS, if --discovery-srv asks for that. Blocks. Raises
+    """Returns the configuration with the initial cluster from DNS if --discovery-srv is set. The lookup blocks. Raises
     ConfigError."""
     if not config.discovery_srv or config.initial_cluster_text:
         return config
-    urls, problems = srv_records.lookup(config.discovery_srv, config.discovery_srv_name, "server")
+    urls, errors = srv_records.lookup(config.discovery_srv, config.discovery_srv_name, "server")
     if not urls:
-        raise ConfigError(f"--discovery-srv: no member in DNS ({'; '.join(problems)})")
-    own = [str(url) for url in config.initial_advertise_peer_urls]
-    is_own = [any(same_addresses([url], [each]) for each in own) for url in urls]
+        raise ConfigError(f"--discovery-srv: no member in DNS ({'; '.join(errors)})")
+    own_urls = [str(url) for url in config.initial_advertise_peer_urls]
+    is_own = [any(same_addresses([url], [each]) for each in own_urls) for url in urls]
     if not any(is_own):
         raise ConfigError(
             f"--discovery-srv: this member is not in DNS: none of {', '.join(urls)} is one of its "
-            f"--initial-advertise-peer-urls={','.join(own)}"
+            f"--initial-advertise-peer-urls={','.join(own_urls)}"
         )
     log.info("found the members in DNS", domain=config.discovery_srv, urls=urls)
     named = zip(urls, is_own)

@@ -1,4 +1,4 @@
-"""The first election of members that took the place of etcd's, which all end and start at about the same time."""
+"""Speeds up the first election after a takeover from etcd, when all members start at about the same time."""
 
 from __future__ import annotations
 
@@ -13,9 +13,11 @@ TURN_S = 0.05
 
 
 async def wait_for_leader(driver: Driver, transport: PeerTransport) -> None:
-    """Returns when the cluster has a leader. Has one elected as soon as enough members are connected, without waiting
-    for the election timeout. Members take turns, so that they do not split the votes. After each attempt they wait
-    twice as long, since a busy machine may need long for an election."""
+    """Returns when the cluster has a leader. Starts an election as soon as a quorum is connected, without waiting for
+    the election timeout.
+
+    Members campaign at staggered times to avoid split votes. The delay doubles after each attempt, because an election
+    can take long on a busy host."""
     loop, attempts, next_s = asyncio.get_running_loop(), 0, 0.0
     while not driver.leader_id:
         conf, own = driver.node.conf, driver.member_id
