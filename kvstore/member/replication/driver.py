@@ -1,14 +1,14 @@
-"""The driver of the Raft node: it writes, sends and applies what raft/ decides, in turns of the event loop. Pure.
+"""The driver of the Raft node. It writes, sends and applies what raft/ decides, in passes called turns. Pure.
 
     requests, peers' messages, completed disk writes ─► _turn():
         1. propose the turn's writes as one entry, here or through the leader, and start one round for its reads
         2. take a Ready, and send the messages that need not wait for the disk
         3. give its entries to the write-ahead log
-        4. apply committed entries, and answer the writes and reads that waited for them
+        4. apply committed entries, and complete the writes and reads that waited for them
     When the log reports a Ready as durable, the messages that depend on it are sent.
 
 proposals.py does step 1 for writes and reads.py for reads.
-raft/ decides which messages wait for the disk: they are in a list of their own in each Ready.
+raft/ decides which messages wait for the disk: they are in a separate list in each Ready.
 Everything runs on the event loop's thread. The clock and the timers are passed in, so that the simulator can replace
 them.
 """
@@ -59,17 +59,17 @@ from raft.membership import members_of
 
 @dataclass(frozen=True)
 class DriverOptions:
-    """The log is cut when it holds trim_commands (--snapshot-count) more than its tail, or twice the tail's bytes
-    (log_trimming.py)."""
+    """The driver's timeouts and limits. The log is trimmed when it holds `trim_commands` (--snapshot-count) more
+    commands than its tail, or twice the tail's bytes (log_trimming.py)."""
 
     request_timeout_s: float = 7.0
     election_timeout_s: float = 1.0
     trim_commands: int = 2_000
     tail_commands: int = 5_000  # kept in the log for slow followers
     tail_bytes_max: int = 64 << 20
-    mark_commands: int = MARK_COMMANDS  # between places to cut the log at
-    memory_bytes: int = 1 << 40  # that the member may use
-    unarchived_bytes: int = 0  # of the log, kept for an archive that is behind; 0: there is none
+    mark_commands: int = MARK_COMMANDS  # commands between the points at which the log can be trimmed
+    memory_bytes: int = 1 << 40  # the memory that the member may use
+    unarchived_bytes: int = 0  # log bytes kept for a lagging archive; 0: there is no archive
 
     @property
     def budget(self) -> MemoryBudget:
@@ -77,7 +77,7 @@ class DriverOptions:
 
 
 def apply_config(machine: StateMachine, entry: Entry) -> ConfState:
-    """Applies an entry with a configuration, which is returned."""
+    """Applies a configuration entry, and returns the configuration."""
     conf, context = membership.decode(entry.data)
     machine.apply_config(
         entry.index,
@@ -112,11 +112,13 @@ class Driver:
         fail: Callable[[Exception], None],
         log_sizes: Iterable[tuple[int, int]] = (),
     ) -> None:
-        """install_snapshot replaces the machine's state in the background, and calls its second argument when that is
-        durable. send_snapshot sends one in the background and later calls report_snapshot. report is called with an
-        exception that a waiter's callback raised. An exception of the driver itself must stop the member: it goes to
-        the caller, or to fail() where that is the event loop. log_sizes: (index, bytes of the log up to there) at some
-        places of what was applied before this start."""
+        """Creates the driver for a recovered node.
+
+        `install_snapshot` replaces the machine's state in the background, and calls its second argument once the new
+        state is durable. `send_snapshot` sends a snapshot in the background and later calls report_snapshot(). `report`
+        receives exceptions that waiters' callbacks raise. An exception in the driver itself must stop the member: it
+        propagates to the caller, or goes to `fail` if the caller is the event loop. `log_sizes` holds samples of
+        (index, log bytes up to that index) for the entries applied before this start."""
         self.node = node
         self.machine = machine
         self.member_id = member_id
@@ -156,9 +158,9 @@ class Driver:
         self._unapplied: collections.deque[Entry] = collections.deque()
         """Committed entries, oldest first."""
         self._unwritten: list[Ready] | None = None
-        """While a snapshot is installed: the Readys that the log gets afterwards, beginning with the snapshot's own."""
+        """While a snapshot is installed: the Readys to write afterwards, beginning with the snapshot's own."""
         self._time = machine.scheduler.time_slice()
-        """For the state machine, in this iteration of the event loop, which may have several turns."""
+        """The state machine's time slice for this iteration of the event loop, which may include several turns."""
         retention = LogRetention(
             trim_commands=options.trim_commands,
             tail_commands=options.tail_commands,
@@ -169,9 +171,9 @@ class Driver:
             node, machine, log, transport, retention, options.unarchived_bytes, now, log_sizes
         )
         self._read_entries: list[tuple[StoredEntries, list[Entry]]] = []
-        """What the log has read for followers since the last turn."""
+        """The entries that the log has read for followers since the last turn."""
         self.snapshots_in_check = 0
-        """The number of received snapshots that are being checked, and of which raft does not know yet."""
+        """The number of received snapshots that are still being checked, and that Raft does not know about yet."""
         self._leader_id = 0  # as of the last call of the on_role hooks
         self._term = node.term
         self.leader_changes = 0
@@ -188,9 +190,9 @@ class Driver:
     # Requests
 
     def enqueue(self, kind: int, payload: bytes, done: Done, author: bytes = NOBODY) -> None:
-        """Has one command replicated, in this turn's batch. done is called once, with the outcome after the command is
-        applied here, or with an error. The error's `definite` says whether the command may still take effect. author:
-        who sent it (shared/author.py)."""
+        """Adds a command to this turn's batch for replication. `done` is called once: with the outcome after this
+        member has applied the command, or with an error. Unless the error is `definite`, the command may still take
+        effect. `author` identifies the sender (shared/author.py)."""
         if self._stopped:
             done(errors.Stopped())
             return
@@ -204,8 +206,8 @@ class Driver:
             self._call_soon(self._scheduled_turn)
 
     def change_members(self, changes: Sequence[Change], context: bytes, done: Done) -> None:
-        """Proposes a change of membership, on the leader. done is called once: when the final configuration is applied
-        here, or with an error."""
+        """Proposes a membership change on the leader. `done` is called once: when this member has applied the final
+        configuration, or with an error."""
         node = self.node
         if self._stopped:
             done(errors.Stopped())
@@ -247,7 +249,7 @@ class Driver:
 
     @property
     def submitted_to(self) -> int:
-        """Number of the last Ready that was given to the log; persisted_to follows it."""
+        """The number of the last Ready that was submitted to the log. `persisted_to` catches up with it."""
         return next(reversed(self._after_persist), self._persisted_to)
 
     @property
@@ -261,7 +263,7 @@ class Driver:
     # Events
 
     def tick(self) -> None:
-        """One heartbeat interval has passed."""
+        """Advances the node and its timeouts. Called once per heartbeat interval."""
         if self._stopped:
             return
         self.node.tick()
@@ -275,7 +277,7 @@ class Driver:
         self.wake()
 
     def received(self, messages: Sequence[Message]) -> None:
-        """Handles the Raft messages that one read of a peer's connection brought."""
+        """Handles the Raft messages from one read of a peer's connection."""
         if self._stopped:
             return
         if self.snapshots_in_check:
@@ -295,8 +297,8 @@ class Driver:
             self._turn()  # a follower hears only from the leader, so there is nothing to wait for
 
     def received_snapshot(self, meta: SnapshotMeta) -> bool:
-        """Tells raft of a complete snapshot on this disk. It is committed state, so it is as good as one from the
-        present leader, whoever sent it. Returns False if there is no leader now: try again later."""
+        """Passes a fully received snapshot to Raft. A snapshot is committed state, so it is treated as coming from the
+        current leader, whoever sent it. Returns False if there is no leader, in which case the caller must retry."""
         leader_id = self.node.leader_id
         if leader_id and not self._stopped:
             self.received([InstallSnapshot(leader_id, self.member_id, self.node.term, meta)])
@@ -314,7 +316,7 @@ class Driver:
             self.wake()
 
     def persisted(self, number: int) -> None:
-        """Everything up to Ready `number` is durable."""
+        """Records that everything up to Ready `number` is durable."""
         if not self._stopped and number > self._persisted_to:
             self._mark_durable(number)
             self._turn()
@@ -331,9 +333,9 @@ class Driver:
         if messages:
             self._transport.send(messages)
 
-    def _read(self, wanted: StoredEntries, entries: list[Entry]) -> None:
-        """The log has read entries for a follower."""
-        self._read_entries.append((wanted, entries))
+    def _read(self, requested: StoredEntries, entries: list[Entry]) -> None:
+        """Receives the entries that the log has read for a follower."""
+        self._read_entries.append((requested, entries))
         self.wake()
 
     def report_snapshot(self, node_id: int, ok: bool) -> None:
@@ -343,8 +345,8 @@ class Driver:
             self.wake()
 
     def report_unreachable(self, node_id: int) -> None:
-        """The connection to a peer broke, so messages to it may be lost. Lost batches are sent again when the leader
-        changes, or when none of them was applied for an election timeout."""
+        """Reports that the connection to a peer broke, so messages to it may be lost. Lost batches are resent when the
+        leader changes, or when none of them has been applied for an election timeout."""
         if self._stopped:
             return
         self.proposals.timeout_causes.connection_broke(node_id, self._now())
@@ -352,8 +354,8 @@ class Driver:
         self.wake()
 
     def report_process_ended(self, node_id: int) -> None:
-        """A peer's process ended: it closed the connection, and its port refuses new ones. If it was the leader, an
-        election starts without waiting for the timeout."""
+        """Reports that a peer's process has exited: it closed the connection, and its port refuses new ones. If the
+        peer was the leader, an election starts without waiting for the timeout."""
         if self._stopped:
             return
         self.node.report_process_ended(node_id)
@@ -369,7 +371,7 @@ class Driver:
         self.wake()
 
     def stop(self) -> None:
-        """Answers every waiter and refuses new requests. A batch that was sent may still take effect."""
+        """Fails every waiter and rejects new requests. A batch that was sent may still take effect."""
         if self._stopped:
             return
         self._stopped = True
@@ -393,8 +395,8 @@ class Driver:
             self._fail(error)
 
     def _turn(self) -> None:
-        """Called directly, it leaves the scheduled turn as it is: a second one beside it would go on for as long as the
-        state machine has work."""
+        """Runs one turn. A direct call leaves `_scheduled` unchanged: otherwise a second chain of scheduled turns would
+        start, and continue for as long as the state machine has work."""
         if self._stopped:
             return
         if self.outbox.filling or self.proposals.forwarded:
@@ -404,8 +406,8 @@ class Driver:
             node.read_index(self.reads.start(self._now()))
         if self._read_entries:
             read, self._read_entries = self._read_entries, []
-            for wanted, entries in read:
-                node.entries_read(wanted, entries)
+            for requested, entries in read:
+                node.entries_read(requested, entries)
         while node.has_ready():
             self._handle_ready()
         has_more = self._time.left <= 0
@@ -420,7 +422,7 @@ class Driver:
         for hook in self.on_turn:
             hook()
         if has_more:
-            self._send_held_notices()  # at once, because the next turn may take long
+            self._send_held_notices()  # immediately, because the next turn may take long
         elif self._held_notices:
             self._call_soon(self._send_held_notices)  # after the connections have written their replies
 
@@ -434,7 +436,7 @@ class Driver:
         for entry in ready.entries:
             if entry.kind == EntryKind.CONFIG:
                 self._notify_config(entry, applied=False)
-        if ready.messages:  # before the own write, so that the followers' disks start earlier
+        if ready.messages:  # before the local write, so that the followers' disks start earlier
             self._send(ready.messages)
         if self._unwritten is None:
             self._write(ready)
@@ -442,8 +444,8 @@ class Driver:
             self._unwritten.append(ready)
         if ready.committed:
             self._unapplied.extend(ready.committed)
-        for wanted in ready.to_read:
-            self._log.read(wanted, partial(self._read, wanted))
+        for requested in ready.to_read:
+            self._log.read(requested, partial(self._read, requested))
         for state in ready.read_states:
             self.reads.answered(state.context, state.index)
         for context in ready.reads_failed:
@@ -453,7 +455,7 @@ class Driver:
             self._answer_reads()
 
     def _write(self, ready: Ready) -> None:
-        """Gives a Ready to the log, and sends the messages that depend on it when it is durable."""
+        """Submits a Ready to the log, and sends the messages that depend on it once it is durable."""
         dependent = ready.messages_after_persist
         if ready.must_sync or (dependent and self._after_persist):
             self._after_persist[ready.number] = dependent
@@ -470,8 +472,8 @@ class Driver:
                 self._transport.send(dependent)
 
     def _send(self, messages: list[Message]) -> None:
-        """Sends messages to peers. If they are commit notices only, they wait for the replies to clients, or for any
-        other message."""
+        """Sends messages to peers. If all of them are commit notices, they are held until the responses to clients have
+        been written, or until any other message is sent."""
         if all(type(message) is CommitNotice for message in messages):
             self._held_notices += messages
             return
@@ -520,7 +522,7 @@ class Driver:
         while unapplied and time.left > 0 and machine.backlog_bytes < self._backlog_bytes_max:
             entry = unapplied[0]
             self._apply_one(entry)
-            if machine.applied_index >= entry.index:  # else a large one, of which more is left
+            if machine.applied_index >= entry.index:  # otherwise a large entry is partly applied
                 unapplied.popleft()
                 last = entry.index
             time.spend()
@@ -530,7 +532,7 @@ class Driver:
                 self.wake()
         self._answer_reads()
         if unapplied and machine.backlog_bytes >= self._backlog_bytes_max:
-            machine.store_soon()  # or it would wait until the changes are old enough
+            machine.store_soon()  # otherwise the flush would wait until the changes are old enough
         if unapplied:
             self.wake()
 
@@ -559,7 +561,7 @@ class Driver:
     def _apply_config(self, entry: Entry) -> None:
         conf = apply_config(self.machine, entry)
         self._notify_config(entry, applied=True)
-        # Only a leader that takes back a change adds a configuration before the one in force is applied.
+        # A configuration follows an unapplied one only if the leader is reverting a change.
         log = self.node.log
         is_reverted = log.conf_index > entry.index and log.term(log.conf_index) == entry.term
         self._config_waiters.applied(entry, is_joint=bool(conf.voters_outgoing), is_reverted=is_reverted)

@@ -1,9 +1,10 @@
-"""Has all members prepare a large deletion before it is proposed (state/deletions.py), so that no write waits for it.
-Pure.
+"""Makes all members prepare a large deletion before it is proposed (state/apply/deletions.py), so that applying it does
+not block other writes. Pure.
 
-    prepare() ─► its turn ─► this member and the others prepare ─► all are ready, or had time enough ─► propose()
+    prepare() ─► queue ─► all members prepare ─► all are ready, or the wait times out ─► propose()
 
-Nothing depends on an answer: a member that is not ready, or has an older version, only takes longer to apply the entry.
+Correctness does not depend on the responses: a member that is not ready, or runs an older version, only takes longer to
+apply the entry.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ from raft import membership
 
 POLL_S: Final = 0.002
 ROUND_TRIP_S: Final = 0.05
-"""The others get this long, and twice the time that this member took."""
+"""The other members get this many seconds to prepare, plus twice the time that this member took."""
 
 
 class LargeDeletions:
+    """Coordinates the preparation of this member's large deletions, and serves the same for other members."""
+
     def __init__(
         self,
         driver: Driver,
@@ -40,10 +43,10 @@ class LargeDeletions:
         self._now = now
         self._call_later = call_later
         self._queue: deque[tuple[list[Selection], Callable[[], None]]] = deque()
-        """The first is being prepared. One at a time, because each takes memory."""
+        """The queued deletions. Only the first is being prepared, because each preparation takes memory."""
 
     def prepare(self, selections: list[Selection], propose: Callable[[], None]) -> None:
-        """Calls propose() once, later."""
+        """Prepares the deletions on all members, then calls propose() once, asynchronously."""
         self._queue.append((selections, propose))
         if len(self._queue) == 1:
             self._begin()
@@ -79,13 +82,14 @@ class LargeDeletions:
         log.contained(propose)
 
     def serve(self, payload: bytes, reply: Callable[[bytes], None]) -> None:
-        """Answers another member's request."""
+        """Prepares the deletions that another member requests, then responds."""
         asked = PrepareDeletions.FromString(payload).selections
         selections = [Selection(each.start, each.end or None, each.lease) for each in asked]
         self._prepare_here(selections, partial(reply, b""))
 
     def _prepare_here(self, selections: list[Selection], then: Callable[[], None]) -> None:
-        """Waits for KEPT_S at most: clients may write keys faster than they are looked at again."""
+        """Prepares the deletions locally, then calls then(). Waits at most KEPT_S, because clients may write keys
+        faster than they can be rescanned."""
         machine, now = self._driver.machine, self._now()
         for selection in selections:
             machine.deletions.prepare(selection, now)
@@ -96,8 +100,8 @@ class LargeDeletions:
 
         self._call_later(POLL_S, partial(self._when, is_ready, now + KEPT_S, then))
 
-    def _when(self, holds: Callable[[], bool], deadline: float, then: Callable[[], None]) -> None:
-        if holds() or self._now() >= deadline:
+    def _when(self, condition: Callable[[], bool], deadline: float, then: Callable[[], None]) -> None:
+        if condition() or self._now() >= deadline:
             then()
         else:
-            self._call_later(POLL_S, partial(self._when, holds, deadline, then))
+            self._call_later(POLL_S, partial(self._when, condition, deadline, then))

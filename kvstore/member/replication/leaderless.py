@@ -15,7 +15,8 @@ WARN_AFTER_S: Final = 5.0  # an election takes one or two seconds
 
 
 def log_end(last: EntryID) -> str:
-    """For people, who have to find the member with the latest log: it has every acknowledged write."""
+    """Describes the end of the log, so that operators can find the member with the most recent log, which has every
+    acknowledged write."""
     return f"term {last.term}, entry {last.index}"
 
 
@@ -39,9 +40,9 @@ class LeaderlessWarning:
             self._due = float("inf")
             others = [node for node in voters if node != driver.member_id]
             log.warn(
-                "there is no leader, and nothing can be written: a majority of the voting members has to be connected. "
-                "Start those that are not. Where too many are lost for good, go on with the one whose log "
-                "ends in the highest term, and of several such at the highest entry: start it with "
+                "there is no leader, and nothing can be written: a quorum of the voting members must be connected. "
+                "Start the members that are not. If too many are permanently lost, choose the member whose log "
+                "ends in the highest term (if tied, at the highest entry), start it with "
                 "--force-new-cluster, and add new members to it",
                 voting_members=[f"{node:x}" for node in voters],
                 not_connected=[f"{node:x}" for node in others if not self._network.connected(node)],

@@ -1,7 +1,7 @@
 """Proposes the removal of expired leases, on the leader.
 
-One entry is proposed at a time, and the next one when that is applied, so that other writes are not held up. Each entry
-carries the leader's term: the state machine ignores it if that term is over. Pure.
+Only one entry is in flight at a time, so that other writes are not delayed. Each entry carries the leader's term, and
+the state machine ignores it if that term is over. Pure.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ from kvstore.shared.author import expired
 
 
 class LeaseExpiry:
+    """Queues expired leases and removes them in batches, announced instances first."""
+
     def __init__(
         self,
         driver: Driver,
@@ -41,19 +43,21 @@ class LeaseExpiry:
         self._leases: OrderedDict[int, int] = OrderedDict()
         """All other expired leases, with session 0."""
         self._under_way_until = 0.0
-        """An entry is under way, and counts as lost after this time. 0: there is none."""
+        """The time after which the entry in flight is considered lost, or 0 if no entry is in flight."""
         self.end_instance: Callable[[int, bytes, Done], None] = lambda lease_id, command, done: (
             driver.enqueue(Kind.LEASE_EXPIRE, command, done, expired((lease_id,)))
         )
-        """Proposes the removal of a single instance: (lease id, command, callback). api/readiness.py replaces it, to
-        tell routers before the entry is committed. It is not used for several instances that expire together, because
-        routers may keep those (routing/view.py)."""
+        """Proposes the removal of a single instance, given (lease ID, command, callback). api/services/readiness.py
+        replaces it in order to notify routers before the entry is committed. It is not used when several instances
+        expire together, because routers may keep routing to those
+        (services/routing/view.py)."""
         self.prepare_deletions: Callable[[list[Selection], Callable[[], None]], None] = lambda _, then: then()
-        """LargeDeletions.prepare()."""
+        """The hook for LargeDeletions.prepare(). The default continues without preparation."""
 
     def expire(self, lease_ids: Iterable[int], term: int) -> None:
-        """Queues leases whose deadline has passed, and proposes the next entry if none is under way. term: in which
-        this member leads. What is left of an earlier one is dropped, because all leases got new deadlines since."""
+        """Queues leases whose deadline has passed, and proposes the next entry if none is in flight. `term` is this
+        leader's term. Leases queued in an earlier term are dropped, because all leases have received new deadlines
+        since then."""
         if term != self._term:
             self._term = term
             self._instances.clear()
@@ -70,7 +74,7 @@ class LeaseExpiry:
         self._propose_next()
 
     def _prepared(self, lease_id: int) -> None:
-        """It goes first, because the members do not keep for long what they have prepared."""
+        """Queues a prepared lease at the front, because members keep a prepared deletion only briefly."""
         self._leases[lease_id] = 0
         self._leases.move_to_end(lease_id, last=False)
         self._continue()
@@ -95,7 +99,7 @@ class LeaseExpiry:
         command = expire.SerializeToString()
 
         def done(outcome: Outcome) -> None:
-            """If it failed, the lessor reports the leases as expired again."""
+            """Continues with the next entry. After a failure, the lessor reports the leases as expired again."""
             self._under_way_until = 0.0
             if isinstance(outcome, tuple):
                 self.expired += count

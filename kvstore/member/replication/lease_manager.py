@@ -1,10 +1,10 @@
-"""Runs the deadlines of leases on the leader, and renews leases. Other members forward renewals to it. Pure.
+"""Tracks lease deadlines and renews leases on the leader. Other members forward renewals to the leader. Pure.
 
     deadline passed ─► lease_expiry.py ─► LEASE_EXPIRE in the log ─► applied: lease and keys are gone, on every member
-    renewal ─► read index: this member still leads ─► new deadline, in the leader's memory only
+    renewal ─► read index confirms leadership ─► new deadline, in the leader's memory only
 
-The state machine (kvstore/member/state/lessor.py) holds the leases, and on the leader their deadlines. From time to
-time the remaining TTLs are replicated for the next leader (kvstore/member/state/lessor.py).
+The state machine (kvstore/member/state/lessor.py) holds the leases and, on the leader, their deadlines. The remaining
+TTLs are periodically replicated as checkpoints for the next leader.
 """
 
 from __future__ import annotations
@@ -37,33 +37,33 @@ from raft import Role
 
 _ID: Final = struct.Struct(">q")
 _ANSWER: Final = struct.Struct(">bq")
-"""(1, milliseconds), (0, 0) for no such lease, or (-1, 0) if this member cannot answer: ask again."""
+"""The response to a peer: (1, milliseconds), (0, 0) if the lease does not exist, or (-1, 0) if the peer must retry."""
 RETRY_S: Final = 0.05
 SOON_S: Final = 0.1
 """A deadline that is nearer than this gets its own timer instead of waiting for the next tick."""
 
 GATHER_S: Final = 0.003
 GATHER_ABOVE: Final = 8
-"""While a client renews more leases than this at once, the renewals of GATHER_S share a read index: one costs all
-members together as much as renewing a hundred leases."""
+"""While a client renews more leases than this per batch, all renewals within GATHER_S share one read index. A read
+index costs the cluster as much as renewing a hundred leases."""
 WAITING: Final = -1
-"""In Renewals.ttls_ms: there is no answer yet."""
+"""The value in Renewals.ttls_ms for a renewal that is still pending."""
 
 Answered = Callable[[int | None, errors.StoreError | None], None]
 """Called with (milliseconds, None), (None, None) if there is no such lease, or (None, error)."""
 
 
 class Renewals:
-    """Leases that one client renews together, and the answers so far."""
+    """Leases that one client renews together, and the results so far."""
 
     __slots__ = ("lease_ids", "progressed", "ttls_ms")
 
     def __init__(self, lease_ids: Sequence[int], progressed: Progressed) -> None:
-        """progressed(renewals, None) is called each time some answers have come, progressed(renewals, error) if others
-        will not come."""
+        """progressed(renewals, None) is called whenever results arrive, and progressed(renewals, error) if the
+        remaining renewals have failed."""
         self.lease_ids = lease_ids
         self.ttls_ms = [WAITING] * len(lease_ids)
-        """For each lease WAITING, then its whole TTL, or NO_LEASE."""
+        """For each lease: WAITING at first, then its full TTL or NO_LEASE."""
         self.progressed = progressed
 
 
@@ -71,6 +71,8 @@ Progressed = Callable[[Renewals, errors.StoreError | None], None]
 
 
 class LeaseManager:
+    """Renews leases, reports their remaining time, checkpoints their TTLs and triggers their expiry."""
+
     def __init__(
         self,
         driver: Driver,
@@ -94,7 +96,7 @@ class LeaseManager:
         self._leading = False
         self._leader_id = 0
         self._forwarded: dict[Callable[[], None], None] = {}
-        """Requests that the leader has not answered yet: what repeats each, in order."""
+        """The retry functions of the requests that are waiting for the leader, in order."""
         self._term = 0
         """The term for which the lessor's deadlines are valid."""
         self._promoted_term = 0
@@ -113,7 +115,7 @@ class LeaseManager:
             self._machine.lessor.demote()
         self._leading = role == Role.LEADER
         if leader_id != self._leader_id:
-            # The former one may never answer, and the new one has begun to count the time of all leases.
+            # The old leader may never respond, and the new one has started the timers of all leases.
             self._leader_id = leader_id
             waiting, self._forwarded = self._forwarded, {}
             for retry in waiting:
@@ -122,12 +124,12 @@ class LeaseManager:
 
     @property
     def _has_valid_deadlines(self) -> bool:
-        """Whether the lessor's deadlines are valid: this member leads, in the term in which the lessor was promoted."""
+        """Whether the lessor's deadlines are valid: this member is leader in the term that promoted the lessor."""
         return self._leading and self._driver.is_leader and self._driver.term == self._term
 
     def _begin_term(self) -> None:
-        """Starts the deadlines of all leases when this member begins to lead: with the TTL that the last checkpoint
-        says remained, or the whole TTL. It waits until the whole log is applied, because the last entries may clear the
+        """Starts the timers of all leases when this member becomes leader, with the remaining TTL of the last
+        checkpoint or else the full TTL. Waits until the entire log is applied, because the last entries may clear the
         checkpoint of a renewed lease."""
         term = self._driver.term
         if self._machine.applied_term != term:
@@ -145,7 +147,7 @@ class LeaseManager:
             yield
 
     def _start_deadlines(self) -> None:
-        """Begins the term if that can be, and starts the time of new leases: from now, and not from the next tick."""
+        """Begins the term if possible, and starts the timers of new leases now rather than at the next tick."""
         if self._leading and self._term != self._driver.term and self._driver.is_leader:
             self._begin_term()
         lessor = self._machine.lessor
@@ -175,8 +177,8 @@ class LeaseManager:
         self._set_timer()
 
     def _checkpoint(self) -> None:
-        """Replicates the remaining TTLs that are due for a checkpoint. Skipped while a member is too old to know the
-        command: without a checkpoint, a lease gets its whole TTL under the next leader."""
+        """Replicates the remaining TTLs that are due for a checkpoint. Does nothing while any member is too old to
+        support the command. Without a checkpoint, a lease gets its full TTL under the next leader."""
         if self._pauses_checkpoints or self._machine.cluster.members_older_than(
             REQUIRED_VERSIONS[Kind.LEASE_CHECKPOINT]
         ):
@@ -195,7 +197,7 @@ class LeaseManager:
             self._checkpoint()
 
     def _propose_checkpoints(self, checkpoints: Sequence[tuple[Lease, int]], done: Done) -> None:
-        """checkpoints: each lease with its remaining milliseconds; 0 clears its checkpoint."""
+        """Proposes checkpoints, given as leases with their remaining milliseconds. 0 clears a lease's checkpoint."""
         checkpoint = LeaseCheckpoint(
             term=self._term,
             IDs=[lease.id for lease, _ in checkpoints],
@@ -205,14 +207,15 @@ class LeaseManager:
         self._driver.enqueue(Kind.LEASE_CHECKPOINT, checkpoint.SerializeToString(), done)
 
     def grace_since(self, lease_id: int, session: int, since: float) -> None:
-        """Counts an instance's grace period from `since`, when its stream broke, and not from when the log entry about
-        it was applied. If another member leads, it counts from the entry: the two have no common clock."""
+        """Counts an instance's grace period from `since`, when its stream broke, rather than from when the log entry
+        was applied. If another member is the leader, the period counts from the entry, because members share no
+        clock."""
         if self._has_valid_deadlines:
             self._machine.lessor.grace_since(lease_id, session, since, self._now())
             self._set_timer()
 
     def renew(self, lease_id: int, done: Answered) -> None:
-        """Renews a lease. Answers with its whole TTL."""
+        """Renews a lease, and calls `done` with its full TTL."""
 
         def progressed(renewals: Renewals, problem: errors.StoreError | None) -> None:
             done(None if problem is not None else renewals.ttls_ms[0] or None, problem)
@@ -223,7 +226,7 @@ class LeaseManager:
         self._renew(renewals, range(len(renewals.lease_ids)), self._now() + self._timeout_s)
 
     def serve(self, kind: int, payload: bytes, reply: Callable[[bytes], None]) -> None:
-        """Answers another member's request."""
+        """Serves a RENEW or REMAINING request that another member has forwarded."""
         if len(payload) != _ID.size or not self._driver.is_leader:
             reply(_ANSWER.pack(-1, 0))
             return
@@ -241,17 +244,18 @@ class LeaseManager:
             self.remaining(lease_id, done)
 
     def _timeout(self, deadline: float) -> errors.StoreError | None:
-        """The error for a request that got no answer until its deadline."""
+        """Returns the error for a request whose deadline has passed, or None if it has not."""
         if self._now() < deadline:
             return None
         return errors.RequestTimeout() if self._driver.leader_id else errors.NoLeader()
 
     def _forward(self, kind: int, lease_id: int, done: Answered, retry: Callable[[], None]) -> None:
-        """Asks the leader. Calls retry() if it cannot answer, or if there is none: the leader may be changing."""
+        """Forwards a request to the leader. Calls retry() if there is no leader or it cannot respond, as during an
+        election."""
 
         def answered(answer: bytes | None, problem: Exception | None) -> None:
             if retry not in self._forwarded:
-                return  # it has been repeated
+                return  # already retried
             del self._forwarded[retry]
             code = -1
             if problem is None and answer is not None and len(answer) == _ANSWER.size:
@@ -269,8 +273,8 @@ class LeaseManager:
             self._call_later(RETRY_S, retry)
 
     def remaining(self, lease_id: int, done: Answered, deadline: float | None = None) -> None:
-        """Answers with the remaining time of a lease if this member leads, or else asks the leader. Repeats this until
-        the deadline."""
+        """Calls `done` with the remaining time of a lease, which a follower requests from the leader. Retries until the
+        deadline."""
         latest = self._now() + self._timeout_s if deadline is None else deadline
 
         def retry() -> None:
@@ -284,9 +288,9 @@ class LeaseManager:
             else:
                 done(self._machine.lessor.remaining_ms(lease_id, self._now()), None)
 
-        late = self._timeout(latest)
-        if late is not None:
-            done(None, late)
+        timeout_error = self._timeout(latest)
+        if timeout_error is not None:
+            done(None, timeout_error)
         elif self._driver.is_leader:
             self._driver.read(confirmed)
         else:
@@ -295,8 +299,8 @@ class LeaseManager:
     # Renewals
 
     def _renew(self, renewals: Renewals, places: Sequence[int], deadline: float) -> None:
-        """Renews the leases at these places, after a read index has confirmed that this member leads, or else has the
-        leader renew them. Repeats this until the deadline."""
+        """Renews the leases at the indexes `places`: on the leader after a read index has confirmed its leadership,
+        otherwise by forwarding them. Retries until the deadline."""
         late = self._timeout(deadline)
         if late is not None:
             renewals.progressed(renewals, late)
@@ -316,7 +320,8 @@ class LeaseManager:
                 self._forward_renewal(renewals, place, deadline)
 
     def _confirm(self, confirmed: ReadDone, count: int) -> None:
-        """Calls confirmed(None) when a read index shows that this member has led since this call. count: leases."""
+        """Calls confirmed(None) once a read index shows that this member was still the leader at the time of this call.
+        `count` is the number of leases to renew."""
         self._unconfirmed.append(confirmed)
         if len(self._unconfirmed) > 1:
             return
@@ -349,33 +354,33 @@ class LeaseManager:
         )
 
     def _renew_confirmed(self, renewals: Renewals, places: Sequence[int], deadline: float) -> None:
-        """Renews leases while this member is known to lead. The renewal of an expired lease waits until the lease is
-        removed, and is then told that there is none."""
+        """Renews leases after leadership was confirmed. The renewal of an expired lease waits until the lease is
+        removed, and then reports that it does not exist."""
         lease_ids, ttls_ms = renewals.lease_ids, renewals.ttls_ms
-        found = self._machine.lessor.renew([lease_ids[place] for place in places], self._now())
+        results = self._machine.lessor.renew([lease_ids[place] for place in places], self._now())
         expired: list[int] = []
         with_checkpoint: list[int] = []
-        for place, ttl_ms in zip(places, found, strict=True):
+        for place, ttl_ms in zip(places, results, strict=True):
             if ttl_ms >= 0:
                 ttls_ms[place] = ttl_ms
             elif ttl_ms == EXPIRED:
                 expired.append(place)
             else:
                 with_checkpoint.append(place)
-        self.renewed += len(found) - len(expired) - len(with_checkpoint) - found.count(NO_LEASE)
+        self.renewed += len(results) - len(expired) - len(with_checkpoint) - results.count(NO_LEASE)
         if expired:
             self._renew_later(renewals, expired, deadline)
         for start in range(0, len(with_checkpoint), CHECKPOINTS_MAX):
             self._clear_checkpoints(renewals, with_checkpoint[start : start + CHECKPOINTS_MAX], deadline)
-        if len(expired) + len(with_checkpoint) < len(found):
+        if len(expired) + len(with_checkpoint) < len(results):
             renewals.progressed(renewals, None)
 
     def _clear_checkpoints(self, renewals: Renewals, places: Sequence[int], deadline: float) -> None:
-        """Clears the leases' checkpoints in the log, and renews the leases when that is applied. No read index is
-        needed: an entry of this term that is committed after the request shows as well that this member still led.
+        """Clears the leases' checkpoints through the log, and renews the leases once that entry is applied. No read
+        index is needed, because an entry of this term that commits after the request also confirms leadership.
 
-        This is done even if a member that is too old for checkpoints has joined since. That member stops at the entry,
-        but no renewal is promised that the next leader would not know of."""
+        This happens even if a member that is too old for checkpoints has joined since. That member stops at the entry,
+        but no renewal is acknowledged that the next leader would not know about."""
         lessor, term = self._machine.lessor, self._term
         leases: list[Lease] = []
         for place in places:
@@ -405,11 +410,11 @@ class LeaseManager:
         waiting, self._to_clear = self._to_clear, []
         leases: list[Lease] = []
         dones: list[Done] = []
-        for some, cleared in waiting:
-            if len(leases) + len(some) > CHECKPOINTS_MAX:
+        for batch, cleared in waiting:
+            if len(leases) + len(batch) > CHECKPOINTS_MAX:
                 self._propose_cleared(leases, dones)
                 leases, dones = [], []
-            leases += some
+            leases += batch
             dones.append(cleared)
         if leases:
             self._propose_cleared(leases, dones)
@@ -417,8 +422,8 @@ class LeaseManager:
     def _propose_cleared(self, leases: Sequence[Lease], dones: Sequence[Done]) -> None:
         def done(outcome: Outcome) -> None:
             self._clearing -= 1
-            for each in dones:
-                log.contained(each, outcome)
+            for callback in dones:
+                log.contained(callback, outcome)
             if self._to_clear and not self._clearing:
                 self._propose_clearing()
 

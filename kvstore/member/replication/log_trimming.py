@@ -18,9 +18,10 @@ from raft import NOBODY, Index, NodeID, RawNode, Term, membership
 MARK_COMMANDS: Final = 1_000  # a new mark after this many commands,
 MARK_BYTES: Final = 1 << 20  # or after this many bytes
 STANDSTILL_S: Final = 30.0
-"""Nothing is kept for a follower that has made no progress for so long."""
+"""The log is no longer kept for a follower that has made no progress for this many seconds."""
 INSTALL_S: Final = 600.0
-"""The same while it installs a snapshot, of which it tells nothing: one of 2 GB took 47 s on a busy machine."""
+"""Replaces STANDSTILL_S while a follower installs a snapshot, because it reports no progress during that time.
+Installing 2 GB can take 47 s on a busy host."""
 NOTICE_EVERY_S: Final = 1.0
 NOTICE_VALID_S: Final = 5.0
 NOTHING: Final = (1 << 64) - 1
@@ -45,7 +46,7 @@ class LogTrimmer:
         self.retention = retention
         self.follower_needs = FollowerNeeds()
         self.archived_index = 0
-        """On the leader: the last index that the archive is known to have."""
+        """On the leader, the last index that is known to be archived."""
         self._node = node
         self._machine = machine
         self._log = log
@@ -67,26 +68,26 @@ class LogTrimmer:
         return must_send
 
     def log_marks(self) -> list[tuple[Index, Term]]:
-        """Entries of the applied log with at most about 1 MiB between them: index and term."""
+        """Returns the (index, term) of applied entries that are at most about 1 MiB apart."""
         log = self._node.log
         return [(at, term) for at in self.retention.places if (term := log.term(at)) is not None]
 
     def noticed(self, from_id: int, payload: bytes) -> None:
-        """Another member tells what followers need."""
+        """Handles another member's notice of what followers need."""
         self.follower_needs.noticed(from_id, payload, self._now())
 
     def trim(self) -> None:
-        """Deletes what nobody needs of the log. Every tick does it."""
+        """Deletes the part of the log that is no longer needed. Called on every tick."""
         node, needs, now = self._node, self.follower_needs, self._now()
         for follower in needs.delivered(now):
             node.report_snapshot(follower, True)
         unarchived_bytes = self._unarchived_bytes
         archived: Index | None = NOTHING
         if unarchived_bytes:
-            # The last one is kept as well: by that the archive knows that the log is the same.
+            # Keep the last archived entry too: the archive uses it to verify that the log continues.
             archived = max(0, self.archived_index - 1) if node.is_leader else None
         needed = needs.first_needed(node.matches(), node.commit, now, archived)
-        # A log that is larger than the database takes longer than another snapshot.
+        # Replaying a log that is larger than the database takes longer than sending another snapshot.
         needed_bytes_max = max(
             self._machine.space.stored_bytes if needs.is_catching_up else 0, unarchived_bytes
         )
@@ -107,8 +108,9 @@ class LogTrimmer:
 
 
 class LogRetention:
-    """The tail is measured in commands and bytes, and entries differ in both. So the log is cut only at marks: indexes
-    that are remembered together with the number of commands and bytes applied up to there."""
+    """Decides where to trim the log so that a tail remains. The tail is measured in commands and bytes, which vary by
+    entry, so the log is cut only at marks: indexes recorded with the number of commands and bytes applied up to
+    them."""
 
     def __init__(
         self,
@@ -119,7 +121,7 @@ class LogRetention:
         mark_commands: int = MARK_COMMANDS,
     ) -> None:
         """The log is cut when it holds trim_commands more than the tail, or twice the tail's bytes."""
-        self.commands = 0  # of all applied entries: only differences between marks matter
+        self.commands = 0  # in all applied entries; only differences between marks matter
         self.bytes = 0
         self._trim_commands = trim_commands
         self._tail_commands = tail_commands
@@ -128,7 +130,7 @@ class LogRetention:
         self._marks: deque[tuple[int, int, int]] = deque()  # (index, commands and bytes up to there)
 
     def applied_to(self, index: int) -> None:
-        """To be called now and then, after `commands` and `bytes` were raised by what was applied."""
+        """Adds a mark if one is due. Call it periodically, after adding applied entries to `commands` and `bytes`."""
         _, commands, size = self._marks[-1] if self._marks else (0, 0, 0)
         if self.commands - commands >= self._mark_commands or self.bytes - size >= MARK_BYTES:
             self._marks.append((index, self.commands, self.bytes))
@@ -139,13 +141,13 @@ class LogRetention:
         return [index for index, _, _ in self._marks]
 
     def restart(self) -> None:
-        """The log was replaced by a snapshot."""
+        """Discards all marks, after a snapshot has replaced the log."""
         self._marks.clear()
 
     def cut(self, durable_index: int, needed_index: int = NOTHING, needed_bytes_max: int = 0) -> int:
-        """The last index that may be removed now, or 0. durable_index: the last one that the state machine has
-        stored. needed_index: followers still need what is after it, up to needed_bytes_max: a follower that needs more
-        gets a snapshot sooner."""
+        """Returns the last index that may be removed now, or 0. `durable_index` is the last index that the state
+        machine has stored. Followers still need the entries after `needed_index`, which are kept up to
+        `needed_bytes_max`. Beyond that, a snapshot is faster."""
         marks = self._marks
         if not marks:
             return 0
@@ -173,36 +175,38 @@ class _Notice:
 
 
 class FollowerNeeds:
-    """What followers still need of the log. No member trims that, up to a limit in bytes.
+    """Tracks the part of the log that followers still need. No member trims that part, up to a limit in bytes.
 
-    Without this, a follower that was sent a snapshot would need another one, for as long as clients write: when the
-    first arrives, the entries after it would be gone. The leader knows what each follower has. It tells the other
-    members once a second, because any of them may be the next leader; while it sends a snapshot, at each tick, because
-    the first notice still has the index that the follower had before, and any may be lost.
+    Without this, a follower would need one snapshot after another for as long as clients write, because the entries
+    that follow a snapshot would be gone by the time it arrives. The leader knows what each follower has, and notifies
+    the other members once per second, because any of them may become the next leader. While it sends a snapshot it
+    notifies them on every tick, because the first notice still has the follower's old index, and any notice may be
+    lost.
 
-    A snapshot is committed state, whoever sends it. So a new leader sends none to a follower that is still receiving
-    one from the leader before, and waits for that.
+    A snapshot is committed state, whoever sends it. A new leader therefore waits for a transfer from the previous
+    leader instead of starting its own.
 
-    An index in here is the last one that a follower has.
+    An index in this class is the last index that a follower has.
     """
 
     def __init__(self) -> None:
         self._held: dict[NodeID, tuple[Index, float]] = {}  # what each follower has, and since when
-        self._sending: dict[NodeID, Index] = {}  # followers that this member is sending a snapshot
-        self._awaited: dict[NodeID, Index] = {}  # followers that get one from another member
-        self._continuing: set[NodeID] = set()  # followers that have got one, and are not level yet
-        self._notices: dict[NodeID, _Notice] = {}  # of other members, by sender
-        self._known_index: Index = NOTHING  # what first_needed() found without the notices
+        self._sending: dict[NodeID, Index] = {}  # followers to which this member is sending a snapshot
+        self._awaited: dict[NodeID, Index] = {}  # followers that are receiving one from another member
+        self._continuing: set[NodeID] = set()  # followers that received one and are still catching up
+        self._notices: dict[NodeID, _Notice] = {}  # from other members, by sender
+        self._known_index: Index = NOTHING  # the result of first_needed(), ignoring notices
         self.is_catching_up = False
-        """Whether a follower is getting a snapshot, or what came after it, as of the last call of first_needed()."""
+        """Whether a follower is receiving a snapshot or the entries after it, as of the last first_needed()."""
         self._notice_due = 0.0
         self._has_told = False
 
     # Snapshots
 
     def snapshot_begins(self, follower: NodeID, index: Index, first: Index, now: float) -> bool:
-        """Returns whether this member has to send one. If another member is sending one already, delivered() will have
-        the follower. index: that of the snapshot, at least; first: the first one in the log."""
+        """Returns whether this member has to send the snapshot. If another member is already sending one, delivered()
+        later returns the follower. `index` is a lower bound of the snapshot's index, and `first` is the first index in
+        the log."""
         for notice in self._valid_notices(now):
             if follower in notice.receivers and notice.needed + 1 >= first:
                 self._awaited[follower] = notice.needed
@@ -220,7 +224,7 @@ class FollowerNeeds:
         self._notice_due = now
 
     def delivered(self, now: float) -> list[NodeID]:
-        """The followers to which no other member is sending a snapshot any more. It may have arrived or not."""
+        """Returns the followers whose snapshot transfer from another member has ended, successfully or not."""
         receiving = {follower for notice in self._valid_notices(now) for follower in notice.receivers}
         done = [follower for follower in self._awaited if follower not in receiving]
         for follower in done:
@@ -237,9 +241,10 @@ class FollowerNeeds:
         now: float,
         archived: Index | None = NOTHING,
     ) -> Index:
-        """The lowest index that a follower has, of those that are getting more; NOTHING if there are none. matches: on
-        the leader, each follower and the index up to which it is known to have the log. archived: the same for the
-        archive; None if the leader knows, and this member may be the next to write it."""
+        """Returns the lowest index among the followers that are making progress, or NOTHING if there are none.
+
+        On the leader, `matches` holds each follower with its match index. `archived` is the archive's equivalent, or
+        None if only the leader knows it and this member may be the next to write the archive."""
         before, self._held = self._held, {}
         needed = [*self._sending.values(), *self._awaited.values()]
         if archived is not None:
@@ -268,21 +273,23 @@ class FollowerNeeds:
     # Notices
 
     def notice(self, committed: Index, now: float) -> bytes | None:
-        """What the other members have to be told now, if anything: the result of first_needed(), and the ids of the
-        followers that this member is sending a snapshot; 0 stands for one that has got it, and is not level yet.
-        committed: a follower that has so much needs nothing."""
+        """Returns the notice to send to the other members now, or None.
+
+        A notice holds the result of first_needed() and the IDs of the followers to which this member is sending a
+        snapshot. ID 0 stands for a follower that has received its snapshot and is still catching up. A follower that
+        has reached `committed` needs nothing."""
         if now < self._notice_due and not self._sending:
             return None
         self._notice_due = now + NOTICE_EVERY_S
         is_needed = bool(self._sending) or self._known_index < committed
         if not is_needed and not self._has_told:
             return None
-        self._has_told = is_needed  # a last notice ends those before
+        self._has_told = is_needed  # a final notice cancels the earlier ones
         receivers = [*self._sending, *([NOBODY] if self._continuing else [])]
         return b"".join(map(_ID.pack, [self._known_index, *receivers]))
 
     def noticed(self, sender: NodeID, payload: bytes, now: float) -> None:
-        """Another member has sent this notice."""
+        """Records a notice from another member."""
         if payload and len(payload) % _ID.size == 0:
             needed, *receivers = (number for (number,) in _ID.iter_unpack(payload))
             self._notices[sender] = _Notice(needed, frozenset(receivers), now + NOTICE_VALID_S)

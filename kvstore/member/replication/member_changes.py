@@ -1,14 +1,14 @@
-"""Adds, removes and promotes members. Any member takes the request; the leader checks and proposes it.
+"""Adds, removes and promotes members. Any member accepts the request; the leader checks and proposes it.
 
-    api ─► request() ─┬─ on the leader: check the change, propose a CONFIG entry, answer when it is applied
+    api ─► request() ─┬─ on the leader: check the change, propose a CONFIG entry, respond when it is applied
                       └─ elsewhere: forward the request to the leader
 
-Every new member joins as a learner, so that committing its addition never depends on it. The leader promotes it when it
-runs and has caught up, unless it was added as read-only. A member that replaces another one takes its place in one
-joint change. DESIGN.md says why.
+Every new member joins as a learner, so that committing its addition never depends on it. The leader promotes it once it
+is running and has caught up, unless it was added as read-only. A member that replaces another takes its place in one
+joint change. DESIGN.md explains why.
 
-A removal is refused if the remaining voters that are connected could not commit it. The strict reconfiguration check
-also refuses it if fewer than a majority of the remaining voters have started, as in etcd.
+A removal is rejected if the remaining connected voters could not commit it. As in etcd, the strict reconfiguration
+check also rejects it if less than a quorum of the remaining voters has started.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import ConfigContext, MemberChange, MemberChanged, MemberRecord
 from raft import Change, ChangeKind, ConfState
 
-CAUGHT_UP_SHARE = 0.9  # of the leader's log, as in etcd, before a learner may be promoted
-CAUGHT_UP_ENTRIES = 64  # the distance from its end at which the leader promotes a learner automatically
+CAUGHT_UP_SHARE = 0.9  # the fraction of the leader's log that a learner needs for promotion, as in etcd
+CAUGHT_UP_ENTRIES = 64  # the maximum lag at which the leader promotes a learner automatically
 AUTO_PROMOTION_EVERY_S = 0.1
 RETRY_S = 0.05
 
 Done = Callable[[int, errors.StoreError | None], None]
-"""done(id of the member that was added or changed, None), or done(0, what is wrong)."""
+"""Called with (ID of the added or changed member, None) on success, or (0, error) on failure."""
 
 
 def new_member_id(peer_urls: Sequence[str], token: str, now_s: int) -> int:
@@ -45,6 +45,8 @@ def new_member_id(peer_urls: Sequence[str], token: str, now_s: int) -> int:
 
 
 class MemberChanges:
+    """Validates and proposes membership changes, and promotes learners automatically."""
+
     def __init__(
         self,
         driver: Driver,
@@ -59,7 +61,7 @@ class MemberChanges:
         call_later: Callable[[float, Callable[[], None]], object],
         timeout_s: float,
     ) -> None:
-        """now: monotonic seconds; wall_s: seconds since 1970, for new ids only."""
+        """`now` returns monotonic seconds. `wall_s` returns Unix time, which is used only for new member IDs."""
         self._driver = driver
         self._state = state
         self._network = network
@@ -73,14 +75,14 @@ class MemberChanges:
         self._promote_at = 0.0
         self._promotion_waits_for: frozenset[int] = frozenset()
         """Voters that are down and keep a new member from getting its vote, as last logged."""
-        self.promotions = 0  # of learners, while this member led
+        self.promotions = 0  # learners promoted while this member was the leader
         self.failed_promotions: Counter[str] = Counter()  # by the error's text
 
     # Any member
 
     def request(self, change: MemberChange, done: Done, deadline: float | None = None) -> None:
-        """done is called once: when the change is applied here or at the leader, or with why it is not. deadline: of
-        the client's call; the change is not proposed after it."""
+        """Requests a membership change. `done` is called once: when this member or the leader has applied the change,
+        or with an error. The change is not proposed after `deadline`, the deadline of the client's RPC."""
         if change.action == MemberChange.ADD and not change.learner:
             # A leader of an older version does not know `voter`. With `learner` and `promote` it does the same.
             change.learner = change.promote = change.voter = True
@@ -116,7 +118,7 @@ class MemberChanges:
         )
 
     def serve(self, payload: bytes, reply: Callable[[bytes], None]) -> None:
-        """Answers another member's request. Refuses it if this member does not lead."""
+        """Serves a forwarded request. Rejects it if this member is not the leader."""
 
         def done(member_id: int, problem: errors.StoreError | None) -> None:
             name = type(problem).__name__ if problem is not None else ""
@@ -184,11 +186,11 @@ class MemberChanges:
             raise errors.PeerUrlExists
         if not (is_voter or change.read_only) and self._learner_count(conf) >= self._learners_max:
             raise errors.TooManyLearners
-        known = self._state.cluster.members.keys() | self._state.cluster.removed
-        # etcd refuses a member that was added and removed within this second.
+        used_ids = self._state.cluster.members.keys() | self._state.cluster.removed
+        # etcd would reject a member that was added and removed within this second. Try later timestamps.
         times = count(int(self._wall_s()))
         possible = (new_member_id(change.peerURLs, self._token, each) for each in times)
-        member_id = next(each for each in possible if each not in known)
+        member_id = next(each for each in possible if each not in used_ids)
         record = MemberRecord(
             member=Member(ID=member_id, peerURLs=change.peerURLs),
             promote=change.promote or is_voter,
@@ -199,12 +201,12 @@ class MemberChanges:
         self._configure([Change(ChangeKind.ADD_LEARNER, member_id)], [record], member_id, done)
 
     def _learner_count(self, conf: ConfState) -> int:
-        """Without those that join as voters, and those that never vote."""
+        """Returns the number of learners, excluding members that were added as voters and read-only members."""
         records = map(self._record, {*conf.learners, *conf.learners_next})
         return sum(1 for record in records if not (record.voter or record.read_only))
 
     def _record(self, node: int) -> MemberRecord:
-        """An empty one if it is not known."""
+        """Returns a member's record, or an empty record if the member is unknown."""
         return self._state.cluster.members.get(node) or MemberRecord()
 
     def _remove(self, member_id: int, done: Done) -> None:
@@ -242,8 +244,8 @@ class MemberChanges:
         self._configure([Change(ChangeKind.ADD_VOTER, member_id)], [], member_id, done)
 
     def _require_started(self, conf: ConfState, *, joining: bool = False, without: int = 0) -> None:
-        """Raises NotEnoughStarted unless a majority of the future voters has started. joining: a started member is
-        added to the voters. without: the member that is removed."""
+        """Raises NotEnoughStarted unless a quorum of the future voters has started. `joining` is true if a started
+        member becomes a voter, and `without` is the member that is being removed."""
         voters = [node for node in conf.voters if node != without]
         started = sum(1 for node in voters if self._record(node).member.name) + joining
         if started < (len(voters) + joining) // 2 + 1:
@@ -254,11 +256,12 @@ class MemberChanges:
         return [node for node in nodes if node != own and not self._network.connected(node)]
 
     def _is_ready(self, learner: int, entries_max: int | None = None) -> bool:
-        """Whether the learner runs and has caught up: to entries_max entries, or to CAUGHT_UP_SHARE of the log."""
+        """Returns whether the learner is running and has caught up: to within `entries_max` entries if given, otherwise
+        to CAUGHT_UP_SHARE of the log."""
         status = self._driver.node.status()
         progress = status.progress.get(learner)
         if progress is None or not self._record(learner).member.name or not self._network.connected(learner):
-            return False  # as a voter that does not answer, it could cost the cluster its majority
+            return False  # an unresponsive voter could cost the cluster its quorum
         if entries_max is not None:
             return progress.recent_active and progress.match + entries_max >= status.commit
         return progress.match >= CAUGHT_UP_SHARE * status.commit
@@ -298,12 +301,12 @@ class MemberChanges:
             return
 
     def _must_wait(self, conf: ConfState, learner: int) -> bool:
-        """Whether the promotion has to wait because a voter is down. One more voter than an odd number tolerates no
-        more failures, but needs one more voter to be up."""
+        """Returns whether the promotion has to wait because a voter is down. Adding a voter to an odd number raises the
+        quorum without tolerating any more failures."""
         down = self._disconnected(conf.voters) if len(conf.voters) % 2 else []
         if down and self._promotion_waits_for != frozenset(down):
             log.warn(
-                "a new member gets its vote when the voters that are not connected are back, or removed",
+                "postponing the promotion of a new member until the disconnected voters return or are removed",
                 member_id=f"{learner:x}",
                 not_connected=[f"{node:x}" for node in down],
             )
@@ -314,11 +317,11 @@ class MemberChanges:
 def _error_named(name: str) -> errors.StoreError | None:
     if not name:
         return None
-    found = getattr(errors, name, None)
-    if isinstance(found, type) and issubclass(found, errors.StoreError):
-        return found()
+    error_type = getattr(errors, name, None)
+    if isinstance(error_type, type) and issubclass(error_type, errors.StoreError):
+        return error_type()
     return errors.OutcomeUnknown()
 
 
 def _ignore(member_id: int, problem: errors.StoreError | None) -> None:
-    """A promotion that failed is tried again by a later tick."""
+    """Ignores the outcome of a promotion. A later tick retries after a failure."""

@@ -1,8 +1,8 @@
-"""Measures what a write waits for on this member's machine, and tells the other members. Pure.
+"""Measures the disk, CPU and network delays that a write incurs on this host, and reports them to other members. Pure.
 
-All members write and apply the same entries, so the figures compare, whoever leads. What a leader does for its clients
-hardly counts: the wait for a processor is set against the time on it, an event loop may be late by a turn, and a ping
-counts without the time in which the own thread was busy.
+All members write and apply the same entries, so their measurements are comparable regardless of which one is the
+leader. The leader's extra work for clients is factored out: CPU wait is taken relative to CPU time, the event loop may
+lag by one iteration, and a ping excludes the time during which the local thread was busy.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from kvstore.member.replication.driver import Driver
 from kvstore.shared.meters import Histogram
 
 INTERVAL_S: Final = 0.09
-"""Between two measurements while there are writes: each heartbeat of 100 ms. Only voters ping one another so often."""
+"""Seconds between measurements while there are writes: every 100 ms heartbeat. Only voters ping each other so often."""
 IDLE_INTERVAL_S: Final = 0.49
 TIMEOUT_S: Final = 5.0
-PINGS: Final = 3  # of which the shortest counts
-TURN_S: Final = 0.01  # by which the event loop may be late
-LATE_TICKS: Final = 30  # of which the median counts
-USUAL_S: Final = 0.002  # what a write takes anyway
+PINGS: Final = 3  # the shortest of this many recent pings is used
+TURN_S: Final = 0.01  # event loop lag that is tolerated
+LATE_TICKS: Final = 30  # the median lag of this many ticks is used
+USUAL_S: Final = 0.002  # the baseline latency of a write
 _SECONDS: Final = struct.Struct(">f")
 _UNKNOWN: Final = (math.inf,)
 
 
 @dataclass(frozen=True, slots=True)
 class Delay:
-    """In seconds. disk: a sync of the log. processor: a write's wait for it. network: to the nearest
-    members that are a majority with this one, and back."""
+    """The delays of a write, in seconds. `disk` is a sync of the log, `processor` is the wait for a CPU, and `network`
+    is the round trip to the nearest members that form a quorum with this one."""
 
     disk: float
     processor: float
@@ -46,6 +46,8 @@ class Delay:
 
 
 class MemberDelays:
+    """Samples this member's delays, and collects those of the other members from their ping responses."""
+
     def __init__(
         self,
         driver: Driver,
@@ -54,8 +56,8 @@ class MemberDelays:
         clock: Callable[[], float],
         scheduled_s: Callable[[], tuple[float, float]],
     ) -> None:
-        """clock: monotonic seconds, more precise than the event loop's. scheduled_s: how long the thread has run, and
-        how long it has waited for a processor."""
+        """`clock` returns monotonic seconds with more precision than the event loop's clock. `scheduled_s` returns how
+        long the thread has run, and how long it has waited for a CPU."""
         self._driver = driver
         self._peers = peers
         self._sync_seconds = sync_seconds
@@ -63,22 +65,22 @@ class MemberDelays:
         self._scheduled_s = scheduled_s
         self._round_trips: dict[int, deque[float]] = {}
         self._asked: set[int] = set()  # members that have not answered the last ping yet
-        self._synced = 0, 0.0  # how many syncs there were, and their seconds, at the last interval
+        self._synced = 0, 0.0  # the count and total seconds of syncs at the last measurement
         self._scheduled = scheduled_s()
         self._written = 0, 0.0
-        """Up to where the log is durable, and since when it has been that with more to write."""
+        """The log's durable position, and the time since which it has not advanced despite pending writes."""
         self._late: deque[float] = deque([0.0] * LATE_TICKS, LATE_TICKS)
         self._measured_at = self._all_pinged_at = -math.inf
         self._last_sync_s = 0.0
         self.own = Delay(*_UNKNOWN, 0.0, 0.0)
         self.others: dict[int, float] = {}
-        """The sum of each member's delays, as it has told with its last response. Who compares them takes them out."""
+        """Each member's total delay, from its last response. SlowLeader removes the values as it compares them."""
         self.told_at_least = 0.0
-        """Others are told this much, even if less is measured."""
+        """The minimum delay that is reported to other members, even if less is measured."""
 
     def tick(self, now: float, late_s: float) -> bool:
-        """To be called with each heartbeat. late_s: how much later than planned. Returns whether there are new
-        figures."""
+        """Takes a measurement if one is due, and returns whether it did. Call it on every heartbeat, with `late_s` as
+        the delay of that heartbeat."""
         driver = self._driver
         self._late.append(max(0.0, late_s - TURN_S))
         if driver.persisted_to != self._written[0] or driver.persisted_to == driver.submitted_to:
@@ -98,7 +100,7 @@ class MemberDelays:
         return True
 
     def response(self) -> bytes:
-        """To a ping. A disk that had nothing to write is not quicker for that."""
+        """Returns the response to a ping. An idle disk reports the duration of its last sync rather than zero."""
         own = replace(self.own, disk=max(self.own.disk, self._last_sync_s))
         return _SECONDS.pack(max(own.total, self.told_at_least))
 
@@ -110,9 +112,9 @@ class MemberDelays:
         return max(sync_s, now - self._written[1])
 
     def _processor_s(self) -> float:
-        """A thread that waits ten times as long as it runs makes a write wait so too. A late event loop also shows
-        what the system does not count, such as swapping. It may be the leader's own work, so it counts only if it
-        lasts."""
+        """Estimates a write's CPU delay. If the thread waits ten times as long as it runs, so does a write. Event loop
+        lag also reveals delays that the kernel does not count, such as swapping. Lag may come from the leader's own
+        work, so it counts only if it persists."""
         before, self._scheduled = self._scheduled, self._scheduled_s()
         ran_s, waited_s = self._scheduled[0] - before[0], self._scheduled[1] - before[1]
         return max(USUAL_S * waited_s / max(ran_s, USUAL_S), sorted(self._late)[LATE_TICKS // 2])

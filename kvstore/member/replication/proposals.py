@@ -1,17 +1,17 @@
-"""This member's own writes, from the client's request until applied here: they go to the leader in batches, again if
-they may be lost, and their clients get the outcome. Pure.
+"""Tracks this member's own writes from the client's request until they are applied locally. Writes go to the leader in
+batches, are resent if they may have been lost, and their outcome is delivered to the client. Pure.
 
-    outbox: one batch a turn ─► the leader, here or elsewhere ─► its log ─► applied() here ─► the waiting clients
+    outbox: one batch per turn ─► the leader (local or remote) ─► its log ─► applied() here ─► the waiting clients
 
 All pending batches are sent again, in order, when the leader has changed, and when none of them was applied for an
 election timeout. Times are monotonic seconds, passed in. Invariants:
-  1. A write is in exactly one batch, and a batch is answered exactly once: applied, failed or timed out.
+  1. A write is in exactly one batch, and a batch completes exactly once: it is applied, fails or times out.
   2. Sequences only grow. State applies a batch only above the last sequence it applied from this origin
      (kvstore/member/commands.py), so sending a batch again never applies it twice.
-  3. A batch that is sent again has as many commands, in the same order: the log may have either copy.
+  3. A resent batch has the same number of commands in the same order, because the log may contain either copy.
   4. Once sequence s' of this member was applied from the log, a pending s < s' can no longer be applied. It gets a new
      number and is sent as a new batch. After a snapshot that includes s', it is unknown whether s was applied: both
-     are answered with an unknown outcome.
+     complete with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -46,12 +46,14 @@ have received it, because the outcome would be unknown otherwise."""
 
 
 TIME_STEP_S: Final = 0.01
-"""The times in the log of changes are that exact. A client that writes one by one costs less so."""
+"""The resolution of change log timestamps, in seconds. Reusing a timestamp makes unbatched writes cheaper."""
 
 _NEVER: Final = float("-inf")
 
 
 class Proposals:
+    """Sends this member's batches to the leader, resends them when necessary, and completes their waiters."""
+
     def __init__(
         self,
         node: RawNode,
@@ -66,8 +68,8 @@ class Proposals:
         wall_s: Callable[[], float],
         report: Callable[[Exception], None],
     ) -> None:
-        """bytes_max: of pending writes. wall_s: Unix time. report: called with an exception that a client's callback
-        raised."""
+        """`bytes_max` limits the size of pending writes. `wall_s` returns Unix time. `report` receives exceptions that
+        clients' callbacks raise."""
         self.outbox = Outbox(
             origin=member_id,
             incarnation=incarnation,
@@ -88,7 +90,7 @@ class Proposals:
         self._now = now
         self._report = report
         self._applied_at = 0.0
-        """When a batch of this member was applied last."""
+        """The time at which a batch of this member was last applied."""
 
     # To the leader
 
@@ -120,19 +122,19 @@ class Proposals:
         return True
 
     def _send_later(self, pending: Pending, now: float) -> None:
-        """As _send(), in another turn than the batch's own: some clients may have given up."""
+        """Like _send(), for a batch from an earlier turn. First drops the commands whose clients have given up."""
         if self._node.leader_id:
             self.outbox.drop_abandoned(pending)
             self._send(pending, now)
 
     def send_all_again(self) -> None:
-        """What the leader was given may be lost: it, or its term, is new, or it has applied nothing for a while."""
+        """Resends all pending batches, which may be lost if the leader or term has changed or progress has stalled."""
         now = self._now()
         for pending in self.outbox.pending():
             self._send_later(pending, now)
 
     def tick(self) -> None:
-        """Answers the clients that have waited too long, and sends batches again that seem to be lost."""
+        """Fails the batches that have timed out, and resends those that appear to be lost."""
         now = self._now()
         for pending in self.outbox.overdue(now):
             self._fail(pending, self._timeout(pending) if pending.sent else errors.NoLeader())
@@ -155,14 +157,14 @@ class Proposals:
 
     def check_own(self, incarnation: int, sequence: int) -> bool:
         """Checks a batch whose origin is this member, and returns whether it was proposed since the last start.
-        Raises OlderDataDirectory if this member does not remember it. The state machine would then take the next
-        batches for repetitions, and never answer them."""
+        Raises OlderDataDirectory if this member has no record of it, because the state machine would then treat the
+        next batches as duplicates and never complete them."""
         if (incarnation, sequence) >= (self._incarnation, self.outbox.next_sequence):
             raise OlderDataDirectory("the cluster has writes from this member that it does not know of")
         return incarnation == self._incarnation
 
     def applied(self, sequence: int, outcomes: Sequence[Outcome]) -> None:
-        """Answers the clients whose commands are in this batch."""
+        """Delivers the outcomes of an applied batch to its clients."""
         now = self._applied_at = self._now()
         pending, overtaken = self.outbox.applied(sequence)
         if pending is not None:
@@ -171,19 +173,19 @@ class Proposals:
                     done(outcome)
                 except Exception as error:
                     self.callback_failed(done, error)
-        for each in overtaken:
-            self._send_later(each, now)
+        for batch in overtaken:
+            self._send_later(batch, now)
 
     def snapshot_installed(self, incarnation: int, sequence: int) -> None:
-        """The state was replaced, and has this batch as the last of this member. It may include earlier ones, but not
-        their outcomes. Their clients are told that the outcome is unknown: a batch that is sent again could take effect
+        """Handles a snapshot whose last batch from this member is the given one. The snapshot may include pending
+        batches, but not their outcomes. Their clients get OutcomeUnknown, because a resent batch could take effect
         twice."""
         if self.check_own(incarnation, sequence):
             for pending in self.outbox.settled_to(sequence):
                 self._fail(pending, errors.OutcomeUnknown())
 
     def stop(self) -> None:
-        """Answers every client. A batch that was sent may still take effect."""
+        """Fails every pending write. A batch that was sent may still take effect."""
         for pending in self.outbox.close():
             self._fail(pending, errors.OutcomeUnknown() if pending.sent else errors.Stopped())
 
@@ -196,7 +198,7 @@ class Proposals:
                 self._report(problem)
 
     def callback_failed(self, done: Callable[[errors.StoreError], None], problem: Exception) -> None:
-        """One client's failure does not affect other clients, and does not leave that one waiting."""
+        """Reports a callback's exception and fails its request, so that it does not hang or affect other clients."""
         self._report(problem)
         try:
             done(errors.Internal())
@@ -206,8 +208,8 @@ class Proposals:
 
 @dataclass(slots=True, init=False)
 class Pending:
-    """A batch that is not applied yet. sent: it was given to a leader at least once, so its outcome is unknown if it
-    times out. waiters: one callback for each command."""
+    """A batch that is not applied yet. `sent` is true if it has been sent to a leader at least once, so that its
+    outcome is unknown if it times out. `waiters` holds one callback per command."""
 
     sequence: int
     data: bytes
@@ -234,6 +236,8 @@ def _not_yet() -> bool:
 
 
 class Outbox:
+    """Collects commands into numbered batches, and keeps each batch until it is applied or times out."""
+
     def __init__(
         self,
         *,
@@ -243,15 +247,15 @@ class Outbox:
         bytes_max: int = 256 << 20,
         wall_s: Callable[[], float] = _no_wall_clock,
     ) -> None:
-        """wall_s: Unix time."""
+        """`wall_s` returns Unix time."""
         self.all_know_authors: Callable[[], bool] = _not_yet
-        """Whether all members know Kind.AUTHORS. Asked while names_authors is False."""
+        """Returns whether all members support Kind.AUTHORS. Polled while `names_authors` is False."""
         self.names_authors = False
-        """Whether batches say who sent their commands."""
+        """Whether batches record the authors of their commands."""
         self._named: list[bytes] = []
         self._named_until = _NEVER
         self._authors_command = b""
-        """What the last batch said, of these authors. The next ones say the same for a moment."""
+        """The cached AUTHORS command, reused for TIME_STEP_S while the authors are unchanged."""
         self.origin = origin
         self.incarnation = incarnation
         self._timeout_s = timeout_s
@@ -269,8 +273,8 @@ class Outbox:
         self.bytes_pending = 0
 
     def add(self, kind: int, payload: bytes, done: Done, author: bytes) -> None:
-        """Adds a command to this turn's batch. author: who sent it (shared/author.py). Raises TooManyRequests if too
-        much is pending."""
+        """Adds a command to this turn's batch. `author` identifies the sender (shared/author.py). Raises
+        TooManyRequests if too many commands or bytes are pending."""
         if self.commands_pending >= self.commands_max or self.bytes_pending >= self._bytes_max:
             raise errors.TooManyRequests
         size = len(payload) + COMMAND_SIZE
@@ -328,22 +332,22 @@ class Outbox:
             if first >= sequence:
                 break
             overtaken.append(self._pending.pop(first))
-        for each in overtaken:
-            each.sequence = self.next_sequence
+        for batch in overtaken:
+            batch.sequence = self.next_sequence
             self.next_sequence += 1
-            count = decode_header(each.data).command_count
-            header = BATCH.pack(self.origin, self.incarnation, each.sequence, count)
-            each.data = header + each.data[BATCH.size :]
-            each.sent = False
-            self._pending[each.sequence] = each
+            count = decode_header(batch.data).command_count
+            header = BATCH.pack(self.origin, self.incarnation, batch.sequence, count)
+            batch.data = header + batch.data[BATCH.size :]
+            batch.sent = False
+            self._pending[batch.sequence] = batch
         return pending, overtaken
 
     def settled_to(self, sequence: int) -> list[Pending]:
         """Removes and returns every batch up to a sequence that a snapshot includes. Whether each of them was applied
         is unknown."""
-        settled = [each for each in self._pending.values() if each.sequence <= sequence]
-        for each in settled:
-            self._take(each.sequence)
+        settled = [batch for batch in self._pending.values() if batch.sequence <= sequence]
+        for batch in settled:
+            self._take(batch.sequence)
         return settled
 
     def drop_abandoned(self, pending: Pending) -> None:
@@ -357,10 +361,10 @@ class Outbox:
         if not any(abandoned):
             return
         commands = decode_commands(pending.data)
-        for place, is_abandoned in enumerate(abandoned):
+        for index, is_abandoned in enumerate(abandoned):
             if is_abandoned:
-                commands[place] = NOTHING
-                pending.waiters[place] = partial(_report_dropped, pending.waiters[place])
+                commands[index] = NOTHING
+                pending.waiters[index] = partial(_report_dropped, pending.waiters[index])
         before = len(pending.data)
         pending.data = encode_batch(
             commands, origin=self.origin, incarnation=self.incarnation, sequence=pending.sequence
@@ -381,9 +385,9 @@ class Outbox:
     def overdue(self, now: float) -> list[Pending]:
         """Removes and returns every batch whose deadline has passed. Renumbered batches are not in order of their
         deadlines, so this checks all."""
-        late = [each for each in self._pending.values() if each.deadline <= now]
-        for each in late:
-            self._take(each.sequence)
+        late = [batch for batch in self._pending.values() if batch.deadline <= now]
+        for batch in late:
+            self._take(batch.sequence)
         return late
 
     def close(self) -> list[Pending]:
@@ -417,7 +421,7 @@ class TimeoutCauses:
     def timeout(
         self, since: float, *, self_id: int, leader_id: int, voters: Collection[int]
     ) -> errors.RequestTimeout:
-        """The error for a write that was requested at `since` and got no answer."""
+        """Returns the error for a write that was requested at `since` and has timed out."""
         if self._leader_changed_at >= since:
             return errors.LeaderLost()
         if leader_id and leader_id != self_id:
@@ -452,8 +456,8 @@ class ConfigWaiters:
         self._waiters.append(_Waiter(index, term, deadline, done))
 
     def applied(self, entry: Entry, *, is_joint: bool, is_reverted: bool = False) -> None:
-        """A configuration was applied. is_joint: another one follows that leaves it. is_reverted: another one follows
-        that takes the new voters' votes back, since they did not answer."""
+        """Completes the waiters of an applied configuration. `is_joint` is true if a later entry will leave this joint
+        configuration. `is_reverted` is true if a later entry demotes the new voters because they did not respond."""
         for waiter in list(self._waiters):
             if waiter.index > entry.index:
                 continue
@@ -467,12 +471,12 @@ class ConfigWaiters:
                 self._finish(waiter, (0, b""))
 
     def installed(self, index: int) -> None:
-        """A snapshot replaced all entries up to index. It does not tell whether a change in them took effect."""
+        """Fails the waiters up to `index` with OutcomeUnknown, because a snapshot has replaced their entries."""
         for waiter in [each for each in self._waiters if each.index <= index]:
             self._finish(waiter, errors.OutcomeUnknown())
 
     def expire(self, now: float = float("inf")) -> None:
-        """Answers the waiters whose deadline has passed."""
+        """Fails the waiters whose deadline has passed with OutcomeUnknown."""
         for waiter in [each for each in self._waiters if each.deadline <= now]:
             self._finish(waiter, errors.OutcomeUnknown())
 

@@ -1,8 +1,8 @@
 """Linearizable reads that wait for a read index. All reads of a turn share one round (Raft thesis 6.4). Pure.
 
 A read that arrives after a round has started waits for the next one, because the index of the running round may be
-older than a write acknowledged since. A round that failed or got no answer is repeated with a new context. A context
-is never used twice, so a late answer cannot be mistaken for a newer one. Times are monotonic seconds, passed in.
+older than a write acknowledged since. A round that failed or got no response is retried with a new context. A context
+is never reused, so a late response cannot be mistaken for a newer one. Times are monotonic seconds, passed in.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ class Round:
 
 @dataclass(slots=True)
 class ReadRounds:
+    """Groups linearizable reads into rounds, and releases them once their round's index is applied."""
+
     timeout_s: float
     retry_s: float
     _next_context: int
@@ -35,7 +37,8 @@ class ReadRounds:
     confirmed: list[Round] = field(default_factory=list)  # wait until their index is applied
 
     def add(self, done: ReadDone, now: float) -> None:
-        """done(None) once local state holds every write acknowledged before now; done(error) on timeout."""
+        """Adds a read. Calls done(None) once local state has every write acknowledged so far, or done(error) on
+        timeout."""
         self.joining.append((now + self.timeout_s, done))
 
     def start(self, now: float) -> int:

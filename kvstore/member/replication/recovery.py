@@ -1,9 +1,9 @@
-"""Where a member begins: combines its write-ahead log and its stored state after a restart, and writes the first entry
-of a new cluster.
+"""Determines a member's starting point: reconciles its write-ahead log with its stored state after a restart, and
+writes the first entry of a new cluster.
 
 The state's applied index usually lies within the log. It may also be ahead of the log, because the state applies
-entries that a majority has on disk before this member has, and because a snapshot replaces the state before the log.
-Applied entries are committed, so if the two disagree, the log is discarded and begins anew at the state's index.
+entries that a quorum has on disk before this member does, and because a snapshot replaces the state before the log.
+Applied entries are committed, so if the two disagree, the log is discarded and restarts at the state's index.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ class OlderDataDirectory(WalError):
     def __init__(self, what: str) -> None:
         super().__init__(
             f"the data directory is an older copy: {what}. Entries that this member acknowledged are gone, and perhaps "
-            "votes, so it must not go on under its id: remove it from the cluster, add it again, and start it with an "
-            "empty directory"
+            "votes, so it must not continue under its ID: remove it from the cluster, add it again, and start it "
+            "with an empty directory"
         )
 
 
@@ -38,7 +38,7 @@ class StateBehindLog(WalError):
     """Entries between the state and the log are missing: one of the two was restored from another copy."""
 
     def __init__(self, text: str, base_index: int) -> None:
-        """base_index: the log begins after it."""
+        """`base_index` is the index after which the log begins."""
         super().__init__(text)
         self.base_index = base_index
 
@@ -54,9 +54,9 @@ class Start:
     entries: list[Entry]
     applied: int
     founders: tuple[int, ...] = ()  # the members of a new cluster, until its first entry is written
-    stored: Terms = field(default_factory=Terms)  # of the entries after base that are only on the disk
+    stored: Terms = field(default_factory=Terms)  # terms of the entries after base that are only on disk
     sizes: Sequence[tuple[int, int]] = ()
-    """Of that part: (index, bytes of the log up to there), at some places."""
+    """Samples of (index, log bytes up to that index) for the entries that are only on disk."""
 
 
 def combine_log_and_state(
@@ -102,8 +102,8 @@ def read_metadata(directory: str, disk: Disk) -> WalMetadata:
 def recover(
     directory: str, disk: Disk, state: StateMachine | None, *, segment_bytes: int = SEGMENT_BYTES
 ) -> tuple[Wal, Start]:
-    """Opens the log, which increases the incarnation, and combines it with the state. None: the state will be built
-    from the whole log. Raises WalError."""
+    """Opens the log, which increments the incarnation, and combines it with the state. If `state` is None, the state
+    will be rebuilt from the entire log. Raises WalError."""
     applied, term, conf = (
         (state.applied_index, state.applied_term, state.cluster.conf) if state else (0, 0, b"")
     )
@@ -140,8 +140,8 @@ def write_first_entry(wal: Wal, start: Start, members: Sequence[MemberRecord]) -
 
 def force_new_cluster(wal: Wal, start: Start) -> Start:
     """For --force-new-cluster: appends a configuration with this member as the only voter, and commits the whole log.
-    etcd drops the entries that are not known to be committed. They are kept here, because clients may have been told
-    that they are."""
+    etcd drops the entries that are not known to be committed. They are kept here, because they may have been
+    acknowledged to clients."""
     before = start.hard_state
     last_index, last_term = start.base.index, start.base.term
     if start.stored.last_index:

@@ -1,10 +1,11 @@
 """Opens a member's database and log, and first replaces the database if it is corrupt, missing, stale or wrong.
 
-There is one path. Whatever finds a bad database stops the member and starts it again (server/fatal.py), and the start
-comes here before the member serves or votes. The member keeps its write-ahead log, and with it its vote and everything
-that it has acknowledged. The new database is the first of these that is intact and reaches the log:
+There is a single repair path. Any code that detects a bad database restarts the member (server/fatal.py), and startup
+runs this module before the member serves or votes. The member keeps its write-ahead log, and with it its vote and
+everything that it has acknowledged. The new database is the first of these that is intact and leaves no gap before the
+log:
 
-    1. a rebuild from the redundancy in the old file (state/mending.py)
+    1. a rebuild from the redundancy in the old file (state/storage/salvage.py)
     2. an empty one, if the log reaches back to the beginning
     3. a copy from another member; any copy is committed state
     4. if there is no other member, the current keys without their history
@@ -33,7 +34,7 @@ from kvstore.member.wal.log import SEGMENT_BYTES, Wal
 from kvstore.pb.etcdserverpb_pb2 import Member
 
 UNWRITABLE: Final = ".unwritable"
-"""The suffix of a marker file that has the database replaced. LMDB's free list is not covered by any checksum."""
+"""The suffix of a marker file for a database that could not be written. No checksum covers LMDB's free list."""
 DIFFERENT: Final = ".different"
 """The suffix of a marker file for a database that differs from the quorum's. It lists the IDs of that quorum."""
 PAUSES_S: Final = (1.0, 1.0, 2.0, 5.0, 10.0)
@@ -51,7 +52,7 @@ class Host(Protocol):
         """Opens and checks the database. Raises DatabaseDamaged."""
 
     def begin_repair(self) -> None:
-        """Is called before a replacement is sought, which may take a long time."""
+        """Called before the search for a replacement, which may take a long time."""
 
     async def salvage(self, *, may_lose: bool) -> str:
         """Returns the path of a database that was rebuilt from the old file, or "" if that is impossible."""
@@ -75,8 +76,8 @@ class Opened(NamedTuple):
     wal: Wal
     start: Start
     bad_sources: set[int]
-    """The members that must still be sent BAD_COPY. A member that is told stops for a repair of its own, so the caller
-    sends the message only when it has rejoined the cluster."""
+    """The members that must still be sent BAD_COPY. A member that receives it stops to repair itself, so the caller
+    sends the message only after this member has rejoined the cluster."""
 
 
 def mark(database: str, suffix: str, sources: Collection[int] = ()) -> None:
@@ -127,7 +128,7 @@ class _Repair:
         self._base_index = base_index
         self._bad_sources = bad_sources
         self._quorum: set[int] | None = None
-        """For a database that differs from the others, the members that agreed. An older leader names none."""
+        """For a database that differs from the others, the members that agreed. An older leader lists none."""
         with contextlib.suppress(FileNotFoundError), open(database + DIFFERENT) as file:
             self._quorum = {int(word, 16) for word in file.read().split()}
 
@@ -154,7 +155,7 @@ class _Repair:
         return bool(path)
 
     async def _copy(self) -> str:
-        """Returns the path of an intact copy, or "" if there is no other member. Otherwise it never gives up."""
+        """Returns the path of an intact copy, or "" if there is no other member. Retries indefinitely otherwise."""
         host, rounds = self._host, 0
         while sources := self._sources(await host.other_members()):
             for member in sources:

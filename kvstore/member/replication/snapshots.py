@@ -1,6 +1,6 @@
 """Sends snapshots to followers that lag too far behind, and installs received ones.
 
-A snapshot is made while writes continue, and is sent over a connection of its own."""
+A snapshot is created while writes continue, and is sent over a dedicated connection."""
 
 from __future__ import annotations
 
@@ -32,6 +32,9 @@ LEADER_POLL_S: Final = 0.05
 
 
 class SnapshotExchange:
+    """Creates and sends snapshots for other members, and checks and installs the snapshots that this member
+    receives."""
+
     def __init__(
         self,
         machine: StateMachine,
@@ -40,7 +43,7 @@ class SnapshotExchange:
         directory: str,
         on_failure: Callable[[Exception], None],
     ) -> None:
-        """directory: holds the files during a transfer. The member empties it at each start. on_failure: called if a
+        """`directory` holds the files during a transfer, and is emptied at each start. `on_failure` is called if a
         snapshot cannot be installed, or if the member's own database is corrupt. The member must then stop."""
         self._machine = machine
         self._transfers = transfers
@@ -48,7 +51,7 @@ class SnapshotExchange:
         self._directory = directory
         self._numbers = itertools.count(1)
         self._on_failure = on_failure
-        self._installing = asyncio.Lock()  # raft is told of one snapshot at a time
+        self._installing = asyncio.Lock()  # Raft handles one snapshot at a time
         self._installed: Callable[[], None] | None = None
         self._tasks: set[asyncio.Task[object]] = set()
         self._sending: set[asyncio.Task[object]] = set()
@@ -60,7 +63,7 @@ class SnapshotExchange:
 
     def copy(self, to: int, connection: asyncio.Future[Connection]) -> None:
         """Sends a snapshot, on this connection, to a member that has lost its state."""
-        log.warn("a member asks for a copy of the state, because its own is damaged", peer=f"{to:x}")
+        log.warn("a member requested a copy of the state because its own is corrupt", peer=f"{to:x}")
         driver = self.driver
         assert driver is not None, "members connect after this one is built"
         message = InstallSnapshot(driver.member_id, to, driver.term, SnapshotMeta(0, 0, EMPTY_CONF))
@@ -87,7 +90,7 @@ class SnapshotExchange:
             self.driver.report_snapshot(message.to, sent)
 
     async def _deliver(self, message: InstallSnapshot, connect: Connect) -> bool:
-        """Sends a snapshot of now in place of the one in the message. Returns whether it has arrived."""
+        """Sends a snapshot of the current state instead of the one in `message`. Returns whether it arrived."""
         loop, to = asyncio.get_running_loop(), message.to
         path = os.path.join(self._directory, f"out-{next(self._numbers)}.db")
         sent = False
@@ -108,7 +111,7 @@ class SnapshotExchange:
         return sent
 
     def _make(self, to: int, path: str) -> tuple[SnapshotMeta, int]:
-        """Runs on a thread. Returns also the level of commands that the receiver has to know."""
+        """Writes a snapshot to `path`, in a thread. Returns its metadata and the feature version that it requires."""
         machine = self._machine
         index, term, revision = machine.snapshot_to(path)
         size = os.path.getsize(path)
@@ -117,7 +120,7 @@ class SnapshotExchange:
         return SnapshotMeta(index, term, conf), machine.snapshot_feature_version(path)
 
     def received(self, message: InstallSnapshot, path: str) -> None:
-        """A snapshot is completely on this disk. It is installed in the background, if raft needs it."""
+        """Checks a fully received snapshot, and installs it in the background if Raft needs it."""
         log.info("received a snapshot", peer=f"{message.sender:x}", index=message.meta.index)
         assert self.driver is not None, "snapshots arrive after the member is built"
         self.driver.snapshots_in_check += 1
@@ -152,7 +155,7 @@ class SnapshotExchange:
         try:
             async with self._installing:
                 self._installed = None
-                # Calls install(), if at all. An election takes about a second.
+                # This calls install() if Raft needs the snapshot. An election takes about a second.
                 while not self.driver.received_snapshot(message.meta):  # noqa: ASYNC110
                     await asyncio.sleep(LEADER_POLL_S)
                 if self._installed is None:
@@ -169,12 +172,12 @@ class SnapshotExchange:
             self._on_failure(error)
 
     def install(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
-        """Called by the driver if raft needs the snapshot that it has just been told of. done() is called when that has
-        durably replaced the state."""
+        """Called by the driver if Raft needs the snapshot that it was just given. done() is called once the snapshot
+        has durably replaced the state."""
         self._installed = done
 
     async def close(self) -> None:
-        """Installing a snapshot is finished first."""
+        """Cancels outgoing transfers, and waits for an installation in progress to finish."""
         for task in list(self._sending):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

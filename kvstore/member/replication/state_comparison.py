@@ -1,13 +1,13 @@
-"""Members compare their states at the cost of one small log entry now and then. This module performs no I/O. Pure.
+"""Compares the members' states periodically, at the cost of one small log entry. This module performs no I/O. Pure.
 
     leader ─ COMPARE(index) ─► all members, which store their state as of exactly that entry
-    member ─ STATE(index, sums) ─► leader: the checksums of its tables (state/checksums.py)
+    member ─ STATE(index, sums) ─► leader: the checksums of its tables (state/encoding/checksums.py)
     leader ─ DIFFERENT(index, quorum) ─► one member that differs; it replaces its database with a copy from that quorum
     leader ─ REPLACING(index, member) ─► the others, so that a new leader does not replace a second member meanwhile
 
-Only voters are witnesses, because learners may all have been copied from one wrong leader. For the same reason, a voter
-whose database is a copy is no witness until a comparison has confirmed it: it responds with COPY_STATE instead of
-STATE until the leader sends CONFIRMED.
+Only voters count as witnesses, because learners may all have been copied from one leader with wrong data. For the same
+reason, a voter whose database is a copy is not a witness until a comparison has confirmed it: it responds with
+COPY_STATE instead of STATE until the leader sends CONFIRMED.
 
 A member is replaced only if a quorum of witnesses agrees without it, so the replacement cannot cost the quorum. If
 voters disagree and there is no such quorum, the leader raises the CORRUPT alarm and changes nothing.
@@ -36,14 +36,15 @@ EVERY_S: Final = 30.0
 WAIT_S: Final = 10.0
 """The leader waits this long for the members' checksums."""
 REPLACEMENT_S: Final = 600.0
-"""A member that is being replaced holds up the next replacement until it responds again, but at most this long."""
+"""A member that is being replaced blocks the next replacement until it responds, for at most this many seconds."""
 UNKNOWN_MEMBER: Final = 0
 """The member ID in a CORRUPT alarm if it is not known which member is wrong, as in etcd."""
 _NUMBER: Final = struct.Struct(">Q")
 
 
 class Verdict(NamedTuple):
-    """`quorum` holds the voters that agree, or nothing if they are no quorum. `outliers` differ from that quorum."""
+    """The result of a comparison. `quorum` holds the voters that agree, and is empty if they do not form a quorum.
+    `outliers` are the members that differ from that quorum."""
 
     quorum: list[int]
     outliers: list[int]
@@ -73,7 +74,7 @@ def raise_corrupt_alarm(driver: Driver, member_id: int) -> None:
 
 
 class StateComparison:
-    """Takes part in comparisons, and conducts them while this member leads."""
+    """Takes part in comparisons, and conducts them while this member is the leader."""
 
     def __init__(
         self,
@@ -91,12 +92,12 @@ class StateComparison:
         self._now = now
         self._on_different = on_different
         self.every_s = EVERY_S
-        self._index = 0  # of the last comparison that this member began
-        self._reported_index = 0  # of the last checksums that this process sent
+        self._index = 0  # the index of the last comparison that this member began
+        self._reported_index = 0  # the index of the last checksums that this process sent
         self._due = now() + self.every_s
         self._states: dict[int, bytes] | None = None  # by member, while they are collected
         self._copies = set[int]()  # the members among them whose state is an unconfirmed copy
-        self._replacing = 0, 0.0  # a member, and until when it is waited for
+        self._replacing = 0, 0.0  # the member being replaced, and the deadline for waiting for it
         machine.on_compared = self._stored
 
     def tick(self) -> None:
@@ -113,7 +114,7 @@ class StateComparison:
             self._begin(peers)
 
     def _begin(self, peers: Iterable[int]) -> None:
-        """The notices arrive before the entry, because they use the same connections."""
+        """Starts a comparison. The notices arrive before the entry, because they use the same connections."""
         self._index, self._states = self._driver.node.log.last_index + 1, {}
         self._copies = set()
         self._machine.compare_at(self._index)
@@ -229,4 +230,4 @@ class StateComparison:
 
 
 def _ignore(_: Outcome) -> None:
-    """If the entry is lost, the states are compared at the next one."""
+    """Ignores the outcome. If the entry is lost, the states are compared at the next entry."""

@@ -1,1 +1,1 @@
-"""Flags, variables and files into a configuration; the data directory; identities."""
+"""A member's configuration (flags, environment variables and files), its data directory and its IDs."""

@@ -1,5 +1,5 @@
-"""Turns the given settings (sources.py) into one frozen Config: parses them, fills in defaults, and checks them against
-each other."""
+"""Builds one frozen Config from the raw settings (sources.py): parses them, fills in defaults and checks that they are
+consistent."""
 
 from __future__ import annotations
 
@@ -32,6 +32,9 @@ __all__ = ["Config", "ConfigError", "FlagError", "load"]
 
 @dataclass(frozen=True)
 class Config:
+    """A member's validated configuration. Most fields are named after a flag in flags.py, with a suffix for the
+    unit."""
+
     name: str
     data_dir: str
     wal_dir: str  # "": within data_dir
@@ -43,7 +46,7 @@ class Config:
     initial_cluster_text: str  # not parsed yet: only a first start needs it
     discovery_srv: str  # the domain whose SRV records list the members
     discovery_srv_name: str
-    discovery: DiscoverySettings | None  # the service that names the members instead
+    discovery: DiscoverySettings | None  # a discovery service that lists the members instead
     initial_cluster_state: str  # "new" or "existing"
     initial_cluster_token: str
     heartbeat_interval_ms: int
@@ -59,7 +62,7 @@ class Config:
     max_learners: int
     snapshot_send_bytes_per_s: int
     force_new_cluster: bool
-    dry_run: bool  # ends when it could take the place of the etcd in data_dir
+    dry_run: bool  # exit after checking that the etcd in data_dir could be replaced
     log_level: str
     log_format: str  # "json", "console", or "": console on a terminal, else json
     log_outputs: tuple[str, ...]
@@ -69,7 +72,7 @@ class Config:
     bcrypt_cost: int
     client_tls: TlsSettings
     peer_tls: TlsSettings
-    metrics: str  # "basic", or "extensive": the latency of every call is measured
+    metrics: str  # "basic", or "extensive" to measure the latency of every RPC
     listen_metrics_urls: tuple[Url, ...]
     corrupt_check_s: float  # how often the leader compares the members' data; 0: never
     initial_corrupt_check: bool  # compare data with the other members before serving clients
@@ -78,20 +81,20 @@ class Config:
     warning_unary_request_s: float
     keepalive_min_time_s: float  # a client that pings more often is disconnected; 0: never
     keepalive_interval_s: float  # a client is pinged after this time without data; 0: never
-    keepalive_timeout_s: float  # it is disconnected if it does not answer in time; 0: never
+    keepalive_timeout_s: float  # a client is disconnected if a ping takes longer; 0: never
     max_concurrent_streams: int
     change_log_retention_s: float = 30 * 24 * 3600.0
-    change_log_size: int = 256 << 20  # 0: it is not kept who changed which key
-    change_log_exclude: tuple[str, ...] = ()  # prefixes of keys
+    change_log_size: int = 256 << 20  # in bytes; 0 disables the change log
+    change_log_exclude: tuple[str, ...] = ()  # key prefixes
     archive_url: str = ""  # "": nothing is archived
-    archive_retention_s: float = 0.0  # 0: for ever
-    archive_key_file: str = ""  # "": it is not encrypted
-    cors: tuple[str, ...] = ()  # origins whose pages may call, besides the members' own
+    archive_retention_s: float = 0.0  # 0: forever
+    archive_key_file: str = ""  # "": the archive is not encrypted
+    cors: tuple[str, ...] = ()  # allowed browser origins, in addition to the members' client URLs
     host_whitelist: tuple[str, ...] = ("*",)  # allowed Host headers of requests without TLS
     enable_grpc_gateway: bool = True
     console: bool = True
     socket_reuse_port: bool = False
-    advertises_peer_urls: bool = False  # the flag is given, so it is not the default
+    advertises_peer_urls: bool = False  # --initial-advertise-peer-urls was set explicitly
     notices: tuple[Notice, ...] = ()  # to be logged when the log is open
 
     @property
@@ -100,20 +103,20 @@ class Config:
         return initial_cluster.parse(self.initial_cluster_text)
 
     def check_initial_cluster(self, *, is_new: bool = True) -> None:
-        """Called at a first start. is_new: this member founds the cluster. Raises ConfigError."""
+        """Validates --initial-cluster at the first start. `is_new` is true for a new cluster. Raises ConfigError."""
         initial_cluster.check(
             self.name, self.initial_cluster, self.initial_advertise_peer_urls, is_new=is_new
         )
 
     @property
     def may_use_tls(self) -> bool:
-        """Whether this member has TLS settings, or asks a discovery service, whose URL may be https."""
+        """Whether this member has TLS settings or uses a discovery service, whose URL may be https."""
         sides = (self.client_tls, self.peer_tls)
         return self.discovery is not None or any(side.auto or not side.is_empty for side in sides)
 
     @property
     def request_timeout_s(self) -> float:
-        """How long a request may take: as in etcd 5 s and two election timeouts."""
+        """The request timeout in seconds: 5 s plus two election timeouts, as in etcd."""
         return 5.0 + 2 * self.election_timeout_ms / 1000
 
 
@@ -144,7 +147,7 @@ def load(arguments: Sequence[str], environment: Mapping[str, str]) -> Config:
 
 
 def _as_written(name: str, text: str) -> str:
-    """The text of a value, "true" or "false" for a switch in any spelling."""
+    """Returns the text of a value, with any spelling of a boolean flag normalized to "true" or "false"."""
     try:
         return str(switch(text)).lower() if is_switch(name) else text
     except ValueError:
@@ -195,30 +198,30 @@ def _corrected(values: dict[str, Any], given: Mapping[str, Given]) -> list[Notic
 
 
 def _advertised(values: dict[str, Any], given: Mapping[str, Given]) -> tuple[Url, ...]:
-    """--advertise-client-urls, or if it is not given, the addresses that this member listens on."""
+    """Returns --advertise-client-urls or, if it is not set, the addresses that this member listens on."""
     listened: tuple[Url, ...] = values["listen-client-urls"]
     flag = given.get("advertise-client-urls")
     advertised: tuple[Url, ...] = values["advertise-client-urls"]
     if flag is not None and not flag.is_default and flag.text:
         return advertised
-    is_everywhere = [url.scheme not in SOCKET_FILES and url.host in _ANY_HOST for url in listened]
-    if any(is_everywhere) and advertised:
+    is_wildcard = [url.scheme not in SOCKET_FILES and url.host in _ANY_HOST for url in listened]
+    if any(is_wildcard) and advertised:
         return tuple(replace(advertised[0], scheme=url.scheme, port=url.port) for url in listened if url.port)
-    if any(is_everywhere):
+    if any(is_wildcard):
         raise ConfigError(
             "--advertise-client-urls is required when --listen-client-urls is set explicitly to every address: "
-            "it says where clients reach this member, such as http://10.0.0.1:2379"
+            "set it to the URL at which clients reach this member, such as http://10.0.0.1:2379"
         )
     return listened
 
 
 def _cluster_text(values: Mapping[str, Any]) -> str:
-    """The value of --initial-cluster, by default this member alone. "" if DNS or a discovery service lists them."""
+    """Returns --initial-cluster, which defaults to this member alone, or "" if the members are discovered."""
     if values["discovery"] or values["discovery-endpoints"]:
         return ""
     if values["discovery-srv"]:
         if values["initial-cluster"]:
-            raise ConfigError("--initial-cluster and --discovery-srv both name the members: choose one")
+            raise ConfigError("--initial-cluster and --discovery-srv both specify the members: choose one")
         return ""
     peers = values["initial-advertise-peer-urls"]
     return values["initial-cluster"] or ",".join(f"{values['name']}={url}" for url in peers)
@@ -227,7 +230,7 @@ def _cluster_text(values: Mapping[str, Any]) -> str:
 def _rotation(values: Mapping[str, Any]) -> Rotation | None:
     if not values["enable-log-rotation"]:
         return None
-    files = [each for each in values["log-outputs"] if each not in ("default", "stderr", "stdout")]
+    files = [output for output in values["log-outputs"] if output not in ("default", "stderr", "stdout")]
     if len(files) != 1 or len(values["log-outputs"]) != 1:
         raise ConfigError("--enable-log-rotation requires a single file path in --log-outputs")
     try:
@@ -237,7 +240,7 @@ def _rotation(values: Mapping[str, Any]) -> Rotation | None:
 
 
 def _flag_of(field: str) -> str:
-    """The flag that a field of Config is named after, maybe with a unit."""
+    """Returns the flag that a field of Config is named after, ignoring a unit suffix."""
     name = field.replace("_", "-")
     return name if name in FLAGS else name.rpartition("-")[0]
 
@@ -274,8 +277,8 @@ def _build_config(values: dict[str, Any], given: Mapping[str, Given], notices: l
     except ValueError as error:
         raise ConfigError(str(error)) from None
     service = discovery.from_flags(values)
-    plain = {field.name: values[flag] for field in fields(Config) if (flag := _flag_of(field.name)) in FLAGS}
-    others: dict[str, Any] = {
+    direct = {field.name: values[flag] for field in fields(Config) if (flag := _flag_of(field.name)) in FLAGS}
+    derived: dict[str, Any] = {
         "data_dir": values["data-dir"] or f"{name}.etcd",
         "advertise_client_urls": _advertised(values, given),
         "initial_cluster_text": _cluster_text(values),
@@ -300,4 +303,4 @@ def _build_config(values: dict[str, Any], given: Mapping[str, Given], notices: l
         "advertises_peer_urls": "initial-advertise-peer-urls" in given,
         "notices": tuple(notices),
     }
-    return Config(**plain | others)
+    return Config(**direct | derived)

@@ -4,12 +4,13 @@
     DATA_DIR/member/wal/       the write-ahead log
     DATA_DIR/member/db/        LMDB
     DATA_DIR/member/peer-urls  --initial-advertise-peer-urls of the last start (kvstore/member/server/peer_address.py)
-    DATA_DIR/member/archive-url  --archive-url of the last start, if that is a folder (kvstore/member/archive/stores.py)
-    DATA_DIR/member/restored-from  the ID of the archive history from which the directory was restored, if it was
-    DATA_DIR/member/members    the last known members, for a repair without a database (server/repair_host.py)
+    DATA_DIR/member/archive-url  --archive-url of the last start, if a directory (kvstore/member/archive/stores.py)
+    DATA_DIR/member/restored-from  the ID of the archive history from which the directory was restored, if any
+    DATA_DIR/member/members    the last known members, for a repair without a database
+                               (server/startup/repair_host.py)
     DATA_DIR/member/snap/      snapshots that are being transferred; leftovers are deleted at start
 
-Other files in it are never changed or deleted.
+Other files in the data directory are never changed or deleted.
 """
 
 from __future__ import annotations
@@ -33,14 +34,16 @@ _TRANSFERRED = re.compile(
 
 
 class DataDirError(Exception):
-    """One line: what is wrong with which directory."""
+    """A data directory cannot be used. The one-line message names the directory and the cause."""
 
 
 @dataclass(frozen=True)
 class DataDir:
+    """A locked data directory, and the paths of the files in it."""
+
     path: str
     lock_fd: int
-    etcd_lock_fd: int = -1  # keeps etcd from starting on its own files beside this directory
+    etcd_lock_fd: int = -1  # keeps etcd from starting on its own files next to this directory
 
     @property
     def wal(self) -> str:
@@ -88,12 +91,12 @@ class DataDir:
         return aside
 
     def create(self) -> None:
-        """Creates missing folders durably, and deletes leftovers of transferred snapshots."""
+        """Creates missing subdirectories durably, and deletes leftovers of transferred snapshots."""
         if os.path.isdir(self.snap):
             leftovers = filter(_TRANSFERRED.fullmatch, os.listdir(self.snap))
             delete_in_background(os.path.join(self.snap, name) for name in leftovers)
-        for folder in (self.wal, self.db, self.snap):
-            create_directory(folder)
+        for directory in (self.wal, self.db, self.snap):
+            create_directory(directory)
 
 
 def acquire(path: str) -> DataDir:
@@ -140,7 +143,7 @@ def warn_about_nested_data(path: str) -> None:
 
 
 def owner_of(path: str) -> str:
-    """The owner of a file. If it does not exist, that of the nearest existing folder above it."""
+    """Describes the owner of a file or, if it does not exist, of its nearest existing parent directory."""
     while not os.path.exists(path) and path != os.path.dirname(path):
         path = os.path.dirname(path)
     owner = os.stat(path).st_uid
@@ -151,14 +154,14 @@ def owner_of(path: str) -> str:
 
 
 def create_directory(path: str) -> None:
-    """Creates the missing directories of this path, so that each of them is still there after a power cut."""
+    """Creates the missing directories of a path, and syncs them so that they survive a power failure."""
     missing = []
     while not os.path.isdir(path):
         missing.append(path)
         path = os.path.dirname(path)
-    for folder in reversed(missing):
-        os.mkdir(folder, mode=0o700)
-        sync_directory(os.path.dirname(folder))
+    for directory in reversed(missing):
+        os.mkdir(directory, mode=0o700)
+        sync_directory(os.path.dirname(directory))
 
 
 def sync_directory(path: str) -> None:
@@ -173,30 +176,30 @@ def sync_directory(path: str) -> None:
 
 
 def link_log(directory: DataDir, wal_dir: str) -> None:
-    """--wal-dir: puts the write-ahead log on another disk. DATA_DIR/member/wal is a link to it, so that later starts
-    find the log without the flag. Creates the link, if the member has no log yet. Raises DataDirError if its log
-    cannot be reached."""
-    own, asked = directory.wal, os.path.abspath(wal_dir) if wal_dir else ""
-    if os.path.islink(own):
-        if not os.path.isdir(own):
-            gone = os.path.realpath(own)
+    """Implements --wal-dir by making DATA_DIR/member/wal a symbolic link, so that later starts find the write-ahead log
+    without the flag. The link is created only if the member has no log yet. Raises DataDirError if the log is not
+    accessible."""
+    link, requested = directory.wal, os.path.abspath(wal_dir) if wal_dir else ""
+    if os.path.islink(link):
+        if not os.path.isdir(link):
+            gone = os.path.realpath(link)
             raise DataDirError(f"the write-ahead log's directory {gone} does not exist: is its disk mounted?")
-    if os.path.lexists(own):
-        if asked and os.path.realpath(own) != os.path.realpath(asked):
+    if os.path.lexists(link):
+        if requested and os.path.realpath(link) != os.path.realpath(requested):
             log.warn(
-                "the write-ahead log stays where it is",
-                wal_dir=os.path.realpath(own),
-                reason=f"to move it to {asked}, stop the member, move the directory there, and link {own} to it",
+                "ignoring --wal-dir because the write-ahead log already exists elsewhere",
+                wal_dir=os.path.realpath(link),
+                reason=f"to move it to {requested}, stop the member, move the directory there, and link {link} to it",
             )
         return
-    if not asked:
+    if not requested:
         return
     try:
-        create_directory(asked)
-        if any(name.endswith(".wal") for name in os.listdir(asked)):
-            raise DataDirError(f"--wal-dir {asked} holds another write-ahead log: give an empty directory")
-        create_directory(os.path.dirname(own))
-        os.symlink(asked, own)
-        sync_directory(os.path.dirname(own))
+        create_directory(requested)
+        if any(name.endswith(".wal") for name in os.listdir(requested)):
+            raise DataDirError(f"--wal-dir {requested} holds another write-ahead log: use an empty directory")
+        create_directory(os.path.dirname(link))
+        os.symlink(requested, link)
+        sync_directory(os.path.dirname(link))
     except OSError as error:
-        raise DataDirError(f"cannot use --wal-dir {asked}: {error.strerror}") from None
+        raise DataDirError(f"cannot use --wal-dir {requested}: {error.strerror}") from None

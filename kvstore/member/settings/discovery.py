@@ -1,5 +1,5 @@
-"""How a member asks a discovery service who founds the cluster: --discovery (etcd's v2 protocol) or
---discovery-endpoints with --discovery-token (its v3 protocol)."""
+"""Settings for finding the initial members through a discovery service: --discovery (etcd's v2 protocol), or
+--discovery-endpoints with --discovery-token (the v3 protocol)."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import Any
 
 from kvstore.member.settings.values import ConfigError
 
-_V3_NEEDS_BOTH = "--discovery-endpoints and --discovery-token belong together: {} is missing"
+_V3_NEEDS_BOTH = "--discovery-endpoints and --discovery-token must be used together: {} is missing"
 
 
 @dataclass(frozen=True)
 class DiscoverySettings:
-    url: str  # of the v2 protocol, with the token as its path; "": the v3 protocol
-    proxy: str  # HTTP proxy on the way to it
-    endpoints: tuple[str, ...]  # of the v3 protocol: a running etcd or kvstore
+    url: str  # for the v2 protocol, with the token as its path; "" selects the v3 protocol
+    proxy: str  # the HTTP proxy for `url`
+    endpoints: tuple[str, ...]  # for the v3 protocol: a running etcd or kvstore
     token: str
     dial_timeout_s: float
     request_timeout_s: float
@@ -31,19 +31,21 @@ class DiscoverySettings:
 
 
 def from_flags(values: Mapping[str, Any]) -> DiscoverySettings | None:
-    """Returns None if no discovery service is asked for. Raises ConfigError."""
+    """Returns the discovery settings, or None if no discovery service is configured. Raises ConfigError."""
     url, endpoints, token = values["discovery"], values["discovery-endpoints"], values["discovery-token"]
     if not url and not endpoints and not token:
         return None
     if url and (endpoints or token):
-        raise ConfigError("--discovery and --discovery-endpoints both name a discovery service: choose one")
+        raise ConfigError(
+            "--discovery and --discovery-endpoints both specify a discovery service: choose one"
+        )
     if not url and not (endpoints and token):
         raise ConfigError(
             _V3_NEEDS_BOTH.format("--discovery-token" if endpoints else "--discovery-endpoints")
         )
     for other in ("initial-cluster", "discovery-srv"):
         if values[other]:
-            raise ConfigError(f"--{other} and a discovery service both name the members: choose one")
+            raise ConfigError(f"--{other} and a discovery service both specify the members: choose one")
     user, _, password = values["discovery-user"].partition(":")
     others = {"url": url.rstrip("/"), "user": user, "password": values["discovery-password"] or password}
     plain = {

@@ -1,7 +1,7 @@
-"""Every flag: what it means, or why it has no effect. Names, forms and defaults are etcd's, of 3.4 to 3.7.
+"""Defines every server flag with its help text, or the reason why it has no effect. Names, syntax and defaults are
+those of etcd 3.4 to 3.7.
 
-How their texts come in, from the command line, the environment or a file, is sources.py's; what they say together
-is config.py's.
+sources.py reads the values from the command line, the environment or a file. config.py validates and combines them.
 """
 
 from __future__ import annotations
@@ -32,18 +32,20 @@ from kvstore.shared.durations import parse_duration
 
 @dataclass(frozen=True)
 class Flag:
+    """A supported flag: its default as text, the function that parses its value, and its help text."""
+
     default: str
     parse: Callable[[str], Any]
     help: str
-    default_means: str = ""  # where the text of the default does not say it
+    default_means: str = ""  # shown in the help instead of `default`, if that is not self-explanatory
 
 
 @dataclass(frozen=True)
 class EtcdFlag:
     """A flag of etcd, or of an earlier release, that is rejected or has no effect."""
 
-    reason: str  # and what to use instead
-    accepted_values: tuple[str, ...] = ()  # that ask for what kvstore does anyway
+    reason: str  # also says what to use instead
+    accepted_values: tuple[str, ...] = ()  # values that match what kvstore does anyway
     is_switch: bool = False
 
 
@@ -52,78 +54,102 @@ _urls, _client_urls, _count = urls_of(parse_url), urls_of(client_url), at_least(
 PROGRESS_FLAG = "watch-progress-notify-interval"
 SECTIONS: dict[str, dict[str, Flag]] = {
     "Member": {
-        "name": Flag("default", str, "name of this member, as --initial-cluster has it"),
-        "data-dir": Flag("", str, "directory of its data", "NAME.etcd"),
-        "wal-dir": Flag("", str, "directory of its write-ahead log, on a disk of its own", "in --data-dir"),
+        "name": Flag("default", str, "name of this member, as listed in --initial-cluster"),
+        "data-dir": Flag("", str, "path to the data directory", "NAME.etcd"),
+        "wal-dir": Flag(
+            "", str, "directory for the write-ahead log, to put it on a dedicated disk", "in --data-dir"
+        ),
         "config-file": Flag(
-            "", str, "read all settings from this file, in etcd's YAML; flags and variables are ignored"
+            "",
+            str,
+            "read all settings from this YAML file in etcd's format; other flags and environment variables are ignored",
         ),
         "listen-client-urls": Flag(
             "http://localhost:2379",
             _client_urls,
-            "serve clients at these URLs; unix:///PATH is a socket file",
+            "URLs to listen on for client traffic; unix:///PATH is a Unix socket",
         ),
         "listen-client-http-urls": Flag(
-            "", _client_urls, "serve HTTP and JSON here, and gRPC alone at --listen-client-urls"
+            "",
+            _client_urls,
+            "URLs to listen on for HTTP and JSON requests; if set, --listen-client-urls serves only gRPC",
         ),
-        "listen-peer-urls": Flag("http://localhost:2380", _urls, "serve the other members at these URLs"),
-        "socket-reuse-port": Flag("false", switch, "let another process listen on the same ports"),
+        "listen-peer-urls": Flag(
+            "http://localhost:2380", _urls, "URLs to listen on for traffic from other members"
+        ),
+        "socket-reuse-port": Flag(
+            "false", switch, "let another process listen on the same ports (SO_REUSEPORT)"
+        ),
         "heartbeat-interval": Flag(
             "100", in_units("ms", at_least(1)), "milliseconds between the leader's heartbeats"
         ),
         "election-timeout": Flag(
-            "1000", in_units("ms", at_least(1)), "milliseconds without a heartbeat before an election"
+            "1000", in_units("ms", at_least(1)), "milliseconds without a heartbeat before an election starts"
         ),
         "snapshot-count": Flag(
-            "2000", _count, "commands applied between two trims of the write-ahead log; 0: the default"
+            "2000",
+            _count,
+            "number of applied commands after which the write-ahead log is trimmed; 0 selects the default",
         ),
         "snapshot-send-bytes-per-s": Flag(
-            "134217728", _count, "bytes a second at which a snapshot is sent to another member; 0: no limit"
+            "134217728",
+            _count,
+            "rate limit for sending a snapshot to another member, in bytes per second; 0 means no limit",
         ),
         "quota-backend-bytes": Flag(
-            "0", integer, "database size at which writes are refused; 0: 2 GiB, -1: no limit"
+            "0",
+            integer,
+            "database size in bytes at which writes are rejected; 0 means 2 GiB, -1 means no limit",
         ),
-        "auto-disarm": Flag("true", switch, "turn off the alarm NOSPACE when there is space again"),
-        "max-request-bytes": Flag("1572864", at_least(1, "no write would be taken"), "largest request"),
-        "max-txn-ops": Flag("128", _count, "most operations in one transaction"),
+        "auto-disarm": Flag("true", switch, "clear the NOSPACE alarm automatically once space is available"),
+        "max-request-bytes": Flag(
+            "1572864", at_least(1, "every write would be rejected"), "maximum size of a request, in bytes"
+        ),
+        "max-txn-ops": Flag("128", _count, "maximum number of operations in a transaction"),
         "max-concurrent-streams": Flag(
-            "10000", _count, "most calls at a time on one connection; 0: no limit"
+            "10000", _count, "maximum number of concurrent RPCs per connection; 0 means no limit"
         ),
         PROGRESS_FLAG: Flag(
-            "10m", parse_duration, "how often an idle watch that asks for progress is sent the revision"
+            "10m", parse_duration, "interval between progress notifications to idle watches that request them"
         ),
         "grpc-keepalive-min-time": Flag(
-            "5s", parse_duration, "disconnect clients that ping more often than this while idle; 0: never"
+            "5s",
+            parse_duration,
+            "disconnect idle clients that ping at shorter intervals than this; 0 disables the check",
         ),
         "grpc-keepalive-interval": Flag(
-            "2h", parse_duration, "ping a client after this much silence; 0: never"
+            "2h", parse_duration, "ping a client after this period of inactivity; 0 disables pings"
         ),
         "grpc-keepalive-timeout": Flag(
             "20s",
             parse_duration,
-            "disconnect a client that does not answer a ping within this time; 0: never",
+            "disconnect a client that does not respond to a ping within this time; 0 disables the timeout",
         ),
-        "enable-grpc-gateway": Flag("true", switch, "serve the API as JSON below /v3/"),
+        "enable-grpc-gateway": Flag("true", switch, "serve the API as JSON over HTTP under /v3/"),
         "console": Flag("true", switch, "serve the web console at /console"),
     },
     "Change log": {
         "change-log-retention": Flag(
-            "30d", parse_duration, "how long the change log keeps entries; the same on all members"
+            "30d", parse_duration, "how long the change log keeps entries; use the same value on all members"
         ),
         "change-log-size": Flag(
-            "268435456", _count, "bytes that this may take, beside the quota; 0: it is not kept"
+            "268435456",
+            _count,
+            "maximum size of the change log in bytes, in addition to --quota-backend-bytes; 0 disables the change log",
         ),
         "change-log-exclude": Flag(
-            "", names, "prefixes of keys of which it is not kept, separated by commas", "none"
+            "", names, "comma-separated key prefixes to exclude from the change log", "none"
         ),
     },
     "Archive": {
         "archive-url": Flag(
             "",
             archive_url,
-            "back up every change continuously to file:///FOLDER or s3://BUCKET/PREFIX",
+            "back up every change continuously to file:///DIRECTORY or s3://BUCKET/PREFIX",
         ),
-        "archive-retention": Flag("30d", parse_duration, "how far back a restore can go; 0: forever"),
+        "archive-retention": Flag(
+            "30d", parse_duration, "how far back in time the archive can be restored; 0 keeps everything"
+        ),
         "archive-key-file": Flag(
             "", str, "encrypt the archive with the first key in this file (64 hex digits per line)"
         ),
@@ -132,134 +158,219 @@ SECTIONS: dict[str, dict[str, Flag]] = {
         "initial-cluster": Flag(
             "",
             str,
-            "all members of a new cluster, at most 7: NAME=PEER_URL,NAME=PEER_URL (first start only)",
-            "this one alone",
+            "members of a new cluster, at most 7, as NAME=PEER_URL,NAME=PEER_URL (first start only)",
+            "only this member",
         ),
         "initial-advertise-peer-urls": Flag(
-            "http://localhost:2380", _urls, "where the other members reach this one"
+            "http://localhost:2380", _urls, "URLs at which the other members reach this member"
         ),
         "initial-cluster-state": Flag(
-            "new", one_of("new", "existing"), "existing: join a running cluster (first start only)"
+            "new",
+            one_of("new", "existing"),
+            "new to create a cluster, or existing to join a running cluster (first start only)",
         ),
         "initial-cluster-token": Flag(
-            "etcd-cluster", str, "keeps clusters with the same addresses apart (first start only)"
+            "etcd-cluster",
+            str,
+            "token that distinguishes clusters with the same addresses (first start only)",
         ),
-        "advertise-client-urls": Flag("", _client_urls, "where clients reach this member", "as listened on"),
+        "advertise-client-urls": Flag(
+            "", _client_urls, "URLs at which clients reach this member", "same as --listen-client-urls"
+        ),
         "discovery": Flag(
             "",
             str,
-            "URL of a token at a discovery service, where the members find one another (first start only)",
+            "discovery service URL, including the token, used to find the other members (first start only)",
         ),
         "discovery-endpoints": Flag(
-            "", names, "use a running etcd or kvstore as the discovery service (first start only)"
+            "",
+            names,
+            "endpoints of a running etcd or kvstore to use as the discovery service (first start only)",
         ),
-        "discovery-token": Flag("", str, "name of the new cluster at --discovery-endpoints"),
+        "discovery-token": Flag("", str, "token that identifies the new cluster at --discovery-endpoints"),
         "discovery-proxy": Flag("", str, "HTTP proxy for --discovery"),
-        "discovery-dial-timeout": Flag("2s", parse_duration, "longest wait for a connection to the service"),
-        "discovery-request-timeout": Flag("5s", parse_duration, "longest wait for an answer of the service"),
-        "discovery-keepalive-time": Flag("2s", parse_duration, "ping the service after this much silence"),
-        "discovery-keepalive-timeout": Flag("6s", parse_duration, "reconnect if it does not answer a ping"),
-        "discovery-cacert": Flag("", str, "CA of the service's certificates"),
-        "discovery-cert": Flag("", str, "certificate for connecting to the service"),
-        "discovery-key": Flag("", str, "private key of --discovery-cert"),
-        "discovery-insecure-skip-tls-verify": Flag("false", switch, "do not check the service's certificate"),
-        "discovery-user": Flag("", str, "USER or USER:PASSWORD at the service"),
-        "discovery-password": Flag("", str, "password of --discovery-user"),
+        "discovery-dial-timeout": Flag(
+            "2s", parse_duration, "timeout for connecting to the discovery service"
+        ),
+        "discovery-request-timeout": Flag(
+            "5s", parse_duration, "timeout for requests to the discovery service"
+        ),
+        "discovery-keepalive-time": Flag(
+            "2s", parse_duration, "ping the discovery service after this period of inactivity"
+        ),
+        "discovery-keepalive-timeout": Flag(
+            "6s",
+            parse_duration,
+            "reconnect if the discovery service does not respond to a ping within this time",
+        ),
+        "discovery-cacert": Flag("", str, "CA file for verifying the discovery service's certificate"),
+        "discovery-cert": Flag("", str, "client certificate for connecting to the discovery service"),
+        "discovery-key": Flag("", str, "private key for --discovery-cert"),
+        "discovery-insecure-skip-tls-verify": Flag(
+            "false", switch, "do not verify the discovery service's certificate"
+        ),
+        "discovery-user": Flag("", str, "USER or USER:PASSWORD for logging in to the discovery service"),
+        "discovery-password": Flag("", str, "password for --discovery-user"),
         "discovery-srv": Flag("", str, "find the members in this domain's SRV records (first start only)"),
-        "discovery-srv-name": Flag("", str, "look up _etcd-server-NAME._tcp.DOMAIN instead"),
+        "discovery-srv-name": Flag(
+            "", str, "suffix for the SRV lookup, which becomes _etcd-server-NAME._tcp.DOMAIN"
+        ),
         "dry-run": Flag(
-            "false", switch, "beside an etcd: copy its data, compare them, and tell how it could be replaced"
+            "false",
+            switch,
+            "test a migration from etcd: copy and compare its data, report how it could be replaced, and exit",
         ),
-        "strict-reconfig-check": Flag("true", switch, "refuse member changes that could cost the majority"),
+        "strict-reconfig-check": Flag(
+            "true", switch, "reject membership changes that could cause a loss of quorum"
+        ),
         "slow-leader-transfer": Flag(
-            "true", switch, "hand leadership over if this machine is clearly slower than another member's"
+            "true", switch, "transfer leadership if this host is significantly slower than another member's"
         ),
-        "max-learners": Flag("1", _count, "most members without a vote at a time"),
+        "max-learners": Flag(
+            "1", _count, "maximum number of learners (non-voting members), not counting read-only members"
+        ),
         "auto-compaction-mode": Flag(
             "periodic",
             one_of("periodic", "revision"),
-            "what --auto-compaction-retention means: time or revisions",
+            "periodic if --auto-compaction-retention is a duration, or revision if it is a number of revisions",
         ),
         "auto-compaction-retention": Flag(
-            "0", str, "history to keep: 30m, 12 (hours), or a number of revisions; 0: everything"
+            "0",
+            str,
+            "history to keep: a duration such as 30m, a number of hours, or a number of revisions in "
+            "revision mode; 0 disables automatic compaction",
         ),
         "corrupt-check-time": Flag(
-            "0s", parse_duration, "how often the members compare hashes of their data; 0: never"
+            "0s",
+            parse_duration,
+            "interval between corruption checks that compare hashes of the members' data; 0 disables them",
         ),
         "experimental-initial-corrupt-check": Flag(
-            "false", switch, "compare hashes with the other members before serving"
+            "false", switch, "compare data hashes with the other members before serving clients"
         ),
         "feature-gates": Flag(
-            "", feature_gates, "etcd's NAME=true,NAME=false; only InitialCorruptCheck has an effect"
+            "",
+            feature_gates,
+            "etcd feature gates, as NAME=true,NAME=false; only InitialCorruptCheck has an effect",
         ),
     },
     "Security": {
-        "cert-file": Flag("", str, "certificate for clients at https URLs"),
-        "key-file": Flag("", str, "private key of --cert-file"),
-        "client-cert-auth": Flag("false", switch, "require client certificates; the common name is the user"),
-        "trusted-ca-file": Flag("", str, "CA of the clients' certificates; also requires certificates"),
-        "client-crl-file": Flag("", str, "revoked client certificates (PEM or DER)"),
-        "client-cert-allowed-hostname": Flag("", names, "require one of these hosts in a client's SAN"),
-        "client-cert-allowed-cn": Flag("", names, "require one of these common names of clients"),
+        "cert-file": Flag("", str, "TLS server certificate for https client URLs"),
+        "key-file": Flag("", str, "private key for --cert-file"),
+        "client-cert-auth": Flag(
+            "false", switch, "require client certificates, and use the common name (CN) as the user name"
+        ),
+        "trusted-ca-file": Flag(
+            "", str, "CA file for verifying client certificates; setting it makes them required"
+        ),
+        "client-crl-file": Flag("", str, "revocation list for client certificates (PEM or DER)"),
+        "client-cert-allowed-hostname": Flag(
+            "", names, "require one of these host names in the SAN of a client certificate"
+        ),
+        "client-cert-allowed-cn": Flag(
+            "", names, "require one of these common names in a client certificate"
+        ),
         "auto-tls": Flag(
             "false", switch, "serve clients with a self-signed certificate, created at the first start"
         ),
-        "peer-cert-file": Flag("", str, "certificate for connections between members, in both directions"),
-        "peer-key-file": Flag("", str, "private key of --peer-cert-file"),
-        "peer-client-cert-file": Flag("", str, "another certificate for connecting to members"),
-        "peer-client-key-file": Flag("", str, "private key of --peer-client-cert-file"),
-        "peer-client-cert-auth": Flag("false", switch, "require a certificate of connecting members"),
-        "peer-trusted-ca-file": Flag("", str, "CA of the members' certificates; also requires certificates"),
-        "peer-crl-file": Flag("", str, "revoked member certificates (PEM or DER)"),
-        "peer-cert-allowed-cn": Flag("", names, "require one of these common names of members"),
-        "peer-cert-allowed-hostname": Flag("", names, "require one of these hosts in a member's SAN"),
+        "peer-cert-file": Flag(
+            "", str, "TLS certificate for incoming and outgoing connections between members"
+        ),
+        "peer-key-file": Flag("", str, "private key for --peer-cert-file"),
+        "peer-client-cert-file": Flag(
+            "", str, "separate certificate for outgoing connections to other members"
+        ),
+        "peer-client-key-file": Flag("", str, "private key for --peer-client-cert-file"),
+        "peer-client-cert-auth": Flag("false", switch, "require a certificate from connecting members"),
+        "peer-trusted-ca-file": Flag(
+            "", str, "CA file for verifying member certificates; setting it makes them required"
+        ),
+        "peer-crl-file": Flag("", str, "revocation list for member certificates (PEM or DER)"),
+        "peer-cert-allowed-cn": Flag("", names, "require one of these common names in a member certificate"),
+        "peer-cert-allowed-hostname": Flag(
+            "", names, "require one of these host names in the SAN of a member certificate"
+        ),
         "peer-auto-tls": Flag(
             "false",
             switch,
-            "use self-signed certificates between members: encrypted, but anybody may connect",
+            "use self-signed certificates between members; traffic is encrypted, but members are not authenticated",
         ),
         "peer-skip-client-san-verification": Flag(
-            "false", switch, "do not compare the address of a connecting member with its SAN"
+            "false", switch, "do not check a connecting member's address against the SAN of its certificate"
         ),
-        "self-signed-cert-validity": Flag("1", years, "years for which self-signed certificates are valid"),
-        "cipher-suites": Flag("", names, "cipher suites below TLS 1.3, by Go's names, best first"),
-        "tls-min-version": Flag("TLS1.2", str, "oldest version: TLS1.2 or TLS1.3"),
-        "tls-max-version": Flag("", str, "newest version: TLS1.2 or TLS1.3"),
-        "cors": Flag("", origins, "origins whose pages may call the HTTP API; *: all", "the members' own"),
-        "host-whitelist": Flag("*", names, "host names that HTTP requests without TLS may use; *: all"),
+        "self-signed-cert-validity": Flag(
+            "1", years, "validity period of self-signed certificates, in years"
+        ),
+        "cipher-suites": Flag(
+            "", names, "comma-separated cipher suites for TLS 1.2, by their Go names, in order of preference"
+        ),
+        "tls-min-version": Flag("TLS1.2", str, "minimum TLS version: TLS1.2 or TLS1.3"),
+        "tls-max-version": Flag("", str, "maximum TLS version: TLS1.2 or TLS1.3"),
+        "cors": Flag(
+            "",
+            origins,
+            "comma-separated origins from which browsers may call the HTTP API; * allows all",
+            "the members' client URLs",
+        ),
+        "host-whitelist": Flag(
+            "*", names, "comma-separated host names accepted in HTTP requests without TLS; * allows all"
+        ),
     },
     "Auth": {
-        "auth-token": Flag("simple", str, "simple, or jwt,sign-method=...,pub-key=FILE,priv-key=FILE,ttl=5m"),
-        "auth-token-ttl": Flag(
-            "300", in_units("s", _count), "seconds after which an unused simple token expires; 0: 300"
+        "auth-token": Flag(
+            "simple", str, "token type: simple, or jwt,sign-method=...,pub-key=FILE,priv-key=FILE,ttl=5m"
         ),
-        "bcrypt-cost": Flag("10", _count, "cost of a password's hash, 4 to 31; each step doubles the time"),
+        "auth-token-ttl": Flag(
+            "300",
+            in_units("s", _count),
+            "seconds after which an unused simple token expires; 0 selects the default",
+        ),
+        "bcrypt-cost": Flag(
+            "10", _count, "bcrypt cost for hashing passwords, from 4 to 31; each increment doubles the time"
+        ),
     },
     "Monitoring": {
-        "metrics": Flag("basic", one_of("basic", "extensive"), "extensive: also time every call, by method"),
-        "listen-metrics-urls": Flag("", _urls, "serve /metrics and the health checks here, too"),
+        "metrics": Flag(
+            "basic",
+            one_of("basic", "extensive"),
+            "basic, or extensive to also measure the latency of every RPC by method",
+        ),
+        "listen-metrics-urls": Flag(
+            "", _urls, "additional URLs to listen on for /metrics and the health checks"
+        ),
         "warning-apply-duration": Flag(
-            "100ms", parse_duration, "log requests that take longer to apply; 0: never"
+            "100ms",
+            parse_duration,
+            "log a warning if applying a request takes longer than this; 0 disables the warning",
         ),
         "warning-unary-request-duration": Flag(
-            "300ms", parse_duration, "log calls that take longer to answer; 0: never"
+            "300ms",
+            parse_duration,
+            "log a warning if a unary RPC takes longer than this; 0 disables the warning",
         ),
     },
     "Logging": {
-        "log-level": Flag("info", log_level, "debug, info, warn, error, panic or fatal"),
-        "debug": Flag("false", switch, "the same as --log-level=debug"),
-        "log-format": Flag("", log_format, "json or console", "json; short lines on a terminal"),
-        "log-outputs": Flag("default", names, "stderr, stdout and files, separated by commas", "stderr"),
-        "enable-log-rotation": Flag("false", switch, "start a new log file when one is full"),
+        "log-level": Flag(
+            "info", log_level, "minimum level to log: debug, info, warn, error, panic or fatal"
+        ),
+        "debug": Flag("false", switch, "same as --log-level=debug"),
+        "log-format": Flag("", log_format, "log format: json or console", "json; short lines on a terminal"),
+        "log-outputs": Flag(
+            "default", names, "comma-separated log destinations: stderr, stdout or file paths", "stderr"
+        ),
+        "enable-log-rotation": Flag("false", switch, "rotate the log file when it reaches its maximum size"),
         "log-rotation-config-json": Flag(
-            '{"maxsize": 100}', str, "maxsize in MB, maxage in days, maxbackups, localtime, compress"
+            '{"maxsize": 100}',
+            str,
+            "log rotation settings as JSON: maxsize (MB), maxage (days), maxbackups, localtime, compress",
         ),
     },
     "Unsafe": {
         "force-new-cluster": Flag(
             "false",
             switch,
-            "after the loss of a majority: continue with this member alone, which has the latest log",
+            "recover from a loss of quorum by making this member a one-member cluster; use it on the "
+            "member with the most recent log",
         )
     },
 }
@@ -269,8 +380,8 @@ _LOG = "the log is trimmed by --snapshot-count"
 _BBOLT = "data is stored in LMDB, not in bbolt"
 _V2 = "the v2 API is not served; clients must use v3"
 _V2_PROXY = "there is no v2 proxy"
-_TRACES = "no traces are sent; --metrics=extensive times every call"
-_COMPACTION = "compaction slows down by itself while there are requests"
+_TRACES = "no traces are sent; --metrics=extensive measures the latency of every RPC"
+_COMPACTION = "compaction slows down automatically while requests are being served"
 _LEASES = "a lease always keeps its remaining time when the leader changes"
 _ETCD_2 = "it is a flag of etcd 2, which etcd 3 ignores too"
 _ON, _OFF = ("true",), ("false",)
@@ -282,10 +393,12 @@ WITHOUT_EFFECT: dict[str, EtcdFlag] = {
     "max-snapshots": EtcdFlag("snapshots are not kept", ("5",)),
     "max-wals": EtcdFlag(_LOG, ("5",)),
     "snapshot-catchup-entries": EtcdFlag(_LOG, ("5000",)),
-    "initial-election-tick-advance": EtcdFlag("a starting member asks for the leader at once", _ON, True),
+    "initial-election-tick-advance": EtcdFlag(
+        "a starting member looks for the leader immediately", _ON, True
+    ),
     "pre-vote": EtcdFlag("pre-vote is always on", _ON, True),
-    "raft-read-timeout": EtcdFlag("lost members are noticed by missing heartbeats", ("5s",)),
-    "raft-write-timeout": EtcdFlag("lost members are noticed by missing heartbeats", ("5s",)),
+    "raft-read-timeout": EtcdFlag("failed members are detected by missing heartbeats", ("5s",)),
+    "raft-write-timeout": EtcdFlag("failed members are detected by missing heartbeats", ("5s",)),
     "wait-cluster-ready-timeout": EtcdFlag("a member serves as soon as it can", ("5s",)),
     "set-member-localaddr": EtcdFlag("the system chooses the address that a member dials from", _OFF, True),
     "socket-reuse-address": EtcdFlag("it is always on", (*_ON, *_OFF), True),
@@ -302,11 +415,15 @@ WITHOUT_EFFECT: dict[str, EtcdFlag] = {
     "compact-hash-check-time": EtcdFlag("use --corrupt-check-time", ("1m", "1m0s")),
     "experimental-enable-lease-checkpoint": EtcdFlag(_LEASES, (*_ON, *_OFF), True),
     "experimental-enable-lease-checkpoint-persist": EtcdFlag(_LEASES, (*_ON, *_OFF), True),
-    "experimental-txn-mode-write-with-shared-buffer": EtcdFlag("transactions copy no buffer", _ON, True),
-    "downgrade-check-time": EtcdFlag("there are no downgrades", ("5s",)),
-    "client-cert-file": EtcdFlag("the JSON gateway makes no calls that need a certificate"),
-    "client-key-file": EtcdFlag("the JSON gateway makes no calls that need a certificate"),
-    "enable-pprof": EtcdFlag("this is no Go program; --metrics=extensive times every call", _OFF, True),
+    "experimental-txn-mode-write-with-shared-buffer": EtcdFlag(
+        "transactions do not copy a buffer", _ON, True
+    ),
+    "downgrade-check-time": EtcdFlag("downgrades are not supported", ("5s",)),
+    "client-cert-file": EtcdFlag("the JSON gateway does not need a client certificate"),
+    "client-key-file": EtcdFlag("the JSON gateway does not need a client certificate"),
+    "enable-pprof": EtcdFlag(
+        "kvstore is not a Go program; --metrics=extensive measures the latency of every RPC", _OFF, True
+    ),
     "logger": EtcdFlag("use --log-format", ("zap",)),
     "log-package-levels": EtcdFlag("use --log-level"),
     "disable-log-sampling": EtcdFlag("every line is written", (*_ON, *_OFF), True),
@@ -327,7 +444,9 @@ WITHOUT_EFFECT: dict[str, EtcdFlag] = {
     "proxy-write-timeout": EtcdFlag(_V2_PROXY, ("5000",)),
     "proxy-read-timeout": EtcdFlag(_V2_PROXY, ("0",)),
     "discovery-fallback": EtcdFlag(_V2_PROXY, ("exit", "proxy")),
-    "discovery-insecure-transport": EtcdFlag("the scheme of the endpoints decides: http or https", _ON, True),
+    "discovery-insecure-transport": EtcdFlag(
+        "the scheme of the endpoints (http or https) selects the transport", _ON, True
+    ),
     **{
         name: EtcdFlag(_ETCD_2, is_switch=True)
         for name in (
@@ -337,12 +456,12 @@ WITHOUT_EFFECT: dict[str, EtcdFlag] = {
         )
     },
 }
-# What would start something else than asked for.
+# Flags that are rejected, because ignoring them would start a different kind of server than requested.
 REFUSED: dict[str, EtcdFlag] = {
     "proxy": EtcdFlag("there is no v2 proxy: point clients at the members", ("off",))
 }
 
-# Other names of the same: older ones, which etcd took before 3.7.
+# Older flag names, which etcd accepted before 3.7, and the flags that they stand for.
 ALIASES: dict[str, str] = {
     "experimental-peer-skip-client-san-verification": "peer-skip-client-san-verification",
     "experimental-snapshot-catch-up-entries": "snapshot-catchup-entries",
@@ -373,13 +492,13 @@ ALIASES: dict[str, str] = {
 
 
 def default_of(name: str) -> str:
-    """The flag's default as a text for users. Empty if the default is no value, or a switch that is off."""
+    """Returns the flag's default as shown to users, or "" if there is none or it is a boolean flag that is off."""
     flag = FLAGS[name]
     return flag.default_means or ("" if is_switch(name) and flag.default == "false" else flag.default)
 
 
 def is_switch(name: str) -> bool:
-    """Whether the flag may stand without a value."""
+    """Returns whether the flag is boolean, and so may be given without a value."""
     if name in FLAGS:
         return FLAGS[name].parse is switch
     return name in WITHOUT_EFFECT and WITHOUT_EFFECT[name].is_switch

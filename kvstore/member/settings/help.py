@@ -12,32 +12,32 @@ INTRODUCTION = """\
 kvstore: a replicated key-value store that speaks etcd's v3 protocol.
 
 Usage:
-  kvstore [FLAGS]        start a member
-  kvstore gateway start  forward connections to a cluster: one local address for programs
-  kvstore grpc-proxy start  relay between many clients and a cluster
+  kvstore [FLAGS]           start a member
+  kvstore gateway start     start a TCP gateway that forwards a local address to a cluster
+  kvstore grpc-proxy start  start a gRPC proxy between many clients and a cluster
   kvstore --version
 
 Examples:
   kvstore
-      one member for clients on this machine, at http://localhost:2379, with its data in default.etcd
+      start a single member for local clients at http://localhost:2379, with data in default.etcd
 
   kvstore --data-dir /var/lib/kvstore \\
       --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://10.0.0.1:2379
-      one member for clients on other machines
+      start a single member that clients on other hosts can reach
 
   kvstore --name n1 --data-dir /var/lib/kvstore \\
       --listen-client-urls http://10.0.0.1:2379 --listen-peer-urls http://10.0.0.1:2380 \\
       --initial-advertise-peer-urls http://10.0.0.1:2380 \\
       --initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380
-      the first of three members; the others get their own names and addresses, and the same --initial-cluster
+      start the first of three members; give each its own name and addresses, and the same --initial-cluster
 """
 SETTINGS = """\
 Every flag is also an environment variable: --data-dir is KVSTORE_DATA_DIR or ETCD_DATA_DIR.
 A flag overrides both, and KVSTORE_... overrides ETCD_...
-Defaults are in brackets; a switch without one is off. Durations are written as 500ms, 5s or 1h30m.
+Defaults are in brackets; boolean flags without one are off. Write durations as 500ms, 5s or 1h30m.
 
-All flags of etcd 3.4 to 3.7 are accepted. Those that are not listed have no effect, and the log says why;
-only --proxy=on is refused.
+All flags of etcd 3.4 to 3.7 are accepted, except --proxy=on. Flags that are not listed here have
+no effect, and the log explains why.
 """
 
 

@@ -1,9 +1,9 @@
 """--initial-cluster: the members of a new cluster. The flag is used only at a member's first start. Later its identity
 is in its data directory, and the other members' addresses are in the replicated list.
 
-Ids are computed as in etcd, so that both have the same ones. A member id is the first eight bytes of the SHA-1 of its
-sorted peer URLs and the cluster token. A cluster id is the same of its sorted member ids. Checked against etcd 3.5.1:
-the default member is 8e9e05c52164694d in cluster cdf818194e3a8c32."""
+IDs are computed as in etcd, so that both produce the same ones. A member ID is the first eight bytes of the SHA-1 of
+its sorted peer URLs and the cluster token. A cluster ID is computed in the same way from the sorted member IDs. As in
+etcd 3.5.1, the default member is 8e9e05c52164694d in cluster cdf818194e3a8c32."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def parse(text: str) -> dict[str, tuple[str, ...]]:
     for part in filter(None, map(str.strip, text.split(","))):
         name, equals, url = part.partition("=")
         if not equals:
-            raise ConfigError(f"error setting up initial cluster: no name and URL in '{part}'")
+            raise ConfigError(f"error setting up initial cluster: expected NAME=URL, got '{part}'")
         try:
             parsed = parse_url(url)
         except ValueError as error:
@@ -43,8 +43,8 @@ def parse(text: str) -> dict[str, tuple[str, ...]]:
 def check(
     name: str, cluster: Mapping[str, Sequence[str]], advertised: Iterable[Url], *, is_new: bool = True
 ) -> None:
-    """Raises ConfigError if the cluster does not include this member, or has other addresses for it, or is_new and too
-    large."""
+    """Raises ConfigError if the cluster does not include this member, lists different addresses for it, or is new and
+    has more than FOUNDERS_MAX members."""
     if name not in cluster:
         raise ConfigError(
             f'couldn\'t find local name "{name}" in the initial cluster configuration: --name must be one of '
@@ -58,12 +58,12 @@ def check(
         )
     if is_new and len(cluster) > FOUNDERS_MAX:
         raise ConfigError(
-            f"--initial-cluster names {len(cluster)} members of a new cluster; at most {FOUNDERS_MAX} are supported"
+            f"--initial-cluster lists {len(cluster)} members of a new cluster; at most {FOUNDERS_MAX} are supported"
         )
 
 
 def addresses(host: str) -> frozenset[str]:
-    """The addresses of a host name, none if it cannot be resolved."""
+    """Returns the addresses of a host name, or an empty set if it cannot be resolved."""
     try:
         return frozenset(
             str(found[4][0]) for found in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
@@ -73,18 +73,18 @@ def addresses(host: str) -> frozenset[str]:
 
 
 def same_addresses(some: Iterable[str], others: Iterable[str], resolve: Resolve = addresses) -> bool:
-    """Whether both lists of URLs lead to the same addresses, after host names are resolved."""
+    """Returns whether two lists of URLs refer to the same addresses after host names are resolved."""
     left, right = set(some), set(others)
     left, right = left - right, right - left
     if len(left) != len(right):
         return False
-    rest = [parse_url(url) for url in right]
+    unmatched = [parse_url(url) for url in right]
     for one in map(parse_url, left):
-        for other in rest:
+        for other in unmatched:
             if (one.scheme, one.port) == (other.scheme, other.port) and resolve(one.host) & resolve(
                 other.host
             ):
-                rest.remove(other)
+                unmatched.remove(other)
                 break
         else:
             return False
@@ -102,5 +102,5 @@ def cluster_id(member_ids: Iterable[int]) -> int:
 
 
 def initial_members(cluster: Mapping[str, Sequence[str]], token: str) -> dict[str, int]:
-    """Name to member id, for an initial cluster given as name to peer URLs."""
+    """Returns the member IDs by name, given the peer URLs by name."""
     return {name: member_id(urls, token) for name, urls in cluster.items()}

@@ -1,5 +1,5 @@
-"""How much memory this process may use: what the machine has, or the limit of its control groups, as containers and
-systemd's MemoryMax set it."""
+"""Determines how much memory this process may use: the host's memory, or a lower cgroup limit such as containers and
+systemd's MemoryMax set."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _OWN = "/proc/self/cgroup"
 
 
 def available_bytes(groups: str = GROUPS, own: str = _OWN) -> int:
-    """groups, own: other paths are for tests."""
+    """Returns the memory limit in bytes. Tests override the paths `groups` and `own`."""
     machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     files = [
         *group_files("", "memory.max", groups, own),
@@ -22,8 +22,8 @@ def available_bytes(groups: str = GROUPS, own: str = _OWN) -> int:
 
 
 def group_files(controller: str, name: str, groups: str = GROUPS, own: str = _OWN) -> Iterator[str]:
-    """The paths of a file in this process's group and in those that it is in. A container may see its own group as the
-    root. controller: "" for version 2 of control groups, which names none."""
+    """Yields the paths of a file in this process's cgroup and in its ancestors. A container may see its own cgroup as
+    the root. `controller` is "" for cgroup v2, which has no per-controller hierarchies."""
     for line in read_text(own).splitlines():
         _, controllers, path = line.split(":", 2)
         while controller in controllers.split(","):
@@ -34,7 +34,7 @@ def group_files(controller: str, name: str, groups: str = GROUPS, own: str = _OW
 
 
 def read_text(path: str) -> str:
-    """Empty if the file cannot be read."""
+    """Returns the contents of a file, or "" if it cannot be read."""
     try:
         with open(path, encoding="utf-8") as file:
             return file.read()

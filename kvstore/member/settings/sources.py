@@ -1,8 +1,8 @@
-"""Reads the texts of all settings: from the command line and the environment, or from a configuration file.
+"""Reads the unparsed values of all settings from the command line and the environment, or from a configuration file.
 
 A flag is written `--flag=v`, `--flag v` or `-flag …`. If it is not given, the variable `KVSTORE_FLAG` is used, then
 `ETCD_FLAG`, then `KVSTORE_DEFAULT_FLAG`, which is for container images. With --config-file only the file is used, as in
-etcd. It is YAML, whose keys have the names of flags, except those for TLS, which are in two BLOCKS.
+etcd. The file is YAML. Its keys are the flag names, except for the TLS settings, which are nested in two BLOCKS.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PREFIXES = ("ETCD_", "KVSTORE_")  # the last one has precedence
 DEFAULTS = "KVSTORE_DEFAULT_"
 _NAMES = [*ALIASES, *FLAGS, *WITHOUT_EFFECT, *REFUSED]
 _VARIABLES = {name.upper().replace("-", "_"): ALIASES.get(name, name) for name in _NAMES}
-# Variables that are not settings: of other programs here, and those that Kubernetes sets for a service of this name.
+# Variables that are not settings: those of other kvstore tools, and those that Kubernetes sets for a Service.
 _OTHER_VARIABLES = re.compile(
     r"KVSTORE_(TRACE|COMPILE|HEALTH_URL)|ETCD_VERSION|[A-Z]+_(SERVICE_(HOST|PORT)(_\w+)?|PORT(_\d+_(TCP|UDP)(_\w+)?)?)"
 )
@@ -73,11 +73,17 @@ def read(arguments: Sequence[str], environment: Mapping[str, str]) -> tuple[dict
     file = flags.get("config-file") or variables.get("config-file")
     if file is None or not file.text:
         return {**variables, **flags}, notices
-    found, unknown = read_file(file.text)
-    others = [each for each in (*flags.values(), *variables.values()) if each != file and not each.is_default]
-    notices = [Notice("ignored beside a configuration file", each.where, file.text) for each in others]
+    settings, unknown = read_file(file.text)
+    others = [
+        setting
+        for setting in (*flags.values(), *variables.values())
+        if setting != file and not setting.is_default
+    ]
+    notices = [
+        Notice("ignored because a configuration file is used", setting.where, file.text) for setting in others
+    ]
     notices += [Notice("unknown setting", name, f"in {file.text}{_meant(name, _NAMES)}") for name in unknown]
-    return {name: Given(text, f"{name} in {file.text}") for name, text in found.items()}, notices
+    return {name: Given(text, f"{name} in {file.text}") for name, text in settings.items()}, notices
 
 
 def read_arguments(arguments: Sequence[str]) -> dict[str, Given]:
@@ -127,7 +133,7 @@ def read_environment(environment: Mapping[str, str]) -> tuple[dict[str, Given], 
 
 
 def _meant(word: str, known: Iterable[str], prefix: str = "") -> str:
-    from difflib import get_close_matches  # a member with the right flags does not need it
+    from difflib import get_close_matches  # imported late: only needed for an unknown name
 
     near = get_close_matches(word, known, n=1, cutoff=0.8)
     return f"; did you mean {prefix}{near[0]}?" if near else ""
@@ -141,7 +147,7 @@ def read_file(path: str) -> tuple[dict[str, str], list[str]]:
     from kvstore.shared.yaml_loader import TextLoader
 
     class Loader(TextLoader):
-        """Leaves numbers and dates as texts, because each flag parses its own."""
+        """Leaves numbers and dates as strings, because each flag has its own parser."""
 
         yaml_implicit_resolvers: ClassVar[dict[str, Any]] = {
             first: [each for each in resolvers if each[0].rpartition(":")[2] in ("bool", "null", "merge")]
@@ -162,14 +168,14 @@ def read_file(path: str) -> tuple[dict[str, str], list[str]]:
     except yaml.YAMLError as error:
         raise ValueError(f"{path} is not YAML: {' '.join(str(error).split())}") from None
     except RecursionError:
-        raise ValueError(f"{path} has too many blocks inside each other") from None
-    except (AttributeError, LookupError, ValueError):  # from PyYAML, which does not check what has a tag
+        raise ValueError(f"{path} is nested too deeply") from None
+    except (AttributeError, LookupError, ValueError):  # PyYAML does not validate tagged values
         raise ValueError(
             f"{path} has a value that does not fit its tag, as in `!!int x`; no tag is needed"
         ) from None
     if not isinstance(content, dict | None):
         raise ValueError(f"{path} has no settings, such as `name: n1`")
-    found: dict[str, str] = {}
+    settings: dict[str, str] = {}
     unknown = []
     for key, value in (content or {}).items():
         if key in BLOCKS:
@@ -177,20 +183,20 @@ def read_file(path: str) -> tuple[dict[str, str], list[str]]:
                 raise ValueError(f"{key} in {path} must have settings, such as `cert-file: FILE`")
             for inner, text in (value or {}).items():
                 if inner in BLOCKS[key]:
-                    found[BLOCKS[key][inner]] = _text(f"{key}.{inner}", BLOCKS[key][inner], text, path)
+                    settings[BLOCKS[key][inner]] = _text(f"{key}.{inner}", BLOCKS[key][inner], text, path)
                 else:
                     unknown.append(f"{key}.{inner}")
             continue
         name = ALIASES.get(key, key)
         if name != "config-file" and (name in FLAGS or name in WITHOUT_EFFECT or name in REFUSED):
-            found[name] = _text(key, name, value, path)
+            settings[name] = _text(key, name, value, path)
         else:
             unknown.append(str(key))
-    return {name: text for name, text in found.items() if text}, unknown
+    return {name: text for name, text in settings.items() if text}, unknown
 
 
 def _text(key: str, name: str, value: Any, path: str) -> str:
-    """The value as text for the flag, "" if there is none."""
+    """Converts a YAML value to the flag's text form. Returns "" for null."""
     if value is None:
         return ""
     if isinstance(value, bool):
@@ -198,7 +204,7 @@ def _text(key: str, name: str, value: Any, path: str) -> str:
     if isinstance(value, list):
         return ",".join(map(str, value))
     if isinstance(value, dict):
-        raise ValueError(f"{key} in {path} must be one value")
+        raise ValueError(f"{key} in {path} must be a single value, not a mapping")
     text = str(value)
     if name == "archive-retention":
         return text  # a bare 30 must be rejected: as nanoseconds, it would expire the whole archive

@@ -12,12 +12,12 @@ from urllib.parse import unquote, urlsplit
 from kvstore.shared.durations import in_whole_units
 
 SOCKET_FILES = ("unix", "unixs")
-# The feature gates of etcd 3.6 and 3.7 (--feature-gates), by name: what to use instead, if turning the gate on has no
-# effect. "" if it has one, or if the feature is always on.
+# The feature gates of etcd 3.6 and 3.7 (--feature-gates), each with the advice to log if enabling it has no effect.
+# The advice is "" if the gate has an effect, or if the feature is always on.
 FEATURE_GATES: dict[str, str] = {
-    "AllAlpha": "name the gates one by one; InitialCorruptCheck=true has an effect",
+    "AllAlpha": "enable gates individually; only InitialCorruptCheck=true has an effect",
     "AllBeta": "",
-    "CompactHashCheck": "--corrupt-check-time compares what the members hold",
+    "CompactHashCheck": "use --corrupt-check-time to compare the members' data",
     "FastLeaseKeepAlive": "",
     "InitialCorruptCheck": "",
     "LeaseCheckpoint": "",
@@ -33,7 +33,7 @@ class Url:
     scheme: str
     host: str
     port: int
-    path: str = ""  # of a socket file, if the scheme is unix or unixs
+    path: str = ""  # the socket's path, if the scheme is unix or unixs
 
     @property
     def is_secure(self) -> bool:
@@ -47,10 +47,10 @@ class Url:
 
 
 def parse_url(text: str) -> Url:
-    """A URL of http or https, with a port and without a path."""
+    """Parses an http or https URL, which must have a port and no path."""
     parts = urlsplit(text)
     if parts.scheme in SOCKET_FILES:
-        raise ValueError(f"only client URLs may be socket files, this must be http or https: {text}")
+        raise ValueError(f"only client URLs may be Unix sockets; this URL must be http or https: {text}")
     if parts.scheme not in ("http", "https"):
         raise ValueError(f"URL scheme must be http or https: {text}")
     try:
@@ -65,12 +65,12 @@ def parse_url(text: str) -> Url:
 
 
 def client_url(text: str) -> Url:
-    """Parses a URL like parse_url(), or the URL of a socket file: unix:///run/kvstore.sock, or as in etcd
+    """Parses a URL like parse_url(), or the URL of a Unix socket: unix:///run/kvstore.sock, or as in etcd
     unix://localhost:1, where localhost:1 is the name of the file."""
     scheme, colon, path = text.partition("://")
     if scheme in SOCKET_FILES and colon:
         if not path:
-            raise ValueError(f"URL of a socket file has no path: {text}")
+            raise ValueError(f"URL of a Unix socket has no path: {text}")
         return Url(scheme, "", 0, path)
     if urlsplit(text).scheme not in ("http", "https"):
         raise ValueError(f"URL scheme must be http, https, unix, or unixs: {text}")
@@ -78,11 +78,11 @@ def client_url(text: str) -> Url:
 
 
 def urls_of(parse: Callable[[str], Url]) -> Callable[[str], tuple[Url, ...]]:
-    """Returns a function that parses a list with commas, without duplicates."""
+    """Returns a function that parses a comma-separated list of URLs and removes duplicates."""
     return lambda text: tuple(dict.fromkeys(parse(part.strip()) for part in text.split(",")))
 
 
-ARCHIVE_FORMS = "file:///FOLDER or s3://BUCKET/PREFIX"
+ARCHIVE_FORMS = "file:///DIRECTORY or s3://BUCKET/PREFIX"
 
 
 def archive_url(text: str) -> str:
@@ -91,10 +91,12 @@ def archive_url(text: str) -> str:
         parts = urlsplit(text)
         _ = parts.port  # fails for s3://KEY:SEC/RET@BUCKET, whose secret would become the prefix
     except ValueError:
-        raise ValueError(f"the URL of an archive is {ARCHIVE_FORMS}") from None
-    is_folder = parts.scheme == "file" and parts.netloc in ("", "localhost") and parts.path not in ("", "/")
-    if text and not is_folder and not (parts.scheme == "s3" and parts.hostname):
-        raise ValueError(f"the URL of an archive is {ARCHIVE_FORMS}")
+        raise ValueError(f"an archive URL must be {ARCHIVE_FORMS}") from None
+    is_directory = (
+        parts.scheme == "file" and parts.netloc in ("", "localhost") and parts.path not in ("", "/")
+    )
+    if text and not is_directory and not (parts.scheme == "s3" and parts.hostname):
+        raise ValueError(f"an archive URL must be {ARCHIVE_FORMS}")
     return text
 
 
@@ -128,7 +130,7 @@ _INTEGER = re.compile(r"[+-]?(0[xX](_?[0-9a-fA-F])+|0[bB](_?[01])+|0[oO]?(_?[0-7
 
 
 def integer(text: str) -> int:
-    """An integer in any of Go's notations: 4096, 4_096, 0x1000, 0o10000, 010000 or 0b1000000000000."""
+    """Parses an integer in any of Go's notations: 4096, 4_096, 0x1000, 0o10000, 010000 or 0b1000000000000."""
     if not _INTEGER.fullmatch(text):
         raise ValueError("must be a whole number")
     digits = text.lstrip("+-")
@@ -186,7 +188,7 @@ def names(text: str) -> tuple[str, ...]:
 
 
 def origins(text: str) -> tuple[str, ...]:
-    """Origins as browsers send them: a scheme, a host and an optional port; or "*"."""
+    """Parses a list of origins as browsers send them (a scheme, a host and an optional port), or "*"."""
     for origin in names(text):
         parts = urlsplit(origin)
         if origin != "*" and (parts.scheme not in ("http", "https") or not parts.hostname or parts.path):
@@ -203,15 +205,15 @@ def years(text: str) -> int:
 
 def feature_gates(text: str) -> Mapping[str, bool]:
     """Parses Name=true,Other=false."""
-    found = {}
+    gates = {}
     for pair in names(text):
         name, equals, value = pair.partition("=")
         if name not in FEATURE_GATES:
             raise ValueError(f"unrecognized feature gate: {name} (there are {', '.join(FEATURE_GATES)})")
         if not equals:
             raise ValueError(f"missing bool value for {name}")
-        found[name] = switch(value)
-    return found
+        gates[name] = switch(value)
+    return gates
 
 
 class FlagError(ValueError):

@@ -313,9 +313,7 @@ class WatchStream:
         else:
             text = errors.PermissionDenied.text
             lost = [
-                watch
-                for watch in self.watches.values()
-                if not access.may_read(watch.key, watch.range_end)
+                watch for watch in self.watches.values() if not access.may_read(watch.key, watch.range_end)
             ]
         for watch in lost:
             del self.watches[watch.id]
