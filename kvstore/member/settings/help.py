@@ -29,7 +29,7 @@ Examples:
       --listen-client-urls http://10.0.0.1:2379 --listen-peer-urls http://10.0.0.1:2380 \\
       --initial-advertise-peer-urls http://10.0.0.1:2380 \\
       --initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380
-      start the first of three members; give each its own name and addresses, and the same --initial-cluster
+      start the first of three members; each has its own name and URLs, and the same --initial-cluster
 """
 SETTINGS = """\
 Every flag is also an environment variable: --data-dir is KVSTORE_DATA_DIR or ETCD_DATA_DIR.
