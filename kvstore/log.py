@@ -82,7 +82,7 @@ class _Terminal(logging.Formatter):
 
 
 class _Writer(logging.Handler):
-    """Passes records to handlers in a thread. logging.handlers has that too, but loads more than all of this module."""
+    """Passes records to handlers on a background thread. logging.handlers can do this too, but is costly to import."""
 
     def __init__(self, handlers: Sequence[logging.Handler]) -> None:
         super().__init__()
@@ -112,20 +112,21 @@ class _Writer(logging.Handler):
 
 
 def _refused(handler: logging.Handler, output: str) -> Callable[[logging.LogRecord], None]:
-    """Handles lines that an output does not take, as on a full disk: prints them on stderr, and at first the reason."""
-    told: list[str] = []
+    """Returns an error handler for lines that cannot be written to an output, as on a full disk. It prints them on
+    stderr, preceded by the reason whenever the reason changes."""
+    last_reason: list[str] = []
 
     def refused(record: logging.LogRecord) -> None:
-        why = f"cannot write the log to {output}: {getattr(sys.exception(), 'strerror', None) or sys.exception()}"
+        reason = f"cannot write the log to {output}: {getattr(sys.exception(), 'strerror', None) or sys.exception()}"
         with contextlib.suppress(OSError):
             print(
-                *([why] if told != [why] else ()),
+                *([reason] if last_reason != [reason] else ()),
                 handler.format(record),
                 sep="\n",
                 file=sys.stderr,
                 flush=True,
             )
-        told[:] = [why]
+        last_reason[:] = [reason]
 
     return refused
 
@@ -154,8 +155,10 @@ def _caller(record: logging.LogRecord) -> str:
 def configure(
     level: str, log_format: str = "", outputs: Sequence[str] = (), rotation: Rotation | None = None
 ) -> None:
-    """Starts the writer thread. level: one of LEVELS. log_format: json, console, or "" (short lines on a terminal, else
-    JSON). outputs: stderr (or default), stdout, or paths of files. Raises OSError."""
+    """Starts the writer thread. Raises OSError if an output cannot be opened.
+
+    `level` is one of LEVELS. `log_format` is "json", "console", or "" for short lines on a terminal and JSON elsewhere.
+    Each of the `outputs` is "stderr" (or "default"), "stdout" or a file path."""
     global _writer
     close()
     handlers = [_handler(output, log_format, rotation) for output in dict.fromkeys(outputs or ("stderr",))]
@@ -194,7 +197,7 @@ def close() -> None:
     if _writer is not None:
         _writer.stop()
         _writer = None
-        _logger.handlers.clear()  # what comes later is Python's own logging's to show
+        _logger.handlers.clear()  # Later records go to Python's default logging.
         _logger.propagate = True
 
 
@@ -232,14 +235,14 @@ def unexpected(problem: BaseException) -> None:
     """Logs an unexpected exception with its traceback."""
     if on_unexpected is not None:
         on_unexpected(problem)
-    import traceback  # a member that has none saves its memory
+    import traceback  # imported on demand to save memory
 
     lines = traceback.format_exception(problem)
     _logger.error("internal error", extra={"fields": {"traceback": lines}}, stacklevel=2)
 
 
 def contained(call: Callable[..., object], *arguments: object) -> None:
-    """Calls a function. What it raises is logged: others wait for their turn behind it."""
+    """Calls a function and logs any exception instead of raising it, so that the callbacks after it still run."""
     try:
         call(*arguments)
     except Exception as error:

@@ -35,8 +35,8 @@ managers and `async for` for iterators. `Key` stands for `str | bytes`, and name
 
     client = Client("127.0.0.1:2379")
 """
-ERRORS = """All of these exceptions are defined in `kvstore.client` and derive from `ClientError`. If `error.definite` is
-true, the request certainly had no effect and can be retried safely. Each dot marks one level of subclassing."""
+ERRORS = """All of these exceptions are defined in `kvstore.client` and derive from `ClientError`. If `error.definite`
+is true, the request certainly had no effect and can be retried safely. Each dot marks one level of subclassing."""
 
 
 @dataclasses.dataclass(frozen=True)

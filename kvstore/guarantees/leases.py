@@ -104,7 +104,7 @@ def _check_renewals(history: History, starts: dict[int, LeaseStart], ends: dict[
 
 
 def _check_late(history: History, starts: dict[int, LeaseStart], ends: dict[int, LeaseEnd]) -> None:
-    """The TTL counts from the last election, because a new leader gives every lease its whole TTL again."""
+    """Checks that leases expire in time. The TTL counts from the last election, because a new leader resets it."""
     renewed_s = max([history.healthy_since_s, *history.elections_s])
     for start in starts.values():
         if start.lease in ends:
@@ -136,7 +136,7 @@ def _check_grants_and_revocations(
                     raise Violation("lease lost", f"{operation}: {end}")
     for end in ends.values():
         if not end.expired and revoked.get(end.lease, end.order) >= end.order:
-            raise Violation("lease unexplained", f"{end}, and nobody revoked it")
+            raise Violation("lease unexplained", f"{end}, but no client revoked it")
 
 
 def _check_keys(
@@ -168,18 +168,17 @@ def _check_keys(
 
 
 def _keys_before_end(history: History) -> dict[tuple[int, int], list[bytes]]:
-    """Returns the keys of each lease just before it ended, sorted, by (lease, revision before the one that ended
-    it)."""
-    wanted = {end.revision: end.lease for end in history.lease_ends if end.revision}
+    """Returns the sorted keys of each lease just before it ended, indexed by (lease, preceding revision)."""
+    ending_leases = {end.revision: end.lease for end in history.lease_ends if end.revision}
     leases: dict[bytes, int] = {}
-    found: dict[tuple[int, int], list[bytes]] = {}
+    keys: dict[tuple[int, int], list[bytes]] = {}
     for revision in history.log:
-        lease = wanted.get(revision.number)
+        lease = ending_leases.get(revision.number)
         if lease is not None:
-            found[lease, revision.number - 1] = sorted(k for k, each in leases.items() if each == lease)
+            keys[lease, revision.number - 1] = sorted(k for k, each in leases.items() if each == lease)
         for kv in revision.events:
             leases[kv.key] = kv.lease
-    return found
+    return keys
 
 
 def _leases_at(history: History, count: int) -> dict[bytes, int]:

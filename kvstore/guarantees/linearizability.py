@@ -1,11 +1,11 @@
-"""A linearizability checker that needs O(n log n) time, because every response names a revision: the order of the
-writes is known, and no search over orders (as in porcupine or knossos) is needed. It checks these properties:
+"""A linearizability checker that runs in O(n log n) time. Every response includes a revision, so the order of the
+writes is known, and no search over orders (as in Porcupine or Knossos) is needed. It checks these properties:
 
   real time    an operation sees every revision that any client knew of before it was invoked, and a write takes
                effect between its invocation and its response
   answers      a response is what the model (model.py) returns for the request at that revision
   lost         the revision that a write reported contains exactly that write
-  unexplained  every revision was caused by a write that was answered, by one of unknown outcome (each at most once),
+  unexplained  every revision was caused by an acknowledged write, by a write of unknown outcome (each at most once),
                or by the end of a lease
   compaction   a read does not return revisions that were compacted before it was invoked
 
@@ -121,43 +121,43 @@ def _check_real_time(operations: list[Operation]) -> None:
 
 
 class _RevisionClock:
-    """Tells which revisions existed at a moment of the run."""
+    """Maps a point in the run to the newest revision that existed at that point."""
 
     def __init__(self, history: History) -> None:
         self._orders = [revision.order for revision in history.log]
         self._numbers = [FIRST_REVISION, *(revision.number for revision in history.log)]
         for before, after in zip(self._orders, self._orders[1:], strict=False):
             if after < before:
-                raise Violation("log", "revisions did not come into being in their order")
+                raise Violation("log", "revisions were not created in order")
 
     def number_at(self, order: int) -> int:
         """Returns the newest revision at that moment."""
         return self._numbers[bisect.bisect_left(self._orders, order)]
 
 
-# Answers
+# Responses
 
 
 def _check_answer(operation: Operation, timeline: Timeline, writers: dict[int, Operation]) -> None:
     revision = operation.revision
     if not makes_revision(operation):
-        wanted = _expected(operation, timeline, revision)
-        if wanted.events:
-            raise Violation("answers", f"{operation} should have written {wanted.events}")
+        expected = _expected(operation, timeline, revision)
+        if expected.events:
+            raise Violation("answers", f"{operation} should have written {expected.events}")
     else:
         entry = timeline.revision_at(revision)
         if entry is None:
             raise Violation("lost", f"{operation}, and there is no such revision")
         if not operation.invoked <= entry.order <= operation.returned:
             raise Violation("real time", f"{operation} happened at {entry.order}")
-        wanted = _expected(operation, timeline, revision - 1)
-        if wanted.events != entry.events:
+        expected = _expected(operation, timeline, revision - 1)
+        if expected.events != entry.events:
             raise Violation("lost", f"{operation} and revision {revision} is {entry.events}")
         other = writers.setdefault(revision, operation)
         if other is not operation:
             raise Violation("unexplained", f"{operation} and {other} made one revision")
-    if wanted.response != operation.response:
-        raise Violation("answers", f"{operation} instead of {shorten(wanted.response)}")
+    if expected.response != operation.response:
+        raise Violation("answers", f"{operation} instead of {shorten(expected.response)}")
 
 
 def _expected(operation: Operation, timeline: Timeline, revision: int) -> Any:
@@ -169,13 +169,13 @@ def _expected(operation: Operation, timeline: Timeline, revision: int) -> Any:
 
 def _acknowledged_compactions(operations: list[Operation]) -> list[tuple[int, int]]:
     """Returns (time of the response, highest compacted revision by then), ascending."""
-    found: list[tuple[int, int]] = []
+    compactions: list[tuple[int, int]] = []
     highest = 0
     done = [op for op in operations if op.succeeded and isinstance(op.request, pb.CompactionRequest)]
     for operation in sorted(done, key=lambda each: each.returned):
         highest = max(highest, operation.request.revision)
-        found.append((operation.returned, highest))
-    return found
+        compactions.append((operation.returned, highest))
+    return compactions
 
 
 def _check_not_compacted(operation: Operation, compacted: list[tuple[int, int]]) -> None:
@@ -189,7 +189,7 @@ def _check_not_compacted(operation: Operation, compacted: list[tuple[int, int]])
 
 
 def _check_refusal(operation: Operation, lower_bound: int, clock: _RevisionClock, timeline: Timeline) -> None:
-    """An error must have been correct at some moment between invocation and response."""
+    """Checks that an error was correct at some point between the invocation and the response."""
     request, error = operation.request, operation.error
     if not isinstance(request, (pb.PutRequest, pb.RangeRequest)):
         return
@@ -222,7 +222,8 @@ def _match_unexplained(
     history: History, timeline: Timeline, writers: dict[int, Operation], unknown: list[Operation]
 ) -> None:
     """Matches each revision that no response explains with the end of a lease or with a write of unknown outcome.
-    writers: revision -> operation that reported it. unknown: the writes of unknown outcome."""
+
+    `writers` maps a revision to the operation that reported it, and `unknown` lists the writes of unknown outcome."""
     by_lease = {end.revision for end in history.lease_ends}
     open_revisions = [each for each in history.log if each.events and each.number not in writers]
     unclaimed = [each for each in open_revisions if each.number not in by_lease]
@@ -235,7 +236,7 @@ def _match_unexplained(
             at
             for at, operation in enumerate(unknown)
             if operation.invoked < revision.order
-            and _may_write_key(operation.request, revision.events[0].key)  # cheaper than the next
+            and _may_write_key(operation.request, revision.events[0].key)  # a cheap filter
             and _would_write(operation, timeline, revision.number) == revision.events
         ]
     taken: dict[int, int] = {}
@@ -243,14 +244,15 @@ def _match_unexplained(
         if not _assign(number, options, candidates, taken, set()):
             entry = timeline.revision_at(number)
             events = entry.events if entry is not None else ()
-            raise Violation("unexplained", f"nobody asked for revision {number}: {events}")
+            raise Violation("unexplained", f"no request explains revision {number}: {events}")
 
 
 def _assign(
     number: int, options: list[int], candidates: dict[int, list[int]], taken: dict[int, int], tried: set[int]
 ) -> bool:
-    """Assigns a write to revision `number`, and moves earlier assignments if needed: bipartite matching by augmenting
-    paths. candidates: revision -> writes that could have caused it. taken: write -> revision."""
+    """Assigns a write to revision `number`, moving earlier assignments if necessary (bipartite matching by augmenting
+    paths). `candidates` maps a revision to the writes that could have caused it, and `taken` maps a write to its
+    revision."""
     for at in options:
         if at in tried:
             continue

@@ -1,6 +1,5 @@
-"""The sequential model of the store: what each request changes, and what it returns. Written from etcd's API
-documentation, as simply as possible, and without code of kvstore/member/state.
-"""
+"""The sequential model of the store, which defines what each request changes and returns. It is written from etcd's API
+documentation, as simply as possible, and shares no code with kvstore/member/state."""
 
 from __future__ import annotations
 
@@ -20,14 +19,14 @@ class RequestFails(Exception):
 
 
 class Effect(NamedTuple):
-    """What a request does: the versions it writes, in order, and its response without a header."""
+    """The effect of a request: the versions that it writes, in order, and its response without a header."""
 
     events: tuple[KeyValue, ...]
     response: Any
 
 
 def evaluate(request: Any, view: View, lease_exists: LeaseExists, compact_revision: int = 0) -> Effect:
-    """Evaluates a put, delete, transaction or range on the key space that view shows. Raises RequestFails."""
+    """Evaluates a put, delete, transaction or range against `view`. Raises RequestFails."""
     overlay = OverlayView(view)
     if isinstance(request, pb.PutRequest):
         _check_put(request, overlay, lease_exists)
@@ -68,17 +67,17 @@ def from_proto(kv: mvccpb_pb2.KeyValue) -> KeyValue:
 
 
 def interval(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
-    """Returns (start, end) of the keys that a request names: start <= key < end. end=None: all keys from start on."""
+    """Returns the (start, end) of a request's keys, with start <= key < end. An end of None means no upper bound."""
     if not range_end:
         return key, key + b"\0"
     return key, None if range_end == b"\0" else range_end
 
 
 def range_response(request: pb.RangeRequest, view: View) -> pb.RangeResponse:
-    """Returns the response to a range, without checks of its revision."""
+    """Returns the response to a range request, without checking its revision."""
     start, end = interval(request.key, request.range_end)
-    found = (view.at(request.revision) if request.revision > 0 else view).range(start, end)
-    count = len(found)
+    kvs = (view.at(request.revision) if request.revision > 0 else view).range(start, end)
+    count = len(kvs)
     if request.count_only:
         return pb.RangeResponse(count=count)
     bounds = (
@@ -87,21 +86,21 @@ def range_response(request: pb.RangeRequest, view: View) -> pb.RangeResponse:
     )
     filtering = any(low or high for _, low, high in bounds)
     for name, low, high in bounds:
-        found = [kv for kv in found if low <= getattr(kv, name) and (not high or getattr(kv, name) <= high)]
+        kvs = [kv for kv in kvs if low <= getattr(kv, name) and (not high or getattr(kv, name) <= high)]
     order = request.sort_order
     if order == pb.RangeRequest.NONE and request.sort_target != pb.RangeRequest.KEY:
         order = pb.RangeRequest.ASCEND
         if request.limit > 0 and not filtering:
-            found = found[: request.limit + 1]
+            kvs = kvs[: request.limit + 1]
     if order != pb.RangeRequest.NONE:
         name = ("key", "version", "create_revision", "mod_revision", "value")[request.sort_target]
-        found = sorted(found, key=lambda kv: getattr(kv, name), reverse=order == pb.RangeRequest.DESCEND)
-    more = 0 < request.limit < len(found)
+        kvs = sorted(kvs, key=lambda kv: getattr(kv, name), reverse=order == pb.RangeRequest.DESCEND)
+    more = 0 < request.limit < len(kvs)
     if more:
-        found = found[: request.limit]
+        kvs = kvs[: request.limit]
     if request.keys_only:
-        found = [kv._replace(value=b"") for kv in found]
-    return pb.RangeResponse(kvs=[to_proto(kv) for kv in found], more=more, count=count)
+        kvs = [kv._replace(value=b"") for kv in kvs]
+    return pb.RangeResponse(kvs=[to_proto(kv) for kv in kvs], more=more, count=count)
 
 
 def _put(request: pb.PutRequest, view: OverlayView) -> pb.PutResponse:
@@ -125,11 +124,11 @@ def _put(request: pb.PutRequest, view: OverlayView) -> pb.PutResponse:
 
 
 def _delete(request: pb.DeleteRangeRequest, view: OverlayView) -> pb.DeleteRangeResponse:
-    found = view.range(*interval(request.key, request.range_end))
-    for tombstone in delete_keys((kv.key for kv in found), view.next_revision):
+    kvs = view.range(*interval(request.key, request.range_end))
+    for tombstone in delete_keys((kv.key for kv in kvs), view.next_revision):
         view.events[tombstone.key] = tombstone
-    prev_kvs = [to_proto(kv) for kv in found] if request.prev_kv else []
-    return pb.DeleteRangeResponse(deleted=len(found), prev_kvs=prev_kvs)
+    prev_kvs = [to_proto(kv) for kv in kvs] if request.prev_kv else []
+    return pb.DeleteRangeResponse(deleted=len(kvs), prev_kvs=prev_kvs)
 
 
 class _Branch(NamedTuple):
@@ -141,7 +140,7 @@ class _Branch(NamedTuple):
 
 
 def _choose_branches(request: pb.TxnRequest, view: View) -> _Branch:
-    """Evaluates all comparisons, also those of nested transactions, before anything is written."""
+    """Evaluates all comparisons, including those of nested transactions, before anything is written."""
     succeeded = all(_compare_holds(compare, view) for compare in request.compare)
     ops = list(request.success if succeeded else request.failure)
     nested = [
@@ -151,10 +150,10 @@ def _choose_branches(request: pb.TxnRequest, view: View) -> _Branch:
 
 
 def _flat_ops(branch: _Branch) -> list[pb.RequestOp]:
-    nested, found = iter(branch.nested), list[pb.RequestOp]()
+    nested, ops = iter(branch.nested), list[pb.RequestOp]()
     for op in branch.ops:
-        found += _flat_ops(next(nested)) if op.WhichOneof("request") == "request_txn" else [op]
-    return found
+        ops += _flat_ops(next(nested)) if op.WhichOneof("request") == "request_txn" else [op]
+    return ops
 
 
 def _txn(branch: _Branch, view: OverlayView) -> pb.TxnResponse:
@@ -184,8 +183,8 @@ def _check_put(request: pb.PutRequest, view: OverlayView, lease_exists: LeaseExi
 
 
 def _check_revision(revision: int, current: int, compact_revision: int, *, negative_is_newest: bool) -> None:
-    """Checks the revision that a range asks for; 0 is the newest. negative_is_newest: negative numbers are, too,
-    which holds outside transactions."""
+    """Checks the revision of a range request, in which 0 means the newest. If `negative_is_newest` is true, so does a
+    negative number, which is the case outside transactions."""
     if revision > current:
         raise RequestFails("FutureRevision")
     lowest = compact_revision or -1  # etcd's own value before the first compaction
@@ -198,32 +197,32 @@ _MISSING = KeyValue(b"", b"", 0, 0, 0, 0)
 
 def _compare_holds(compare: pb.Compare, view: View) -> bool:
     if compare.range_end:
-        found = view.range(*interval(compare.key, compare.range_end))
+        kvs = view.range(*interval(compare.key, compare.range_end))
     else:
         kv = view.get(compare.key)
-        found = [] if kv is None else [kv]
-    if not found:
+        kvs = [] if kv is None else [kv]
+    if not kvs:
         return compare.target != pb.Compare.VALUE and _matches(compare, _MISSING)
-    return all(_matches(compare, kv) for kv in found)
+    return all(_matches(compare, kv) for kv in kvs)
 
 
 def _matches(compare: pb.Compare, kv: KeyValue) -> bool:
     actual: Any
-    wanted: Any
+    expected: Any
     if compare.target == pb.Compare.VALUE:
-        actual, wanted = kv.value, compare.value
+        actual, expected = kv.value, compare.value
     elif compare.target == pb.Compare.VERSION:
-        actual, wanted = kv.version, compare.version
+        actual, expected = kv.version, compare.version
     elif compare.target == pb.Compare.CREATE:
-        actual, wanted = kv.create_revision, compare.create_revision
+        actual, expected = kv.create_revision, compare.create_revision
     elif compare.target == pb.Compare.MOD:
-        actual, wanted = kv.mod_revision, compare.mod_revision
+        actual, expected = kv.mod_revision, compare.mod_revision
     else:
-        actual, wanted = kv.lease, compare.lease
+        actual, expected = kv.lease, compare.lease
     results = {
-        pb.Compare.EQUAL: actual == wanted,
-        pb.Compare.GREATER: actual > wanted,
-        pb.Compare.LESS: actual < wanted,
-        pb.Compare.NOT_EQUAL: actual != wanted,
+        pb.Compare.EQUAL: actual == expected,
+        pb.Compare.GREATER: actual > expected,
+        pb.Compare.LESS: actual < expected,
+        pb.Compare.NOT_EQUAL: actual != expected,
     }
     return bool(results[compare.result])

@@ -1,8 +1,8 @@
-"""Records what real clients ask and are told, as a history for the checkers.
+"""Records the requests and responses of real clients as a history for the checkers.
 
-The calls are recorded where the client library hands them to the network, so its own recipes (locks, lease sessions)
-are recorded too. Nobody can see at which moment a real cluster made a revision. It is given the latest moment that the
-answers allow: just before the first answer that shows it.
+RPCs are recorded where the client library passes them to the network, so those of its recipes (locks, lease sessions)
+are included. The moment at which a real cluster creates a revision cannot be observed. Each revision is therefore
+assigned the latest moment that the responses allow: just before the first response that reveals it.
 """
 
 from __future__ import annotations
@@ -45,13 +45,15 @@ RECORDED = (
 )
 UNKNOWN = "unknown"
 ANY = -1
-"""In place of a create revision."""
+"""A placeholder that matches any create revision."""
 Events = tuple[KeyValue, ...]
 
 
 class Recording:
-    """Events of the run have even numbers; the revisions between them get odd ones. answers: counts the calls that
-    succeeded."""
+    """Records the RPCs, watches and lease renewals of clients, and builds a History from them.
+
+    Observed events get even sequence numbers, and the revisions between them get odd ones. `answers` is a shared
+    counter of successful RPCs."""
 
     def __init__(self, answers: Synchronized[int] | None = None) -> None:
         self._answers = answers
@@ -59,7 +61,7 @@ class Recording:
         self.watches: list[WatchRecord] = []
         self.open_watches: dict[int, WatchRecord] = {}  # id of the record -> record
         self.renewals: list[Renewal] = []
-        self.terms: set[int] = set()  # of Raft, one more for each election
+        self.terms: set[int] = set()  # the Raft terms seen; each election adds one
         self._moments: list[float] = []
 
     def next_order(self) -> int:
@@ -70,7 +72,7 @@ class Recording:
         return self._moments[(order - 1) // 2]
 
     def follow(self, client: Client, name: str) -> Client:
-        """Records the calls of this client, which must be used within the running event loop only."""
+        """Records the RPCs of this client, which must be used only in the running event loop."""
         caller: Any = client.caller
         caller.read = self._unary(caller.read, name)
         caller.write = self._unary(caller.write, name)
@@ -97,7 +99,7 @@ class Recording:
             try:
                 response = await call(method, request, **settings)
             except ClientError as error:
-                # A revocation is repeated until it is answered: "not found" may mean that an earlier attempt did it.
+                # A revocation is retried, so "not found" may mean that an earlier attempt succeeded.
                 if error.definite and not isinstance(request, pb.LeaseRevokeRequest):
                     operation.error, operation.returned = type(error).__name__, self.next_order()
                 raise
@@ -178,9 +180,11 @@ class Recording:
     # The history
 
     def history(self, log: dict[int, Events], *, shared: bool = False) -> History:
-        """log: every revision, as the cluster has it at the end. shared: only those of the clients that were recorded;
-        what else answers show was written by others."""
-        self.next_order()  # for revisions that no answer shows
+        """Builds the history. `log` contains every revision that the cluster has at the end of the run.
+
+        If `shared` is true, `log` contains only the revisions of the recorded clients, and any other revision in a
+        response was written by an unrelated client."""
+        self.next_order()  # for revisions that appear in no response
         if shared:
             shown = (number for number in self._first_shown({}) if number > FIRST_REVISION)
             log = {**dict.fromkeys(shown, ()), **log}
@@ -211,7 +215,7 @@ class Recording:
         )
 
     def _lease_ends(self, log: dict[int, Events]) -> dict[int, int]:
-        """Lease -> the revision that deleted its keys, for revisions that no client can have made."""
+        """Maps each lease to the revision that deleted its keys, if no client request can have caused that revision."""
         known = {operation.revision for operation in self.operations if makes_revision(operation)}
         deletable = dict(self._maybe_deleted())
         latest = self._revision_orders(log, {})
@@ -234,8 +238,9 @@ class Recording:
         return ends
 
     def _maybe_deleted(self) -> Iterable[tuple[tuple[bytes, int], int]]:
-        """Keys that a transaction of unknown outcome may have deleted, each with the create revision that the
-        transaction asks for, or ANY; and when the first of these was sent."""
+        """Yields ((key, create revision), invocation) for each key that a transaction of unknown outcome may have
+        deleted. The create revision is the one that the transaction requires, or ANY. The earliest invocation comes
+        last."""
         for operation in reversed(self.operations):
             if operation.is_unknown and isinstance(operation.request, pb.TxnRequest):
                 asked = {
@@ -249,7 +254,8 @@ class Recording:
                         yield (key, asked.get(key, ANY)), operation.invoked
 
     def _revision_orders(self, log: dict[int, Events], ends: dict[int, int]) -> dict[int, int]:
-        """The latest moment of each revision: just before the first answer that shows it or a later one."""
+        """Returns the latest possible moment of each revision, just before the first response that reveals it or a
+        later one."""
         first_shown = self._first_shown(ends)
         latest = 2 * len(self._moments)
         orders = {}
@@ -259,7 +265,7 @@ class Recording:
         return orders
 
     def _first_shown(self, ends: dict[int, int]) -> dict[int, int]:
-        """Revision -> the first answer that shows it."""
+        """Maps each revision to the sequence number of the first response that reveals it."""
         first_shown: dict[int, int] = {}
 
         def show(revision: int, order: int) -> None:
@@ -279,31 +285,35 @@ class Recording:
         return first_shown
 
     def _dated(self, ends: dict[int, int], orders: dict[int, int]) -> list[LeaseEnd]:
-        revocations = [each for each in self.operations if isinstance(each.request, pb.LeaseRevokeRequest)]
-        revoked: dict[int, int] = {}  # lease -> when that was first asked for
-        for each in revocations:
-            revoked.setdefault(each.request.ID, each.invoked)
-        found = {}
+        revocations = [
+            revocation
+            for revocation in self.operations
+            if isinstance(revocation.request, pb.LeaseRevokeRequest)
+        ]
+        revoked: dict[int, int] = {}  # lease -> when its revocation was first requested
+        for revocation in revocations:
+            revoked.setdefault(revocation.request.ID, revocation.invoked)
+        lease_ends = {}
         for lease, number in ends.items():
             order = orders[number]
-            expired = order < revoked.get(lease, FOREVER)  # who revokes a lease after its end did not end it
-            found[lease] = LeaseEnd(lease, number, order, self.seconds(order), expired)
-        # Leases without keys: their end shows only in answers.
-        for each in revocations:
-            if each.succeeded:
-                end = LeaseEnd(each.request.ID, 0, each.returned, each.returned_s, False)
-                found.setdefault(end.lease, end)
+            expired = order < revoked.get(lease, FOREVER)  # A later revocation did not end the lease.
+            lease_ends[lease] = LeaseEnd(lease, number, order, self.seconds(order), expired)
+        # The end of a lease without keys is visible only in responses.
+        for revocation in revocations:
+            if revocation.succeeded:
+                end = LeaseEnd(revocation.request.ID, 0, revocation.returned, revocation.returned_s, False)
+                lease_ends.setdefault(end.lease, end)
         for renewal in self.renewals:
             if not renewal.ttl_s:
                 expired = renewal.answered < revoked.get(renewal.lease, FOREVER)
                 end = LeaseEnd(renewal.lease, 0, renewal.answered, renewal.answered_s, expired)
-                found.setdefault(end.lease, end)
-        return list(found.values())
+                lease_ends.setdefault(end.lease, end)
+        return list(lease_ends.values())
 
 
 class RevisionLog:
-    """Every revision of a cluster from `first` on that changes keys below a prefix, read with a watch while it runs,
-    because compaction removes what is old."""
+    """Every revision from `first` on that changes keys under a prefix. The revisions are collected with a watch during
+    the run, because compaction removes old ones."""
 
     def __init__(self, prefix: bytes = b"", first: int = 2) -> None:
         self.prefix, self.first, self.last = prefix, first, first - 1
@@ -316,11 +326,11 @@ class RevisionLog:
             self.last = max(self.last, batch.revision)
 
     def add(self, events: Iterable[Any]) -> None:
-        """Raises Violation where a revision differs from what was read of it before."""
-        found: dict[int, list[KeyValue]] = {}
+        """Adds events to the log. Raises Violation if a revision differs from an earlier read of it."""
+        by_revision: dict[int, list[KeyValue]] = {}
         for event in events:
-            found.setdefault(event.kv.mod_revision, []).append(from_proto(event.kv))
-        for number, kvs in found.items():
+            by_revision.setdefault(event.kv.mod_revision, []).append(from_proto(event.kv))
+        for number, kvs in by_revision.items():
             before = self.revisions.setdefault(number, tuple(kvs))
             if before != tuple(kvs):
                 raise Violation("log", f"revision {number} was {before}, and is {tuple(kvs)}")

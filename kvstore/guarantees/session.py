@@ -1,4 +1,4 @@
-"""Clients under load, and what every member must tell of the history when the load is over."""
+"""Runs the workload, and afterward checks that all members report the same history."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ T = TypeVar("T")
 
 
 class Connect(Protocol):
-    """Makes a client of these endpoints; without any, of the whole cluster."""
+    """Creates a client for these endpoints, or for the whole cluster if none are given."""
 
     def __call__(self, *endpoints: str) -> Client: ...
 
 
 class Session:
-    """traffic.log has the revisions that were seen, recording what the clients were told."""
+    """One run of the workload. `traffic.log` collects the revisions, and `recording` collects the clients'
+    responses."""
 
     def __init__(self, traffic: Traffic, recording: Recording, connect: Connect) -> None:
         self.traffic, self.recording, self.connect = traffic, recording, connect
@@ -34,7 +35,7 @@ class Session:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def begin(self, client_of: Callable[[int], Client]) -> None:
-        """client_of: makes the client with this number."""
+        """Starts the workload. `client_of` creates the client with a given number."""
         self._start(self.log.follow, await self._stack.enter_async_context(self.connect()))
         for number, (workload, in_flight) in enumerate(self.traffic.workloads()):
             client = await self._stack.enter_async_context(client_of(number))
@@ -46,7 +47,7 @@ class Session:
         self._tasks.append(asyncio.create_task(workload(client), name=workload.__name__))
 
     def check(self) -> None:
-        """Raises the Violation that a client has met."""
+        """Raises a Violation if a client has detected one or has stopped unexpectedly."""
         for task in self._tasks:
             if task.done():
                 error = task.exception()
@@ -55,8 +56,8 @@ class Session:
                 raise Violation(task.get_name(), f"ended: {error!r}")
 
     async def end(self, members: Sequence[str], limit_s: float) -> None:
-        """Ends the load. Raises Violation unless leases end, watches receive everything, and these members tell
-        the same history, each within limit_s. Raises ClientError if nobody takes a last write."""
+        """Stops the workload. Raises Violation unless leases expire, watches receive all events, and these members
+        report the same history, each within `limit_s`. Raises ClientError if no member accepts a final write."""
         self.check()
         lasting = [task for task in self._tasks if task.get_name() in ("follow", "one_watch")]
         await _cancel([task for task in self._tasks if task not in lasting])
@@ -67,13 +68,13 @@ class Session:
         self._tasks.clear()
 
     async def close(self) -> None:
-        """Ends what a violation has left."""
+        """Cancels any tasks that a violation has left running, and closes the clients."""
         with contextlib.suppress(Exception):
             await _cancel(self._tasks)
         await self._stack.aclose()
 
     async def _check_leases_end(self, limit_s: float) -> None:
-        """Nobody renews them any more, so all leases and locks are gone soon."""
+        """Checks that all leases and locks expire, now that no client renews them."""
         async with self.connect() as client, _limit("a lease or a lock does not end", limit_s):
             self.recording.follow(client, "last")
             while True:
@@ -96,14 +97,14 @@ class Session:
             record.complete = True
 
     async def read_again(self, members: Sequence[str], limit_s: float) -> None:
-        """What is left of the history is read again from each member: nothing that was seen before may differ."""
+        """Reads the uncompacted history from each member, and checks that it matches what was seen before."""
         last = self.log.last
         requests = [operation.request for operation in self.recording.operations]
         compacted = [each.revision + 1 for each in requests if isinstance(each, pb.CompactionRequest)]
         first = max([self.log.first, *compacted])
         for member in members:
             async with (
-                _limit(f"{member} does not tell its history", limit_s),
+                _limit(f"{member} does not return its history", limit_s),
                 self.connect(member) as client,
                 client.watch(self.log.prefix, prefix=True, start_revision=first) as watch,
             ):
@@ -116,7 +117,7 @@ class Session:
 async def until_done(
     call: Callable[[], Awaitable[T]], limit_s: float, tell: Callable[[str], None] = lambda text: None
 ) -> T:
-    """Repeats a call until it succeeds, or raises its last error. tell: is told why it does not succeed."""
+    """Retries a call until it succeeds, and raises its last error after `limit_s`. Each error is reported to `tell`."""
     deadline = asyncio.get_running_loop().time() + limit_s
     while True:
         try:
@@ -147,7 +148,7 @@ async def _limit(text: str, limit_s: float) -> AsyncIterator[None]:
         async with asyncio.timeout(limit_s):
             yield
     except TimeoutError:
-        raise Violation("quiet", f"{text} for {limit_s:.0f} s and more") from None
+        raise Violation("quiet", f"{text} for {limit_s:.0f} s or more") from None
 
 
 async def _cancel(tasks: Sequence[asyncio.Task[None]]) -> None:

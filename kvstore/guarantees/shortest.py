@@ -1,4 +1,4 @@
-"""The part of a history that shows a violation, for a person to read."""
+"""Reduces a history to the smallest part that shows a violation, formatted for a report."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from kvstore.pb.etcdserverpb_pb2 import WatchResponse
 
 TEXT_MAX = 160
 ANSWERS_SHOWN = 2
-"""Of a watch, besides the first."""
+"""The number of a watch's responses to show in addition to the first."""
 
 
 def shortest(history: History, violation: Violation) -> list[str]:
-    """Returns the fewest calls with which the checkers still report this violation, the end of the watch that it is
-    about, and the calls that wrote the revisions it names: one a line, in their order."""
+    """Returns the lines of a report, in chronological order. They show a minimal set of RPCs that still triggers the
+    violation, the last responses of the affected watch, and the RPCs that wrote the revisions that the violation
+    mentions."""
 
     def shows(operations: Sequence[Operation], watches: Sequence[WatchRecord] = ()) -> bool:
         part = replace(history, operations=list(operations), watches=list(watches))
@@ -47,7 +48,7 @@ def shortest(history: History, violation: Violation) -> list[str]:
 def reduce(
     operations: Sequence[Operation], shows: Callable[[Sequence[Operation]], bool]
 ) -> Sequence[Operation]:
-    """Delta debugging: leaves out ever smaller parts, as long as what remains shows the same."""
+    """Removes ever smaller parts of the operations for as long as `shows` stays true (delta debugging)."""
     parts = 2
     while len(operations) > 1:
         size = -(-len(operations) // parts)
@@ -64,15 +65,17 @@ def reduce(
 
 
 def _end_of_watch(watch: WatchRecord, shows: Callable[[WatchRecord], bool]) -> list[tuple[int, str]]:
-    """The request, its first answer, and the last ones up to that which shows the violation."""
-    answers = watch.responses
+    """Returns lines for the watch's request, its first response, and the last responses up to the violation."""
+    responses = watch.responses
     count = bisect.bisect_left(
-        range(len(answers)), True, key=lambda n: shows(replace(watch, responses=answers[:n], complete=False))
+        range(len(responses)),
+        True,
+        key=lambda n: shows(replace(watch, responses=responses[:n], complete=False)),
     )
     lines = [(watch.requested, f"{watch.name} [{watch.requested}] watches ({shorten(watch.request)})")]
     for at in sorted({0, *range(max(0, count - ANSWERS_SHOWN), count)}):
-        sent = answers[at].sent
-        lines.append((sent, f"{watch.name} [{sent}] answer {at + 1}: {_told(answers[at].response)}"))
+        sent = responses[at].sent
+        lines.append((sent, f"{watch.name} [{sent}] answer {at + 1}: {_told(responses[at].response)}"))
     return lines
 
 

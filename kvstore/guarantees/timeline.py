@@ -11,7 +11,7 @@ FIRST_REVISION = 1
 
 
 class Timeline:
-    """Every version of every key. As a View it shows the newest revision. shared: as in History."""
+    """Every version of every key. Used as a View, it shows the newest revision. `shared` is described in History."""
 
     def __init__(self, log: Iterable[Revision] = (), *, shared: bool = False) -> None:
         self.revision = FIRST_REVISION
@@ -57,19 +57,19 @@ class Timeline:
         if kv.deleted:
             if before is None:
                 raise Violation("log", f"revision {number} deletes {kv.key!r}, which is not there")
-            wanted = (0, 0)
+            expected = (0, 0)
         else:
-            wanted = (before.create_revision, before.version + 1) if before else (number, 1)
-        if (kv.create_revision, kv.version) != wanted:
+            expected = (before.create_revision, before.version + 1) if before else (number, 1)
+        if (kv.create_revision, kv.version) != expected:
             raise Violation("log", f"{kv} follows {before}")
 
     def revision_at(self, number: int) -> Revision | None:
-        """Returns one revision of the log; None if it is not there."""
+        """Returns one revision of the log, or None if the log does not contain it."""
         at = bisect.bisect_left(self._numbers, number)
         return self._log[at] if at < len(self._log) and self._numbers[at] == number else None
 
     def between(self, first: int, last: int) -> Sequence[Revision]:
-        """Returns revisions first to last, both included."""
+        """Returns the revisions from `first` to `last`, inclusive."""
         return self._log[bisect.bisect_left(self._numbers, first) : bisect.bisect_right(self._numbers, last)]
 
     def get(self, key: bytes) -> KeyValue | None:
@@ -77,7 +77,7 @@ class Timeline:
         return versions[-1] if versions and versions[-1].version else None
 
     def version_at(self, key: bytes, revision: int) -> KeyValue | None:
-        """Returns the key as it was at that revision; None if it did not exist."""
+        """Returns the key as it was at that revision, or None if it did not exist."""
         revisions = self._revisions.get(key)
         if not revisions:
             return None
@@ -112,13 +112,13 @@ class PastView:
         return self._timeline.version_at(key, self.revision)
 
     def range(self, start: bytes, end: bytes | None) -> list[KeyValue]:
-        """Returns the keys with start <= key < end, in order. end=None: all keys from start on."""
-        found = []
+        """Returns the keys with start <= key < end, in order. An end of None means no upper bound."""
+        kvs = []
         for key in self._timeline.keys(start, end):
             kv = self._timeline.version_at(key, self.revision)
             if kv is not None:
-                found.append(kv)
-        return found
+                kvs.append(kv)
+        return kvs
 
     def at(self, revision: int) -> PastView:
         return PastView(self._timeline, revision)
@@ -147,11 +147,11 @@ class OverlayView:
         return kv if kv.version else None
 
     def range(self, start: bytes, end: bytes | None) -> list[KeyValue]:
-        found = {kv.key: kv for kv in self._below.range(start, end)}
+        kvs = {kv.key: kv for kv in self._below.range(start, end)}
         for key, kv in self.events.items():
             if key >= start and (end is None or key < end):
-                found[key] = kv
-        return [found[key] for key in sorted(found) if found[key].version]
+                kvs[key] = kv
+        return [kvs[key] for key in sorted(kvs) if kvs[key].version]
 
     def at(self, revision: int) -> View:
         return self if revision > self._below.revision else self._below.at(revision)

@@ -1,4 +1,4 @@
-"""What the clients do: each workload runs with a real client of its own until it is cancelled."""
+"""The workloads. Each runs on its own real client until it is canceled."""
 
 from __future__ import annotations
 
@@ -20,13 +20,15 @@ KEYS_IN_FOLDER = 12
 KEYS_IN_FLIGHT = 8
 LEASE_TTL_S = 2
 FAR_REVISIONS = 30
-"""How far ahead a watch may begin."""
+"""How many revisions in the future a watch may start."""
 
 
 @dataclass
 class Traffic:
-    """prefix: all keys are below it. think_s: the mean pause between two calls of one client. compacts: whether it also
-    compacts. compacted: the revision up to which that was done; watches ask for nothing older."""
+    """The workloads and their shared state.
+
+    All keys are under `prefix`. `think_s` is the mean delay between two RPCs of one client. `compacts` enables the
+    compaction workload. `compacted` is the latest compacted revision, and watches request nothing older."""
 
     random: Random
     log: RevisionLog
@@ -39,14 +41,14 @@ class Traffic:
 
     @property
     def last_key(self) -> bytes:
-        """Where a write comes to every watch of all keys."""
+        """The key for the final write, which every watch of the whole key range receives."""
         return self.prefix + b"key/last"
 
     def new_folder(self) -> bytes:
         return self.prefix + b"key/%02d/" % self.random.randrange(FOLDERS)
 
     def new_value(self) -> bytes:
-        """Each is written once, so that a version shows which call wrote it."""
+        """Returns a unique value, so that each version identifies the RPC that wrote it."""
         self._values += 1
         return b"v%d" % self._values + b"." * self.random.choice((0, 10, 10, 100, 1000))
 
@@ -57,7 +59,7 @@ class Traffic:
         return folder + b"%02d" % self.random.randrange(KEYS_IN_FOLDER)
 
     async def keys(self, client: Client) -> None:
-        """Puts, reads, deletes and transactions on the keys of one folder after another."""
+        """Runs puts, reads, deletes and transactions on the keys of randomly chosen prefixes."""
         random = self.random
         while True:
             folder, kind = self.new_folder(), random.random()
@@ -86,7 +88,7 @@ class Traffic:
         )
 
     async def watches(self, client: Client) -> None:
-        """Watches that begin now, in the past, at the compacted revision and in the future."""
+        """Runs watches that start at the current, a past, the compacted or a future revision."""
         random = self.random
         while True:
             newest = self.log.last
@@ -107,7 +109,7 @@ class Traffic:
             await self.think()
 
     async def one_watch(self, client: Client) -> None:
-        """A watch that lasts as long as the run, unless compaction overtakes it while it looks for a member."""
+        """Runs one watch for the entire run, and restarts it only if compaction overtakes it while it reconnects."""
         while True:
             with contextlib.suppress(Compacted):
                 async for _ in client.watch(self.prefix + b"key/", prefix=True):
@@ -115,7 +117,7 @@ class Traffic:
                 return  # the client is closed
 
     async def compactions(self, client: Client) -> None:
-        """Now and then, at a revision that deletes a key if there is one, which is where stores have failed."""
+        """Compacts at intervals, preferably at a revision that deletes a key, because stores have had bugs there."""
         while True:
             await asyncio.sleep(self.random.uniform(0.5, 3))
             known = [
@@ -134,7 +136,7 @@ class Traffic:
                 self.compacted = revision
 
     async def leases(self, client: Client) -> None:
-        """Keys with a lease that is renewed for a while, and then revoked or left to expire."""
+        """Writes keys with a lease, renews the lease for a while, and then revokes it or lets it expire."""
         random, number = self.random, 0
         while True:
             number += 1
@@ -152,7 +154,7 @@ class Traffic:
             await self.think()
 
     async def locks(self, client: Client) -> None:
-        """One lock for all. Later holders must have greater tokens, and only a holder may write."""
+        """Competes for one lock. Later holders must have greater tokens, and only the holder may write."""
         while True:
             with contextlib.suppress(ClientError, TimeoutError):
                 async with client.lock(self.prefix + b"lock", ttl_s=LEASE_TTL_S, timeout_s=5) as lock:
@@ -164,8 +166,8 @@ class Traffic:
             await self.think()
 
     async def interrupted_locks(self, client: Client) -> None:
-        """Programs that are ended by Ctrl-C, which asyncio turns into a cancellation, while they wait for the lock or
-        have it."""
+        """Simulates applications that are interrupted by Ctrl-C, which asyncio turns into a cancellation, while they
+        wait for the lock or hold it."""
         while True:
             program = asyncio.create_task(self._hold_lock(client))
             try:
@@ -182,7 +184,7 @@ class Traffic:
                 await asyncio.sleep(1)
 
     def workloads(self) -> list[tuple[Callable[[Client], Coroutine[Any, Any, None]], int]]:
-        """One client each, and how often it does this at a time."""
+        """Returns (workload, concurrency) for each client."""
         return [
             *([(self.keys, KEYS_IN_FLIGHT)] * 8),
             *((each, 1) for each in (self.watches, self.watches, self.one_watch)),

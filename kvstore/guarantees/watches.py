@@ -1,19 +1,19 @@
-"""Checks watches for the guarantees that etcd documents, and that its robustness tests check (validate/watch.go), and
-for some more. A Violation names one of these properties:
+"""Checks watches against the guarantees that etcd documents and verifies in its robustness tests (validate/watch.go),
+and against a few more. A Violation names one of these properties:
 
-  ordered     revisions ascend
-  unique      no event comes twice
-  atomic      all events of a revision come in one response
-  reliable    no event is missing
-  filter      only events come that the range and the filters include
-  prev_kv     an event has the previous version if the watch asked for it, and only then
-  content     an event has the right key, value and counters
-  start       no event is older than the requested start revision
-  bookmark    a progress notification is never ahead of the events
-  fragments   fragments add up to whole responses, and come only if the watch asked for them
-  compaction  a watch is cancelled for a compaction only if that removed events it still needed
-  created     the first response, and no other, confirms the creation
-  end         nothing comes after the cancellation
+ordered     revisions ascend
+unique      no event is delivered twice
+atomic      all events of a revision arrive in one response
+reliable    no event is missing
+filter      every event matches the range and the filters
+prev_kv     an event has the previous version if and only if the watch requested it
+content     an event has the right key, value and counters
+start       no event is older than the requested start revision
+bookmark    a progress notification is never ahead of the events
+fragments   fragments add up to complete responses, and are sent only if the watch requested them
+compaction  a watch is canceled for a compaction only if the compaction removed events that it still needed
+created     the first response, and no other, confirms the creation
+end         no response follows the cancellation
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def check(history: History, timeline: Timeline) -> int:
 
 
 class _WatchCheck:
-    """Goes through the responses of one watch in their order, and fails at the first that breaks a property."""
+    """Checks the responses of one watch in order, and fails at the first one that violates a property."""
 
     def __init__(self, watch: WatchRecord, history: History, timeline: Timeline) -> None:
         self.watch = watch
@@ -130,17 +130,17 @@ class _WatchCheck:
         last = revisions[-1]
         if response.header.revision < last:
             self.fail("ordered", f"the header has revision {response.header.revision}, the last event {last}")
-        wanted = self.expected(self.next_revision, last)
-        got = [from_proto(event.kv) for event in events]
-        if got != wanted:
-            self.fail_difference(got, wanted)
-        for event, kv in zip(events, wanted, strict=True):
+        expected = self.expected(self.next_revision, last)
+        actual = [from_proto(event.kv) for event in events]
+        if actual != expected:
+            self.fail_difference(actual, expected)
+        for event, kv in zip(events, expected, strict=True):
             self.check_event(event, kv, received)
         self.next_revision = last + 1
         self.count += len(events)
 
     def fail_difference(self, got: list[KeyValue], wanted: list[KeyValue]) -> None:
-        """Fails with the property that the events of one response break. got and wanted differ."""
+        """Raises the Violation that explains why the events `got` differ from the events `wanted`."""
         for kv in got:
             if got.count(kv) > 1:
                 self.fail("unique", f"{kv} twice")
@@ -176,11 +176,11 @@ class _WatchCheck:
 
     def expected(self, first: int, last: int) -> list[KeyValue]:
         """Returns the events that the watch must receive for revisions first to last."""
-        found = []
+        events = []
         for revision in self.timeline.between(first, last):
             for kv in revision.events:
                 if kv.key < self.start or (self.end is not None and kv.key >= self.end):
                     continue
                 if self.deletes if kv.deleted else self.puts:
-                    found.append(kv)
-        return found
+                    events.append(kv)
+        return events

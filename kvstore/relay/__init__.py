@@ -1,9 +1,9 @@
-"""`kvstore grpc-proxy`, which takes load off the members as etcd's does: it serves many clients, and is one client to
-the cluster.
+"""The gRPC proxy, `kvstore grpc-proxy`. Like etcd's, it reduces the load on the members by serving many clients while
+acting as a single client of the cluster.
 
-    client ─► wire ─► watch_streams.py ─► watch_source.py ─► one watch of the cluster for each range
-                  ├─► range_reads.py   ─► cache of a watched range, for serializable reads
-                  ├─► lease_renewals.py ─► one stream for the lease renewals of all clients
-                  ├─► hints.py         ─► one stream of hints for each range
-                  └─► forwarding.py    ─► every other call
+client ─► wire ─► watch_streams.py ─► watch_source.py ─► one upstream watch for each range
+              ├─► range_reads.py   ─► cache of a watched range, for serializable reads
+              ├─► lease_renewals.py ─► one stream for the lease renewals of all clients
+              ├─► hints.py         ─► one stream of hints for each range
+              └─► forwarding.py    ─► all other RPCs
 """

@@ -20,63 +20,69 @@ from kvstore.transport.tls.settings import TlsSettings
 from kvstore.transport.wire.limits import Limits
 
 FLAGS: dict[str, tuple[Any, str]] = {  # name: (default, help)
-    "endpoints": ("127.0.0.1:2379", "Members of the cluster, separated by commas."),
-    "listen-addr": ("127.0.0.1:23790", "Address for clients."),
+    "endpoints": ("127.0.0.1:2379", "Comma-separated endpoints of the cluster's members."),
+    "listen-addr": ("127.0.0.1:23790", "Address on which to listen for clients."),
     "advertise-client-url": (
         "127.0.0.1:23790",
-        "Address of this relay in the list of members that clients get. Empty: pass on the cluster's own list.",
+        "Address of this proxy in the member list returned to clients. If empty, the cluster's list is returned.",
     ),
-    "metrics-addr": ("", "Serve /metrics and /health at this URL, too."),
-    "discovery-srv": ("", "Find the members in DNS: SRV records of this domain."),
+    "metrics-addr": ("", "Additional URL on which to serve /metrics and /health."),
+    "discovery-srv": ("", "Domain whose DNS SRV records list the members."),
     "discovery-srv-name": ("", "Service name in the SRV records: _etcd-client-NAME instead of _etcd-client."),
-    "resolver-prefix": ("", "Register this relay below this key, and list all relays there as members."),
-    "resolver-ttl": (0, "Seconds after which a relay that has died leaves the list."),
-    "namespace": ("", "Show clients only the keys with this prefix, and without it."),
+    "resolver-prefix": (
+        "",
+        "Register this proxy under this key prefix, and list all proxies there as members.",
+    ),
+    "resolver-ttl": (0, "Seconds after which a failed proxy is removed from the member list."),
+    "namespace": ("", "Key prefix to which clients are confined. Clients see the keys without the prefix."),
     "data-dir": ("default.proxy", "Directory for the certificate of --auto-tls."),
-    "max-send-bytes": (int(1.5 * 1024 * 1024), "Largest request to the cluster, in bytes."),
-    "max-recv-bytes": (2**31 - 1, "Largest response of the cluster, in bytes."),
-    "cert": ("", "Certificate to show to the cluster."),
+    "max-send-bytes": (int(1.5 * 1024 * 1024), "Maximum size of a request to the cluster, in bytes."),
+    "max-recv-bytes": (2**31 - 1, "Maximum size of a response from the cluster, in bytes."),
+    "cert": ("", "Client certificate to present to the cluster."),
     "key": ("", "Private key of --cert."),
-    "cacert": ("", "CA of the cluster's certificates."),
-    "cert-file": ("", "Certificate for clients. With it, clients need TLS."),
+    "cacert": ("", "CA file for verifying the cluster's certificates."),
+    "cert-file": ("", "Server certificate to present to clients. If set, clients must use TLS."),
     "key-file": ("", "Private key of --cert-file."),
-    "trusted-ca-file": ("", "CA of the clients' certificates; also requires certificates."),
-    "client-crl-file": ("", "Revoked client certificates."),
+    "trusted-ca-file": ("", "CA file for verifying client certificates. If set, clients must present one."),
+    "client-crl-file": ("", "Revocation list for client certificates."),
     "self-signed-cert-validity": (1, "Years for which the certificate of --auto-tls is valid."),
-    "max-concurrent-streams": (2**32 - 1, "Largest number of concurrent calls on one connection."),
+    "max-concurrent-streams": (2**32 - 1, "Maximum number of concurrent RPCs on one connection."),
     "grpc-keepalive-min-time": ("5s", "Disconnect clients that ping more often than this while idle."),
-    "grpc-keepalive-interval": ("2h0m0s", "Ping a client after this much silence; 0: never."),
+    "grpc-keepalive-interval": (
+        "2h0m0s",
+        "Ping a client that has been silent for this long; 0 disables pings.",
+    ),
     "grpc-keepalive-timeout": ("20s", "Disconnect a client that does not answer a ping within this time."),
-    "listen-cipher-suites": ("", "Cipher suites for clients, with commas between, as members take them."),
-    "tls-min-version": ("", "Lowest version of TLS for clients: TLS1.2 or TLS1.3."),
-    "tls-max-version": ("", "Highest version of TLS for clients."),
-    "dial-keepalive-time": ("10s", "Ping a member after this much silence while calls wait."),
+    "listen-cipher-suites": ("", "Comma-separated cipher suites for clients, named as for members."),
+    "tls-min-version": ("", "Minimum TLS version for clients: TLS1.2 or TLS1.3."),
+    "tls-max-version": ("", "Maximum TLS version for clients."),
+    "dial-keepalive-time": ("10s", "Ping a member that has been silent for this long during an RPC."),
     "dial-keepalive-timeout": ("5s", "Connect to another member if a ping is not answered within this time."),
-    "endpoints-auto-sync-interval": ("", "No effect: names are looked up again for each new connection."),
-    "experimental-leasing-prefix": ("", "No effect: relays cache serializable reads without it."),
+    "endpoints-auto-sync-interval": ("", "No effect: host names are resolved again for each new connection."),
+    "experimental-leasing-prefix": ("", "No effect: the proxy caches serializable reads without it."),
 }
 SWITCHES = {  # flags without a value
-    "insecure-discovery": "With --discovery-srv: trust the records, and use http endpoints, too.",
+    "insecure-discovery": "With --discovery-srv, trust the records and also use http endpoints.",
     "insecure-skip-tls-verify": "Do not verify the cluster's certificates.",
     "auto-tls": "Serve clients with a self-signed certificate.",
-    "debug": "Log more.",
-    "permit-without-stream": "No effect: TCP finds out whether an idle connection is lost.",
-    "experimental-enable-grpc-logging": "No effect: there is no grpc-go.",
+    "debug": "Enable debug logging.",
+    "permit-without-stream": "No effect: TCP keepalive detects the loss of idle connections.",
+    "experimental-enable-grpc-logging": "No effect: kvstore does not use grpc-go.",
     "enable-pprof": "No effect: there is no Go program to profile.",
-    "experimental-serializable-ordering": "No effect: a relay's reads never go back in time.",
+    "experimental-serializable-ordering": "No effect: the proxy's reads never go back in time.",
 }
 
 
 @click.group()
 def grpc_proxy() -> None:
-    """A relay between many clients and a cluster."""
+    """Run a gRPC proxy between many clients and a cluster."""
 
 
 def _options(command: Any) -> Any:
     for name, (default, text) in reversed(FLAGS.items()):
         command = click.option(f"--{name}", default=default, show_default=default != "", help=text)(command)
     for name, text in SWITCHES.items():
-        # Go's flags take a value, too: --debug=true
+        # Go's boolean flags also accept a value, as in --debug=true.
         command = click.option(
             f"--{name}", type=bool, is_flag=False, flag_value=True, default=False, help=text, metavar=""
         )(command)
@@ -86,11 +92,11 @@ def _options(command: Any) -> Any:
 @grpc_proxy.command()
 @_options
 def start(**options: Any) -> None:
-    """Serve clients in place of the members.
+    """Start a gRPC proxy that serves clients on behalf of the members.
 
-    Watches of the same keys become one watch of the cluster, all leases are renewed over one stream, and serializable
-    reads of keys that are read often are answered from a cache. All other calls go on to the members. Put a relay on
-    every host or in every rack, and thousands of clients cost a member as much as a few.
+    The proxy merges watches of the same keys into one watch, renews all leases over one stream, and serves frequent
+    serializable reads from a cache. It forwards all other requests to the members. With a proxy on every host or in
+    every rack, thousands of clients put no more load on a member than a few.
 
     \b
     Example:
@@ -121,12 +127,12 @@ def _check(options: dict[str, Any]) -> None:
         raise click.UsageError("--resolver-ttl needs --resolver-prefix")
     if prefix and not options["advertise_client_url"]:
         raise click.UsageError(
-            "--resolver-prefix needs --advertise-client-url, where clients reach this relay"
+            "--resolver-prefix needs --advertise-client-url, where clients reach this proxy"
         )
 
 
 def _url(text: str, scheme: str) -> Url:
-    """scheme: the one to use if the text has none."""
+    """Parses a URL, and uses `scheme` if the text has none."""
     return client_url(text if "://" in text else f"{scheme}://{text}")
 
 
@@ -140,7 +146,7 @@ def _serve(options: dict[str, Any], endpoints: list[str]) -> None:
     tls = None
     if any(options[name] for name in ("cert", "key", "cacert", "insecure_skip_tls_verify")):
         tls = Tls(options["cacert"], options["cert"], options["key"], options["insecure_skip_tls_verify"])
-        tls.context()  # raises if a file cannot be used, before the relay serves
+        tls.context()  # Fail at startup if a file is unusable.
     for_clients = TlsSettings(
         side="client",
         cert_file=options["cert_file"],

@@ -1,4 +1,4 @@
-"""The latest events of a watched range, for watches that start a little in the past or read slowly. Pure."""
+"""The recent events of a watched range, for watches that start slightly in the past or read slowly. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 
 from kvstore.member.state.encoding.records import KV_AT, NO_REVISION, REVISION, TOMBSTONE, main_of
 
-BYTES_MAX: Final = 4 << 20  # of one log
+BYTES_MAX: Final = 4 << 20  # size limit of one log
 
 
 class EventLog:
@@ -17,9 +17,9 @@ class EventLog:
     versions. Its records have the format of kvstore/member/state/encoding/records.py; only what the hub reads is filled
     in.
 
-    changing:          no revision is added in part
-    revision:          every event of the range up to it has been added
-    compact_revision:  every event from it on is still here
+    changing:          always false, because revisions are added atomically
+    revision:          all events of the range up to this revision have been added
+    compact_revision:  all events from this revision on are still in the log
     """
 
     changing: Final = False
@@ -32,19 +32,19 @@ class EventLog:
         self._bytes = 0
 
     def append(self, revision: int, position: int, kv: bytes, prev: bytes | None, deleted: bool) -> None:
-        """position: of the event within its revision. kv, prev: encoded KeyValue."""
-        own = REVISION.pack(revision, position)
+        """Adds an event. `position` is its index within the revision, and `kv` and `prev` are encoded KeyValues."""
+        record_id = REVISION.pack(revision, position)
         flags = TOMBSTONE if deleted else 0
-        record = b"".join((own, NO_REVISION, NO_REVISION, bytes((0, flags)), kv))
+        record = b"".join((record_id, NO_REVISION, NO_REVISION, bytes((0, flags)), kv))
         assert len(record) == KV_AT + len(kv)
         self._records.append(record)
         self._bytes += len(record)
         if prev is not None:
-            self._previous[own] = prev
+            self._previous[record_id] = prev
             self._bytes += len(prev)
 
     def trim(self) -> None:
-        """Drops the oldest events until BYTES_MAX is kept. All events of a revision go together."""
+        """Drops the oldest revisions, each with all of its events, until the log fits into BYTES_MAX."""
         while self._bytes > BYTES_MAX and self._records:
             revision = main_of(self._records[0])
             while self._records and main_of(self._records[0]) == revision:
@@ -53,10 +53,10 @@ class EventLog:
             self.compact_revision = revision + 1
 
     def history(self, revision: int, sub: int = 0) -> Iterator[bytes]:
-        """The records from this revision and sub-revision on."""
+        """Returns the records from this revision and sub-revision on."""
         start = REVISION.pack(revision, sub)
         return dropwhile(lambda record: record < start, list(self._records))
 
     def before(self, record: bytes) -> bytes | None:
-        """The encoded KeyValue that the record replaced."""
+        """Returns the encoded KeyValue that the record replaced, or None."""
         return self._previous.get(record[:12])

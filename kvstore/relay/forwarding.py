@@ -1,7 +1,7 @@
-"""Passes calls on to the cluster. Messages are not decoded, except where --namespace changes their keys.
+"""Forwards RPCs to the cluster. Messages are decoded only if --namespace has to rewrite their keys.
 
-A read that a member does not answer is sent to another one. Any other call is sent again only if the first member
-certainly did not process it.
+A read that gets no response is retried on another member. Any other RPC is retried only if the first member certainly
+did not process it.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ READS: Final = frozenset(  # unary methods that change nothing
         "/kvstore.v1.Changes/Versions",
     )
 )
-READ_TIMEOUT_S: Final = 30.0  # for calls without a deadline
-WRITE_TIMEOUT_S: Final = 86_400.0  # the same, for writes: Lock and Campaign may wait for hours
-BUFFER_BYTES_MAX: Final = 4 << 20  # unsent to one client; above it, the cluster's stream is not read
+READ_TIMEOUT_S: Final = 30.0  # for reads without a deadline
+WRITE_TIMEOUT_S: Final = 86_400.0  # for writes without a deadline; Lock and Campaign may wait for hours
+BUFFER_BYTES_MAX: Final = 4 << 20  # unsent bytes per client, above which reading from the cluster pauses
 
 
 class Encoded(bytes):
@@ -67,13 +67,15 @@ def method_of(path: str) -> Method[Any, Any]:
 
 
 class Forwarder:
+    """Creates the handlers of all methods that the proxy forwards to the cluster."""
+
     def __init__(self, upstream: Upstream, namespace: Namespace) -> None:
         self._upstream = upstream
         self._namespace = namespace
         self._tasks: set[asyncio.Task[None]] = set()
 
     def method(self, path: str) -> UnaryMethod | StreamMethod:
-        """Passes the calls of a method on."""
+        """Returns the handler that forwards the RPCs of this method."""
         if METHODS[path].client_streaming or METHODS[path].server_streaming:
             client, namespace = self._upstream.default, self._namespace
             return StreamMethod(lambda call: ForwardedStream(client, path, call, namespace))
@@ -105,7 +107,7 @@ class Forwarder:
         message, metadata = Encoded(request), forwarded_metadata(call.metadata)
         try:
             if is_read:
-                answer = await caller.read(
+                response = await caller.read(
                     method,
                     message,
                     leader=requires_leader(call.metadata),
@@ -113,21 +115,22 @@ class Forwarder:
                     metadata=metadata,
                 )
             else:
-                answer = await caller.write(method, message, timeout_s=timeout_s, metadata=metadata)
-            answer = self._namespace.response(method.path, answer)
+                response = await caller.write(method, message, timeout_s=timeout_s, metadata=metadata)
+            response = self._namespace.response(method.path, response)
         except Exception as error:
-            problem = as_client_error(error)
-            code = problem.code
-            if not (problem.definite or (call.deadline is not None and clock() >= call.deadline)):
-                # Before its own deadline, etcd's Go client repeats a write after these.
+            client_error = as_client_error(error)
+            code = client_error.code
+            if not (client_error.definite or (call.deadline is not None and clock() >= call.deadline)):
+                # etcd's Go client would retry the write after these codes if its deadline has not passed.
                 code = Status.UNAVAILABLE if code in (Status.CANCELLED, Status.DEADLINE_EXCEEDED) else code
-            call.fail(code, problem.message)
+            call.fail(code, client_error.message)
         else:
-            call.reply(answer)
+            call.reply(response)
 
 
 class ForwardedStream:
-    """One streaming call. If the member's side breaks, so does the client's: only the client knows how to resume it."""
+    """One forwarded stream. If the member's side breaks, the client's side fails too, because only the client knows how
+    to resume it."""
 
     def __init__(self, client: Client, path: str, call: StreamCall, namespace: Namespace) -> None:
         self._client = client
@@ -152,14 +155,14 @@ class ForwardedStream:
             if self._is_half_closed:
                 stream.half_close()
             self._unsent.clear()
-            while (answer := await stream.next(None)) is not None:
+            while (response := await stream.next(None)) is not None:
                 while self._call.buffered_bytes > BUFFER_BYTES_MAX:
                     self._drained.clear()
                     await self._drained.wait()
-                self._call.send(self._namespace.response(self._path, answer))
+                self._call.send(self._namespace.response(self._path, response))
         except Exception as error:
-            problem = as_client_error(error)
-            self._call.finish(problem.code, problem.message)
+            client_error = as_client_error(error)
+            self._call.finish(client_error.code, client_error.message)
         else:
             self._call.finish()
 

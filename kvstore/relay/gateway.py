@@ -1,6 +1,6 @@
-"""`kvstore gateway start`: a TCP proxy with one local address for a cluster, as `etcd gateway`.
+"""`kvstore gateway start`, a TCP proxy that provides one local address for a cluster, like `etcd gateway`.
 
-It forwards bytes unchanged, also those of TLS, to any member that accepts a connection. Programs that can be configured
+It forwards bytes unchanged, including TLS, to any member that accepts a connection. Applications that can be configured
 with only one endpoint keep working while members change.
 """
 
@@ -19,7 +19,7 @@ from kvstore.client.transport.tcp_gateway import Gateway, address_text
 from kvstore.shared import srv_records
 from kvstore.shared.durations import parse_duration
 
-LOOK_EVERY_S = 0.01  # whether the address is free
+LOOK_EVERY_S = 0.01  # interval between attempts to bind the address with --wait
 
 
 def _address(text: str) -> tuple[str, int]:
@@ -39,28 +39,34 @@ def _retry_delay(context: click.Context, option: click.Parameter, text: str) -> 
 
 @click.group()
 def gateway() -> None:
-    """One local address for a cluster."""
+    """Run a TCP proxy that provides one local address for a cluster."""
 
 
 @gateway.command()
 @click.option(
-    "--endpoints", default="127.0.0.1:2379", show_default=True, help="Members, separated by commas."
+    "--endpoints",
+    default="127.0.0.1:2379",
+    show_default=True,
+    help="Comma-separated endpoints of the members.",
 )
 @click.option(
-    "--listen-addr", default="127.0.0.1:23790", show_default=True, help="Local address for programs."
+    "--listen-addr",
+    default="127.0.0.1:23790",
+    show_default=True,
+    help="Address on which to listen for clients.",
 )
 @click.option(
     "--retry-delay",
     default="1m0s",
     show_default=True,
     callback=_retry_delay,
-    help="Wait before a failed member is tried again.",
+    help="Time to wait before a failed member is tried again.",
 )
-@click.option("--discovery-srv", default="", help="Find the members in DNS: SRV records of this domain.")
+@click.option("--discovery-srv", default="", help="Domain whose DNS SRV records list the members.")
 @click.option("--discovery-srv-name", default="", help="Service name in the SRV records: _etcd-client-NAME.")
-@click.option("--insecure-discovery", is_flag=True, help="With --discovery-srv: http endpoints, too.")
+@click.option("--insecure-discovery", is_flag=True, help="With --discovery-srv, also use http endpoints.")
 @click.option("--trusted-ca-file", default="", help="No effect: clients verify the certificates.")
-@click.option("--wait", is_flag=True, help="Wait until no other program listens on the address.")
+@click.option("--wait", is_flag=True, help="If the address is in use, wait until it is free.")
 def start(
     endpoints: str,
     listen_addr: str,
@@ -82,7 +88,7 @@ def start(
     if discovery_srv:
         members = [_address(each) for each in discover(discovery_srv, discovery_srv_name, insecure_discovery)]
     if not members:
-        raise click.UsageError("--endpoints names no member")
+        raise click.UsageError("--endpoints is empty: expected at least one HOST:PORT")
     log.configure("info")
     try:
         asyncio.run(_run(members, _address(listen_addr), retry_delay, waits=wait))
@@ -95,33 +101,33 @@ def start(
 
 
 def discover(domain: str, name: str, insecure: bool) -> list[str]:
-    """--discovery-srv of relay and gateway."""
-    found, problems = srv_records.lookup(domain, name)
-    found = found if insecure else srv_records.secure(found, domain)
-    if not found:
+    """Returns the endpoints for --discovery-srv, for both the gRPC proxy and the gateway."""
+    urls, problems = srv_records.lookup(domain, name)
+    urls = urls if insecure else srv_records.secure(urls, domain)
+    if not urls:
         raise click.ClickException(
             f"no endpoint in DNS ({'; '.join(problems)}); --insecure-discovery allows http endpoints"
         )
-    return found
+    return urls
 
 
 async def _run(
     members: Sequence[tuple[str, int]], listen: tuple[str, int], retry_delay_s: float, *, waits: bool
 ) -> None:
-    """waits: for another program to leave the address. Raises OSError."""
+    """Serves until SIGTERM or SIGINT. If `waits` is true, first waits for the address to be free. Raises OSError."""
     ended = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
-    has_told, server = False, None
+    has_logged, server = False, None
     while server is None and not ended.is_set():
         try:
             server = await asyncio.start_server(Gateway(members, retry_delay_s).serve, *listen)
         except OSError as error:
             if not waits or error.errno != errno.EADDRINUSE:
                 raise
-            if not has_told:
+            if not has_logged:
                 log.info("waiting until no other program listens", address=address_text(listen))
-                has_told = True
+                has_logged = True
             await asyncio.sleep(LOOK_EVERY_S)
     if server is None:
         return

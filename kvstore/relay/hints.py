@@ -1,7 +1,7 @@
-"""kvstore.v1.Readiness/Hints for the relay's clients. Those that ask for the same keys share one stream to the cluster.
+"""kvstore.v1.Readiness/Hints for the gRPC proxy's clients. Requests for the same keys share one upstream stream.
 
-Hints are only worth something at once (kvstore/member/api/services/hints.py), so none is kept: while no member is
-connected, the clients miss them.
+Hints are useful only if they arrive immediately (kvstore/member/api/services/hints.py), so none are buffered. While no
+member is connected, clients miss them.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from kvstore.relay.upstream import Upstream, as_client_error, token_of
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 
 RETRY_S: Final = 0.5
-UNREAD_MAX_BYTES: Final = 64 * 1024  # by one client, which then misses hints
+UNREAD_MAX_BYTES: Final = 64 * 1024  # unread bytes per client, above which its hints are dropped
 
 
 class HintRelay:
-    """The service."""
+    """The proxy's Hints service, which keeps one shared upstream stream per token and request."""
 
     def __init__(self, upstream: Upstream, namespace: Namespace) -> None:
         self._upstream = upstream
@@ -63,14 +63,14 @@ class HintRelay:
 
 
 class SharedHints:
-    """The stream to the cluster. It is opened again whenever it breaks."""
+    """A shared upstream stream of hints, which is reopened whenever it breaks."""
 
     def __init__(self, client: Client, token: str, request: bytes, namespace: Namespace) -> None:
-        """token: the one that `client` logs in with. request: an encoded HintsRequest, with the cluster's keys."""
+        """`token` is the token that `client` uses. `request` is an encoded HintsRequest with the namespace applied."""
         self.token = token
         self.request = request
         self.listeners: set[HintListener] = set()
-        self.has_failed = False  # the cluster refuses it
+        self.has_failed = False  # the cluster has rejected the request
         self.is_closed = False
         self._client = client
         self._namespace = namespace
@@ -91,11 +91,11 @@ class SharedHints:
                 finally:
                     stream.cancel()
             except Exception as error:
-                problem = as_client_error(error)
-                if not problem.elsewhere:  # another member would refuse it, too
+                client_error = as_client_error(error)
+                if not client_error.elsewhere:  # Another member would also reject it.
                     self.has_failed = True
                     for listener in list(self.listeners):
-                        listener.fail(problem)
+                        listener.fail(client_error)
                     return
             await asyncio.sleep(RETRY_S)
 
@@ -131,7 +131,7 @@ class HintListener:
         self._call.finish(problem.code, problem.message)
 
     def half_closed(self) -> None:
-        """It goes on to receive."""
+        """Does nothing, because the client continues to receive hints."""
 
     def cancelled(self) -> None:
         shared, self._shared = self._shared, None
@@ -139,4 +139,4 @@ class HintListener:
             self._relay.leave(self, shared)
 
     def drained(self) -> None:
-        """Nothing waits: hints that do not fit are dropped."""
+        """Does nothing, because hints that do not fit are dropped instead of queued."""

@@ -1,4 +1,4 @@
-"""What the relay serves over HTTP/1.1: health, metrics, and the JSON gateway."""
+"""The gRPC proxy's HTTP/1.1 endpoints: health, metrics and the JSON gateway."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ class RelayHttp(LazyHttp):
         return App(pages, AccessControl(origins=(), hosts=("*",)), gateway)
 
     async def _health(self, query: Query) -> Page:
-        """Whether the cluster answers a linearizable read, in the JSON that etcd uses. If it does not, the reason says
-        how old the answers to serializable reads are."""
+        """Reports whether the cluster serves a linearizable read, in etcd's JSON format. If it does not, the reason
+        says how stale the cached data is."""
         try:
             await self._relay.upstream.default.get(b"health")
         except (NoUserName, PermissionDenied):
-            pass  # the cluster has answered: it only wants a user
+            pass  # The cluster responded, and only requires authentication.
         except ClientError as error:
             disconnected_s = self._relay.watches.disconnected_s
             old = f"; watches and serializable reads are {disconnected_s:.0f} s old" if disconnected_s else ""
@@ -59,16 +59,16 @@ class RelayHttp(LazyHttp):
     async def _metrics(self, query: Query) -> Page:
         relay = self._relay
         values = {
-            "watchers": ("Watches of clients.", relay.watches.watcher_count),
-            "watch_sources": ("Watches of the cluster, which clients share.", len(relay.watches.sources)),
-            "lease_streams": ("Streams of clients that renew leases.", relay.renewals.client_count),
+            "watchers": ("Number of client watches.", relay.watches.watcher_count),
+            "watch_sources": ("Number of upstream watches that clients share.", len(relay.watches.sources)),
+            "lease_streams": ("Number of client streams that renew leases.", relay.renewals.client_count),
             "copied_bytes": (
                 "Bytes of keys and values that are cached for serializable reads.",
                 sum(cache.bytes for cache in relay.reads.caches),
             ),
             "copy_reads": ("Serializable reads that were answered from the cache.", relay.reads.hits),
             "lost_seconds": (
-                "Seconds since a watch of the cluster lost its member; 0: all are connected.",
+                "Seconds since an upstream watch lost its member, or 0 if all are connected.",
                 relay.watches.disconnected_s,
             ),
         }

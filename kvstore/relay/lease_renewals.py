@@ -1,9 +1,9 @@
-"""Lease.LeaseKeepAlive for the relay's clients. All clients with the same token share one stream to the cluster.
+"""Lease.LeaseKeepAlive for the gRPC proxy's clients. All clients with the same token share one upstream stream.
 
     client ─► RenewalStream ─┐
     client ─► RenewalStream ─┴► SharedStream ─► cluster
 
-If several clients renew the same lease at the same time, the cluster gets one request, and all get its answer.
+If several clients renew the same lease concurrently, the cluster gets one request, and all of them get its response.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from kvstore.relay.upstream import IDLE_S, IdleTimer, Upstream, as_client_error,
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 from kvstore.shared.backoff import Backoff
 
-BACKOFF_S: Final = (0.05, 1.0)  # first and longest pause between two attempts to reach a member
+BACKOFF_S: Final = (0.05, 1.0)  # initial and maximum delay between attempts to reach a member
 
 
 class SharedStream:
-    """The stream to the cluster. It is opened again whenever it breaks, and unanswered requests are repeated."""
+    """A shared upstream stream. Whenever it breaks, it is reopened and the pending requests are sent again."""
 
     def __init__(self, client: Client) -> None:
         self.clients: set[RenewalStream] = set()
         self.idle = IdleTimer()
         self._client = client
-        self._unanswered: dict[int, list[RenewalStream]] = {}  # by lease ID: who waits for the answer
+        self._unanswered: dict[int, list[RenewalStream]] = {}  # the waiting clients, by lease ID
         self._stream: Stream[Any, Any] | None = None
         self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -58,9 +58,9 @@ class SharedStream:
                     self._answer(await self._stream.read(None))
                     backoff.reset()
             except Exception as error:
-                problem = as_client_error(error)
-                if not problem.elsewhere:  # another member would refuse it, too
-                    self._fail(problem)
+                client_error = as_client_error(error)
+                if not client_error.elsewhere:  # Another member would also reject it.
+                    self._fail(client_error)
             self._stream = None
             await asyncio.sleep(backoff.next_s())
 
@@ -80,7 +80,7 @@ class SharedStream:
 
 
 class LeaseRenewals:
-    """The service. run() closes shared streams that have no clients any more."""
+    """The proxy's LeaseKeepAlive service. run() closes shared streams that no longer have clients."""
 
     def __init__(self, upstream: Upstream) -> None:
         self._upstream = upstream
@@ -157,4 +157,4 @@ class RenewalStream:
         self._shared.clients.discard(self)
 
     def drained(self) -> None:
-        """Nothing to do: one small answer for each request needs no flow control."""
+        """Does nothing, because one small response per request needs no flow control."""

@@ -1,8 +1,8 @@
-"""Cluster.MemberList for the relay's clients. It lists relays in place of members, so that a client which connects
-to the listed members stays with the relays.
+"""Cluster.MemberList for the gRPC proxy's clients. It lists proxies instead of members, so that a client that connects
+to the listed addresses keeps using the proxies.
 
-With --resolver-prefix, the list has all relays that use the same prefix. Each registers itself below it, in the format
-of etcd's Go package naming/endpoints.
+With --resolver-prefix, the list contains all proxies that use the same prefix. Each registers itself under the prefix,
+in the format of etcd's Go package naming/endpoints.
 """
 
 from __future__ import annotations
@@ -23,8 +23,11 @@ RETRY_S: Final = 1.0
 
 
 class RelayList:
+    """Serves the member list, and maintains the list of registered proxies."""
+
     def __init__(self, client: Client, advertised: str, prefix: str, ttl_s: int) -> None:
-        """advertised: the address of this relay; "" passes on the cluster's own list. prefix "": this relay alone."""
+        """`advertised` is this proxy's address; if it is empty, the cluster's own list is forwarded. If `prefix` is
+        empty, only this proxy is listed."""
         self._client = client
         self._advertised = advertised
         self._prefix = prefix
@@ -39,7 +42,7 @@ class RelayList:
         call.reply(MemberListResponse(members=self._relays or [own]).SerializeToString())
 
     async def run(self) -> None:
-        """Keeps this relay registered, and follows the others."""
+        """Keeps this proxy registered, and watches the registrations of the others."""
         if self._prefix:
             await asyncio.gather(self._register(), self._follow())
 
@@ -54,24 +57,24 @@ class RelayList:
                     await self._client.put(key, value, lease=session.id)
                     await session.lost.wait()
             except Exception as error:
-                log.warn("cannot register this relay", key=key, error=as_client_error(error).message)
+                log.warn("cannot register this proxy", key=key, error=as_client_error(error).message)
             await asyncio.sleep(RETRY_S)
 
     async def _follow(self) -> None:
         while True:
             try:
-                async with self._client.view(self._prefix + "/") as found:
-                    self._relays = list(map(_member, found.values()))
-                    async for _ in found.changes():
-                        self._relays = list(map(_member, found.values()))
+                async with self._client.view(self._prefix + "/") as view:
+                    self._relays = list(map(_member, view.values()))
+                    async for _ in view.changes():
+                        self._relays = list(map(_member, view.values()))
             except Exception as problem:
                 error = as_client_error(problem).message
-                log.warn("cannot follow the other relays", prefix=self._prefix, error=error)
+                log.warn("cannot watch the other proxies", prefix=self._prefix, error=error)
                 await asyncio.sleep(RETRY_S)
 
 
 def _member(value: bytes) -> Member:
-    """An empty Member for a value in another format."""
+    """Parses a registration. Returns an empty Member if the value has another format."""
     try:
         entry = json.loads(value)
         name = json.loads(entry.get("Metadata") or "{}").get("name", "")

@@ -1,4 +1,4 @@
-"""--namespace: clients of the relay see only the keys below a prefix, without that prefix. Pure."""
+"""Implements --namespace: the gRPC proxy's clients see only the keys under a prefix, without that prefix. Pure."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ METHODS: Final[dict[str, MethodDescriptor]] = {
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
-"""That relays offer, by path."""
+"""The methods that the proxy serves, by path."""
 WHOLE: Final = ("/etcdserverpb.Auth/", "/kvstore.v1.Quota/")
-"""Permissions and quotas are the cluster's own, so an administrator sees its whole keys."""
-_KEYS: Final = ("key", "name")  # of any message, if bytes: the name of a lock or an election is a prefix
+"""Services whose keys are not rewritten. Permissions and quotas are cluster-wide, so administrators see full keys."""
+_KEYS: Final = ("key", "name")  # bytes fields that hold keys; the name of a lock or election is a key prefix
 
 
 class Namespace:
     """request() adds the prefix to the keys of a request, response() removes it from those of a response."""
 
     def __init__(self, prefix: bytes) -> None:
-        """prefix: empty for no namespace; then messages stay as they are."""
+        """If `prefix` is empty, there is no namespace and messages are not changed."""
         self.prefix = prefix
 
     def range(self, key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
-        """The cluster's (key, range_end) for a client's. "All keys from `key` on" ends with the namespace."""
+        """Translates a client's (key, range_end) to the cluster's. An open-ended range stops at the namespace's end."""
         if not self.prefix:
             return key, range_end
         if range_end == b"\0":
@@ -47,8 +47,8 @@ class Namespace:
         return key[len(self.prefix) :]
 
     def request(self, path: str, data: bytes) -> bytes:
-        """path: of the gRPC method. A missing key stays missing, so that the cluster refuses the request. Raises
-        DecodeError."""
+        """Adds the prefix to the keys in a request of the gRPC method `path`. A missing key stays missing, so that the
+        cluster rejects the request. Raises DecodeError."""
         if not self.prefix or path.startswith(WHOLE):
             return data
         request = GetMessageClass(METHODS[path].input_type).FromString(data)
@@ -71,7 +71,7 @@ class Namespace:
 
 
 def _keys(message: Message) -> Iterator[tuple[Any, str]]:
-    """Each key in the message and those inside: (the message that has it, name of the field)."""
+    """Yields (containing message, field name) for each key in the message and in its nested messages."""
     for field, value in message.ListFields():
         if field.message_type is not None:
             for inner in (value,) if isinstance(value, Message) else value:

@@ -1,4 +1,4 @@
-"""KV.Range for the relay's clients.
+"""KV.Range for the gRPC proxy's clients.
 
 A range that is often read with `serializable` is cached, and a watch keeps the cache up to date. It answers such reads
 even while no member can be reached. While it is being loaded, further reads wait for it, so that thousands of clients
@@ -25,10 +25,10 @@ from kvstore.rpc import Methods, Status, UnaryCall, UnaryMethod
 
 CACHED_AFTER: Final = 2  # serializable reads of a range within COUNT_WINDOW_S
 COUNT_WINDOW_S: Final = 60.0
-COUNTED_RANGES_MAX: Final = 1000  # then counting starts again for all
-CACHE_BYTES_MAX: Final = 64 << 20  # of one range; larger ones are not cached
-TOO_LARGE_RETRY_S: Final = 600.0  # until the size of such a range is tried again
-PAGE_KEYS: Final = 5000  # read in one request
+COUNTED_RANGES_MAX: Final = 1000  # all counts are reset when this many ranges are tracked
+CACHE_BYTES_MAX: Final = 64 << 20  # larger ranges are not cached
+TOO_LARGE_RETRY_S: Final = 600.0  # delay before trying again to cache a range that was too large
+PAGE_KEYS: Final = 5000  # keys per request while loading a cache
 # Protobuf tags of RangeResponse; _MORE with its value, true.
 _KVS, _MORE, _COUNT = b"\x12", b"\x18\x01", b"\x20"
 
@@ -45,14 +45,14 @@ class RangeCache:
         self._source = source
         self._keys: list[bytes] = []
         self._values: dict[bytes, KeyValue] = {}
-        self._read_revision = 0  # at which the range was read
+        self._read_revision = 0  # the revision at which the range was read
         self._events_before_load: list[Event] | None = []  # None after load()
-        self.bytes = 0  # of keys and values
+        self.bytes = 0  # total size of the keys and values
         self.is_complete = False
         self.waiting: list[tuple[UnaryCall, bytes]] = []  # reads that came before load(), with their requests
 
     def load(self, kvs: list[KeyValue], revision: int) -> None:
-        """All keys of the range at this revision."""
+        """Fills the cache with all keys of the range at this revision, and applies the buffered events."""
         for kv in kvs:
             self._put(kv)
         self._read_revision = revision
@@ -93,7 +93,7 @@ class RangeCache:
         return max(self._read_revision, self._source.revision)
 
     def answer(self, request: RangeRequest) -> bytes:
-        """An encoded RangeResponse."""
+        """Returns the encoded RangeResponse for the request."""
         first = bisect.bisect_left(self._keys, request.key)
         if not request.range_end:
             last = first + (request.key in self._values)
@@ -132,11 +132,13 @@ def can_answer(request: RangeRequest) -> bool:
 
 
 class RangeReads:
+    """The proxy's Range service, which caches frequently read ranges and forwards all other reads."""
+
     def __init__(self, forwarder: Forwarder, watches: WatchRelay) -> None:
         self._forward = forwarder.unary(RANGE.path).handler
         self._watches = watches
         self._reads: dict[Range, tuple[int, float]] = {}  # (count, start of the window)
-        self._retry_at: dict[Range, float] = {}  # of ranges that were too large
+        self._retry_at: dict[Range, float] = {}  # for ranges that were too large to cache
         self._loading: set[asyncio.Task[None]] = set()
         self.hits = 0  # reads answered from a cache
 
@@ -173,7 +175,7 @@ class RangeReads:
         call.reply(cache.answer(request))
 
     def _is_too_large(self, token: str, range_: WatchSource | RangeRequest) -> bool:
-        """Whether it was too large to be cached, less than TOO_LARGE_RETRY_S ago."""
+        """Returns whether the range was too large to cache within the last TOO_LARGE_RETRY_S."""
         retry_at = self._retry_at.get((token, range_.key, range_.range_end), 0.0)
         return asyncio.get_running_loop().time() < retry_at
 
@@ -207,7 +209,7 @@ class RangeReads:
             retry_at = asyncio.get_running_loop().time() + TOO_LARGE_RETRY_S
             self._retry_at[source.token, source.key, source.range_end] = retry_at
         except (ClientError, TimeoutError):
-            pass  # as below
+            pass  # The waiting reads are forwarded below.
         except Exception as error:
             as_client_error(error)
         finally:

@@ -1,4 +1,4 @@
-"""Puts the relay's services together, and serves them until the process is told to stop."""
+"""Assembles the gRPC proxy's services, and serves them until the process is stopped."""
 
 from __future__ import annotations
 
@@ -31,17 +31,19 @@ from kvstore.transport.wire.server import Server, serve
 @dataclass(frozen=True)
 class RelaySettings:
     listen: Url
-    metrics: Url | None  # another address for /metrics and /health
-    advertised: str  # address in the list of members; "": pass on the cluster's own list
-    resolver_prefix: str  # keys with which relays find one another; "": they do not
+    metrics: Url | None  # an additional address for /metrics and /health
+    advertised: str  # the address in the member list; "" forwards the cluster's own list
+    resolver_prefix: str  # the key prefix under which proxies register; "" disables registration
     resolver_ttl_s: int
     namespace: bytes  # prefix of all keys that clients see; b"": none
     limits: Limits
 
 
 class Relay:
+    """The gRPC proxy, which owns the upstream clients and the table of served methods."""
+
     def __init__(self, settings: RelaySettings, make_client: Callable[[str | None], Client]) -> None:
-        """make_client(token): see Upstream."""
+        """`make_client` creates an upstream client for a token, as described in Upstream."""
         self.message_bytes_max = settings.limits.max_message_bytes
         self.upstream = Upstream(make_client)
         namespace = Namespace(settings.namespace)

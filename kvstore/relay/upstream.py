@@ -1,4 +1,4 @@
-"""The cluster behind the relay: one client (kvstore.client) for each authentication token."""
+"""The gRPC proxy's connections to the cluster, with one client (kvstore.client) per authentication token."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from kvstore.rpc import Status
 REQUIRE_LEADER: Final = "hasleader"  # etcd's name for it in request metadata
 _NOT_FORWARDED: Final = frozenset(("content-type", "te", "user-agent", "host", "connection", REQUIRE_LEADER))
 IDLE_S: Final = 60.0
-"""How long the relay keeps a stream to the cluster that no client uses. One may be reconnecting."""
+"""Seconds for which the proxy keeps an unused upstream stream open, in case its client is only reconnecting."""
 
 Metadata = tuple[tuple[str, str], ...]
 
 
 def forwarded_metadata(metadata: Mapping[str, str]) -> Metadata:
-    """The request metadata that goes on to the cluster. Left out: what belongs to the client's connection, and
-    REQUIRE_LEADER, which kvstore.client adds itself."""
+    """Returns the request metadata to forward to the cluster. It omits fields that are specific to the client's
+    connection, and REQUIRE_LEADER, which kvstore.client adds itself."""
     return tuple(
         (name, value)
         for name, value in metadata.items()
@@ -40,12 +40,12 @@ def token_of(metadata: Mapping[str, str]) -> str:
 
 
 def as_client_error(problem: Exception) -> ClientError:
-    """What clients are told. One that nobody expected is logged, and answered like any other: nobody waits for a task
-    that has ended."""
+    """Returns the error to send to clients. An unexpected exception is logged and reported as an internal error, so
+    that no client waits for a task that has failed."""
     if isinstance(problem, ClientError):
         return problem
     log.unexpected(problem)
-    return ClientError("kvstore: internal error; the relay's log has more", code=Status.INTERNAL)
+    return ClientError("kvstore: internal error; the proxy's log has more", code=Status.INTERNAL)
 
 
 async def open_stream(
@@ -54,7 +54,7 @@ async def open_stream(
     metadata: Metadata = (),
     require_leader: bool | None = None,
 ) -> Stream[Request, Response]:
-    """A two-way call at the first member that takes it. Raises ClientError."""
+    """Opens a bidirectional stream to the first member that accepts it. Raises ClientError."""
     caller = client.caller
     waiting = caller.order()
     while True:
@@ -69,7 +69,7 @@ async def open_stream(
 
 
 async def repeat(interval_s: float, work: Callable[[float], Awaitable[None]]) -> None:
-    """Calls work(event-loop time) again and again, whatever it raises."""
+    """Calls `work` with the event-loop time every `interval_s` seconds, and continues after exceptions."""
     clock = asyncio.get_running_loop().time
     while True:
         await asyncio.sleep(interval_s)
@@ -80,13 +80,16 @@ async def repeat(interval_s: float, work: Callable[[float], Awaitable[None]]) ->
 
 
 class Upstream:
-    """Watches and lease renewals are shared only by clients with the same token, so that the cluster checks what each
-    may do. Other calls go through `default`, each with its own token in its metadata. What the relay does for itself
-    goes through `own`."""
+    """The proxy's clients of the cluster.
+
+    Watches and lease renewals are shared only among clients with the same token, so that the cluster checks each user's
+    permissions. Other RPCs use the client `default`, with the caller's token in the metadata. The proxy's own requests
+    use the client `own`."""
 
     def __init__(self, make_client: Callable[[str | None], Client]) -> None:
-        """make_client(token) creates a client that calls for others, with this token or with none (""). For the relay's
-        own calls the token is None: only for them, members take the name in its certificate for the user."""
+        """`make_client(token)` creates a client that forwards requests with this token, or without one if it is "". The
+        token is None for the proxy's own requests. Only for those do members take the user name from the proxy's
+        certificate."""
         self._make_client = make_client
         self.own = make_client(None)
         self.default = make_client("")
@@ -94,7 +97,7 @@ class Upstream:
         self._users: Counter[str] = Counter()  # acquire() calls without their release(), by token
 
     def acquire(self, token: str) -> Client:
-        """The client for this token. It stays open until release() has been called as often as acquire()."""
+        """Returns the client for this token. It stays open until each acquire() has been matched by a release()."""
         if not token:
             return self.default
         if token not in self._clients:
@@ -116,7 +119,7 @@ class Upstream:
 
 
 class IdleTimer:
-    """Finds out, by regular checks, that something has not been used for IDLE_S."""
+    """Detects, through periodic checks, that a resource has been unused for IDLE_S."""
 
     def __init__(self) -> None:
         self._unused_since: float | None = None
@@ -125,7 +128,7 @@ class IdleTimer:
         self._unused_since = None
 
     def has_expired(self, now: float, *, is_used: bool) -> bool:
-        """now: event-loop time in seconds. is_used: whether it is in use at this moment."""
+        """Records whether the resource is in use at event-loop time `now`, and returns whether it is idle too long."""
         if is_used:
             self._unused_since = None
         elif self._unused_since is None:

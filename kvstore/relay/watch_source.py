@@ -1,10 +1,10 @@
-"""One watch of the cluster, whose events go to any number of clients' watches of keys in its range.
+"""One upstream watch, whose events are fanned out to any number of client watches within its range.
 
     cluster ─► kvstore.client.Watch ─► WatchSource ─► EventLog, for watches that start in the past or read slowly
                                                   ├─► WatchHub ─► the clients' watches
                                                   └─► cache of the range, if there is one (range_reads.py)
 
-The Watch reconnects by itself and delivers each event once, so clients do not notice that a member has gone. The
+The Watch reconnects automatically and delivers each event once, so clients do not notice when a member fails. The
 WatchHub is the one that members use (kvstore/member/state/watch/hub.py).
 """
 
@@ -29,13 +29,13 @@ _HEADER: Final = b"\x0a"  # the protobuf tag of a response's header field
 
 
 class Observer(Protocol):
-    """Is told what the WatchHub does not deliver."""
+    """Receives the notifications that the WatchHub does not deliver."""
 
     def progressed(self, source: WatchSource) -> None:
-        """The cluster has sent a progress notification that nobody asked for."""
+        """Called when the cluster sends an unrequested progress notification."""
 
     def failed(self, source: WatchSource, problem: ClientError) -> None:
-        """The watch has ended for good."""
+        """Called when the watch has failed permanently."""
 
 
 class Cache(Protocol):
@@ -45,7 +45,8 @@ class Cache(Protocol):
 
 
 class WatchSource:
-    """`users` counts the clients' watches, and whoever else needs it open. WatchRelay closes it when it is idle."""
+    """An upstream watch with its event log and subscribers. `users` counts the client watches and other users that need
+    it to stay open. WatchRelay closes it when it is idle."""
 
     def __init__(
         self,
@@ -57,15 +58,15 @@ class WatchSource:
         namespace: Namespace,
         observer: Observer,
     ) -> None:
-        """token: the one that `client` logs in with. start_revision 0: from the next revision on."""
+        """`token` is the token that `client` uses. A `start_revision` of 0 starts at the next revision."""
         self.token = token
         self.key = key
         self.range_end = range_end
         self.log = EventLog(0)
         self.hub = WatchHub(self.log, listening=lambda on: None, wake=self._schedule_delivery)
         self.cache: Cache | None = None
-        self.header = Header()  # of the cluster's latest response
-        self.failure: ClientError | None = None  # why the watch has ended for good
+        self.header = Header()  # from the cluster's latest response
+        self.failure: ClientError | None = None  # the error with which the watch failed permanently
         self.users = 0
         self.idle = IdleTimer()
         self._client = client
@@ -74,7 +75,7 @@ class WatchSource:
         self._watch: Watch | None = None
         self._is_delivery_scheduled = False
         self._observer = observer
-        self._progress: asyncio.Task[None] | None = None  # asks for it
+        self._progress: asyncio.Task[None] | None = None  # the latest progress request
         self._progress_answered: asyncio.Event | None = None
         self._encoded_header: tuple[int, bytes] = (-1, b"")
         loop = asyncio.get_running_loop()
@@ -86,7 +87,7 @@ class WatchSource:
 
     @property
     def revision(self) -> int:
-        """Every event of the range up to it has been received."""
+        """The revision up to which all events of the range have been received."""
         return self.log.revision
 
     @property
@@ -94,8 +95,8 @@ class WatchSource:
         return self._watch is not None and self._watch.is_connected
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        """Whether this range includes the given one. range_end as in etcd: empty for one key, a zero byte for all keys
-        from `key` on."""
+        """Returns whether this range includes the given one. As in etcd, `range_end` is empty for a single key, and a
+        zero byte for all keys from `key` on."""
         if key < self.key:
             return False
         if not self.range_end:
@@ -116,10 +117,11 @@ class WatchSource:
             raise self.failure
 
     async def current_revision(self) -> int:
-        """Asks the cluster how far this watch is. The result is at least the revision of every write that ended before
-        this call, or the last known revision if no member answers. Calls at the same time share a request."""
+        """Requests the progress of this watch from the cluster. The result is at least the revision of every write that
+        completed before this call, or the last known revision if no member responds. Concurrent calls share a
+        request."""
         before = self._progress
-        if before is not None:  # if it is under way, the caller's write may be newer
+        if before is not None:  # A request in flight may predate the caller's write.
             await asyncio.wait((before,))
         if self._progress is before:
             self._progress = asyncio.get_running_loop().create_task(self._request_progress())
@@ -128,7 +130,7 @@ class WatchSource:
         return self.revision
 
     async def _request_progress(self) -> None:
-        """Returns after the answer, or after PROGRESS_TIMEOUT_S."""
+        """Requests a progress notification, and waits for it for up to PROGRESS_TIMEOUT_S."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + PROGRESS_TIMEOUT_S
         while self._watch is not None and self._watch.is_connected and loop.time() < deadline:
@@ -145,12 +147,12 @@ class WatchSource:
 
     @property
     def store_revision(self) -> int:
-        """As in a member's responses with events. It may be ahead of the events that have come: a client that goes on
-        from there loses some, so it is not for ranges and progress notifications."""
+        """The store's revision, for the headers of responses with events. It may be ahead of the received events, so a
+        client that resumed from it would miss some. It must not be used for ranges or progress notifications."""
         return self.header.revision
 
     def encoded_header(self, revision: int) -> bytes:
-        """The encoded header field of a response. The last one is kept, because many clients get the same event."""
+        """Returns the encoded header field of a response. It is cached, because many clients get the same event."""
         if self._encoded_header[0] != revision:
             head = self.header
             inner = ResponseHeader(
@@ -163,8 +165,9 @@ class WatchSource:
         return self._encoded_header[1]
 
     async def read_range(self, page_keys: int, bytes_max: int) -> tuple[list[KeyValue], int]:
-        """(every key of the range, the revision at which they were read). The read is linearizable, so the revision is
-        not below that of any event received before. Raises ClientError, or OverflowError above bytes_max."""
+        """Returns all keys of the range and the revision at which they were read. The read is linearizable, so that
+        revision is at least that of any event received before. Raises ClientError, or OverflowError above
+        `bytes_max`."""
         (first, end), size = self._namespace.range(self.key, self.range_end), 0
         kvs: list[KeyValue] = []
         revision = 0
@@ -233,7 +236,7 @@ class WatchSource:
             self._observer.progressed(self)
 
     def _add(self, event: Event, revision: int, position: int) -> None:
-        """position: of the event within its revision."""
+        """Adds an event to the log, the hub and the cache. `position` is its index within the revision."""
         key = event.kv.key = self._namespace.strip(event.kv.key)
         kv, prev = encode(event.kv), None
         if event.prev_kv is not None:

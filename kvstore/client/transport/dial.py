@@ -67,7 +67,7 @@ async def dial(
     except OSError as error:
         if context is None:
             raise DialFailed(words(error)) from None
-        text = "the server closed the connection in the handshake: if it does not speak TLS, use http://"
+        text = "the server closed the connection in the handshake: does it speak TLS? If not, use http://"
         raise DialFailed(text, by_tls=True) from None
     except BaseException:
         connection.abort("the connection was given up")
