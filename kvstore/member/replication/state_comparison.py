@@ -185,7 +185,7 @@ class StateComparison:
         index, verdict = self._index, judge(states, conf.voters, self._copies)
         for member_id in sorted(self._copies - set(verdict.outliers)) if verdict.quorum else ():
             if member_id == self._driver.member_id:
-                self.noticed(member_id, PeerMessage.CONFIRMED, _NUMBER.pack(index))
+                self.noticed(PeerMessage.CONFIRMED, member_id, _NUMBER.pack(index))
             else:
                 self._peers.notify(member_id, PeerMessage.CONFIRMED, _NUMBER.pack(index))
         if len(set(states.values())) < 2:

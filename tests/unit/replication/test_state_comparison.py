@@ -1,0 +1,36 @@
+"""The leader's side of a comparison of the members' data."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.member.peers.messages import PeerMessage
+from kvstore.member.replication.state_comparison import EVERY_S, StateComparison
+from raft.types import ConfState
+
+LEADER, FOLLOWERS, INDEX = 1, (2, 3), 8
+
+
+@pytest.mark.parametrize(("own_sums", "expected"), [(b"same", [INDEX]), (b"different", [])])
+def test_a_leader_confirms_its_own_copy_only_if_the_other_voters_agree(own_sums, expected):
+    confirmed, clock = [], [0.0]
+    node = SimpleNamespace(conf=ConfState((LEADER, *FOLLOWERS)), log=SimpleNamespace(last_index=INDEX - 1))
+    driver = SimpleNamespace(
+        node=node, member_id=LEADER, leader_id=LEADER, is_leader=True, enqueue=lambda *command: None
+    )
+    machine = SimpleNamespace(
+        applied_index=INDEX - 1,
+        is_unconfirmed_copy=True,
+        compare_at=lambda index: None,
+        confirm_copy=confirmed.append,
+    )
+    peers = SimpleNamespace(notify=lambda *message: True)
+    comparison = StateComparison(
+        driver, machine, peers, now=lambda: clock[0], on_different=lambda voters: None
+    )
+    clock[0] = EVERY_S
+    comparison.tick()
+    machine.on_compared(INDEX, own_sums)
+    for follower in FOLLOWERS:
+        comparison.handlers()[PeerMessage.STATE](follower, INDEX.to_bytes(8, "big") + b"same")
+    assert confirmed == expected
