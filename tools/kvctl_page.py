@@ -134,8 +134,8 @@ therefore run a command immediately after `kvstore &`.
 | Status | Meaning |
 |---|---|
 | 0 | success |
-| 1 | the server rejected the request, or the flag or command is unknown |
-| 2 | no connection, or the lease has expired (`lease keep-alive`) |
+| 1 | the request failed or no member is reachable, or the flag or command is unknown |
+| 2 | the login failed, or a `lease` command lost its connection or its lease |
 | 3 | invalid input on stdin |
 | 4 | unsupported output format or flag value |
 | 5 | the server canceled the watch, or `snapshot save` failed |

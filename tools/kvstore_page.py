@@ -29,15 +29,18 @@ container images. Unlike etcd, kvstore accepts a flag together with its variable
 | `--config-file` | The file uses etcd's YAML format: `data-dir: DIR`. All other flags and variables are then ignored, \
 and the log lists them. |
 | durations | Write `500ms`, `5s`, `1h30m` or `7d`. A configuration file also accepts nanoseconds, as etcd requires. |
-| misspelled names | An unknown flag is an error, and an unknown variable causes a warning. Both suggest the closest name. |
-| first start only | `--initial-cluster`, `--initial-cluster-state`, `--initial-cluster-token` and `--discovery…` apply \
+| misspelled names | An unknown flag is an error, and an unknown variable causes a warning. Both suggest the closest \
+name. |
+| first start only | `--initial-cluster`, `--initial-cluster-state`, `--initial-cluster-token` and `--discovery…` \
+apply \
 to the first start. Later starts read the membership from the data directory. |
 | changing a name or address | Restart the member with the new value, and it notifies its peers. etcd requires \
 `member update`. |
 | moving the log | Stop the member, move `DATA_DIR/member/wal` to the other disk, and leave a symbolic link in its \
 place. `--wal-dir` is for a new member. |
 
-SIGTERM and SIGINT shut a member down cleanly. The exit status is 1 after a startup failure or a fatal error, and 2 for \
+SIGTERM and SIGINT shut a member down cleanly. The exit status is 1 after a startup failure or a fatal error, and 2 \
+for \
 an unknown flag.
 """
 TAIL = """\
@@ -45,14 +48,18 @@ TAIL = """\
 
 | Variable | Description |
 |---|---|
-| `KVSTORE_HEALTH_URL` | The URL that the health check of the [container image](../how-to/containers.md#the-image) requests. |
-| `KVSTORE_TRACE` | A file for the timestamps of each put, used by `python -m benchmarks.cases.hops`. Not for production. |
-| `KVSTORE_COMPILE` | Whether `pip install` makes the [compiled build](../tutorials/installation.md#the-compiled-build). |
+| `KVSTORE_HEALTH_URL` | The URL that the health check of the [container image](../how-to/containers.md#the-image) \
+requests. |
+| `KVSTORE_TRACE` | A file for the timestamps of each put, used by `python -m benchmarks.cases.hops`. Not for \
+production. |
+| `KVSTORE_COMPILE` | Whether `pip install` makes the [compiled \
+build](../tutorials/installation.md#the-compiled-build). |
 
 ## Other commands
 
 `kvstore gateway start --endpoints 10.0.0.1:2379,10.0.0.2:2379` forwards a local port (127.0.0.1:23790) to any member \
-that accepts connections, for applications that accept only one address. `kvstore gateway start --help` lists its flags. \
+that accepts connections, for applications that accept only one address. `kvstore gateway start --help` lists its \
+flags. \
 `kvstore grpc-proxy start` runs the [gRPC proxy](../how-to/relay.md). `kvstore --version` prints the version.
 """
 

@@ -259,11 +259,11 @@ def decode(key: bytes, value: bytes) -> Instance:
             zone=_field(fields, "zone", str, ""),
             tags=_tags(fields),
             state=_state(_field(fields, "state", str, State.READY.value)),
-            since_ms=_parse_time(_field(fields, "since", str, "")),
+            since_ms=_parse_time(fields, "since"),
             host=_field(fields, "host", str, ""),
             check=_field(fields, "check", str, ""),
             answer=_field(fields, "answer", str, ""),
-            held_until_ms=_parse_time(_field(fields, "held_until", str, "")),
+            held_until_ms=_parse_time(fields, "held_until"),
             name=_field(fields, "name", str, ""),
         )
     )
@@ -301,13 +301,14 @@ def format_time(milliseconds: int) -> str:
     return time.strftime(f"%Y-%m-%dT%H:%M:%S.{rest:03d}Z", time.gmtime(seconds))
 
 
-def _parse_time(text: str) -> int:
+def _parse_time(fields: dict[str, Any], name: str) -> int:
+    text = _field(fields, name, str, "")
     if not text:
         return 0
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:
-        raise InvalidInstance("since", f"{text!r} is not a time in RFC 3339") from None
+        raise InvalidInstance(name, f"{text!r} is not a time in RFC 3339") from None
     if moment.tzinfo is None:
-        raise InvalidInstance("since", f"{text!r} has no time zone")
+        raise InvalidInstance(name, f"{text!r} has no time zone")
     return round(moment.timestamp() * 1000)

@@ -8,7 +8,7 @@ from tests.support.members import Cluster
 from tests.support.programs import program_path
 from tests.support.waiting import wait_for
 
-FEATURE_VERSION = "level with etcd, which still runs: stop it, and this member takes its place"
+CAUGHT_UP = "level with etcd, which still runs: stop it, and this member takes its place"
 LEVEL_LIMIT_S = 600.0  # with a gigabyte on few cores
 
 
@@ -29,7 +29,7 @@ def following(cluster):
             successor.start()
         for successor in successors.members:
             wait_for(
-                lambda one=successor: one.has_logged(FEATURE_VERSION),
+                lambda one=successor: one.has_logged(CAUGHT_UP),
                 "a member that is level with etcd",
                 LEVEL_LIMIT_S,
             )

@@ -75,8 +75,9 @@ def page(chosen):
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
     return (
         "# Tested dependency versions\n\n"
-        "`make versions` writes this page. For each CPython version, it installs kvstore twice: with the lowest allowed "
-        "dependency versions that have a wheel, and with the newest. It then runs the examples of the README and the "
+        "`make versions` writes this page. For each CPython version, it installs kvstore twice: with the lowest "
+        "allowed dependency versions that have a wheel, and with the newest. It then runs the examples of the README "
+        "and the "
         "[Python client](../tutorials/python.md), and `kvctl check guarantees`. With the newest versions, it also runs "
         "the unit tests.\n\n"
         f"Last run: {datetime.date.today()}.\n\n{table}"

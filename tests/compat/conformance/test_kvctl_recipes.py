@@ -210,7 +210,7 @@ def test_mirror_copies_follows_and_resumes(endpoint, start):
     assert wait_for_keys(endpoint, "kvctl/", 3) == ["kvctl/0", "kvctl/4", "kvctl/5"]
     process.send_signal(signal.SIGINT)
     _, told = process.communicate(timeout=20)
-    assert told.startswith("1 keys; go on with --rev ")
+    assert told.startswith("1 keys; resume with --rev ")
 
 
 def test_copies_under_a_lease_end_with_the_mirror_or_live_on_with_the_next(endpoint, start):

@@ -63,7 +63,7 @@ def test_request_limit_is_divided_among_members():
 
         told = wait_for(refusal, "a refusal")
         assert told.startswith(
-            'kvstore: quota on "p/" exceeded: 6 requests a second allowed, 2 of them at this'
+            'kvstore: quota on "p/" exceeded: 6 requests per second allowed, 2 of them at this'
         )
         for _ in range(20):
             member.calls.range(b"q", serializable=True)

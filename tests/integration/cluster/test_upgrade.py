@@ -73,7 +73,7 @@ def test_older_member_refuses_a_cluster_with_unknown_state():
         victim.start()
         assert victim.wait_exit() == 1
         last = victim.log_path.read_text().splitlines()[-1]
-        assert "the cluster holds data of command level" in last, last
+        assert "the cluster holds data of feature version" in last, last
         victim.program = KVSTORE
         victim.serve()
         cluster.wait_equal()
@@ -94,7 +94,7 @@ def test_older_member_does_not_run_beside_a_read_only_one():
             member.start()
             assert member.wait_exit() == 1
             last = member.log_path.read_text().splitlines()[-1]
-            assert "of command level 3, which kvstore" in last, last
+            assert "of feature version 3, which kvstore" in last, last
 
 
 def author_of_put(member):

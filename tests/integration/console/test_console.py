@@ -73,7 +73,7 @@ def test_console_shows_services_and_members_while_the_leader_dies():
         browser.see("draining")
 
         leader.kill()
-        browser.see("Going on with")
+        browser.see("Switched to")
         cluster.leader()
         browser.click("Undo", ".services-instances")
         wait_for(lambda: not others[0].calls.range(drain_key(key)).kvs, "the end of the drain")
@@ -91,12 +91,12 @@ def test_console_shows_services_and_members_while_the_leader_dies():
 
         browser.click("Cluster", "#nav")
         browser.see(f"{leader.name} cannot be reached")
-        browser.see("2 of 3 members up; none more may fail")
+        browser.see("2 of 3 members up; no more may fail")
         leader.start()
         browser.see("3 of 3 members up; 1 more may fail")
         (database,) = leader.data_dir.rglob("state.mdb")
         database.with_name("state.mdb.damaged").touch()
-        browser.see(f"{leader.name} has replaced a damaged database")
+        browser.see(f"{leader.name} has replaced a corrupt database")
         assert browser.run("return document.title") == "Cluster · kvstore"
         refused = [
             line for line in browser.complaints() if "Content Security Policy" in line or ".js" in line
@@ -203,7 +203,7 @@ def test_console_switches_from_a_hanging_member():
         browser.open(f"http://{follower.endpoint}/console")
         browser.see("1 of 1 instances ready")
         follower.process.send_signal(signal.SIGSTOP)
-        browser.see("Going on with", timeout_s=40)
+        browser.see("Switched to", timeout_s=40)
         other.calls.put(*pair("web"))
         browser.see("2 of 2 instances ready")
 

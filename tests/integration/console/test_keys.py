@@ -136,7 +136,7 @@ def test_concurrent_edit_shows_both_values(browser, calls):
     calls.put(b"/edit/me", b"theirs")
     browser.fill("value", "mine")
     browser.click("Save")
-    browser.see("Somebody has changed this key")
+    browser.see("Another client has changed this key")
     shown = browser.run("return document.querySelector('.conflict').innerText")
     assert all(value in shown for value in ("one", "theirs", "mine"))
     assert calls.range(b"/edit/me").kvs[0].value == b"theirs"
@@ -185,7 +185,7 @@ def test_history_includes_deletes_since_the_compaction(browser, calls):
     browser.until("document.querySelector('.diff')?.innerText.includes('second')")
     marks = "[...document.querySelectorAll('.diff-line')].map(each => each.dataset.mark).join('')"
     assert browser.run(f"return {marks}") == "-++"
-    browser.click("Put this value back")
+    browser.click("Restore this value")
     browser.click("Save")
     browser.see("Saved")
     assert calls.range(b"/history").kvs[0].value == b"second\nline"

@@ -87,12 +87,15 @@ def test_announcer_that_reconnects_in_time_keeps_its_instance(cluster):
     ("wrong", "text"),
     [
         (Announcement(lease_id=1), "etcdserver: key is not provided"),
-        (Announcement(key=b"k"), "kvstore: lease_id is not a positive number chosen at random"),
+        (Announcement(key=b"k"), "kvstore: lease_id must be a positive number chosen at random"),
         (
             Announcement(key=b"k", lease_id=1, ttl_ms=1),
-            "kvstore: ttl_ms is 1, and not from 500 to 86400000",
+            "kvstore: ttl_ms is 1, but must be from 500 to 86400000",
         ),
-        (Announcement(key=b"k", lease_id=1, grace_ms=-1), "kvstore: grace_ms is -1"),
+        (
+            Announcement(key=b"k", lease_id=1, grace_ms=-1),
+            "kvstore: grace_ms is -1, but must not be negative",
+        ),
     ],
 )
 def test_invalid_announcements_are_refused(cluster, wrong, text):

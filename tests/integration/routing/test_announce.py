@@ -54,7 +54,7 @@ async def test_command_that_survives_sigquit_is_announced_again(env):
     announcer.signal(signal.SIGQUIT)
     await announcer.wait_line("^threads")
     await announcer.wait_line(
-        "the command goes on after SIGQUIT: announcing it again; --stop-signal TERM passes"
+        "the command is still running after SIGQUIT: announcing it again; use --stop-signal TERM"
     )
     await announcer.wait_line("announced ", start=seen)
     assert await announcer.stop() == 3

@@ -47,7 +47,7 @@ async def test_a_command_that_ends_is_started_again(env, tmp_path):
     )
     announcer = await env.kvctl("agent", "announce", "folder", str(tmp_path))
     for pause in ("1", "2"):
-        await announcer.wait_line(rf"{env.service}/:1: the command is started again in {pause} s")
+        await announcer.wait_line(rf"{env.service}/:1: restarting the command in {pause} s")
     assert await announcer.stop() == 0
 
 
@@ -80,6 +80,6 @@ async def test_pool_announces_exactly_the_wanted_instances(env, caplog):
 async def test_missing_engine_is_reported_and_awaited(env):
     announcer = await env.kvctl("a", "announce", "docker", "--engine=unix:///nowhere/docker.sock")
     await announcer.wait_line(
-        "the Docker engine cannot be followed: Cannot connect to .*/nowhere/docker.sock.*; trying"
+        "cannot watch the Docker engine: Cannot connect to .*/nowhere/docker.sock.*; trying"
     )
     assert await announcer.stop() == 0

@@ -157,7 +157,7 @@ async def test_proxy_and_announcers_continue_without_the_store(store, env):
         await answers.answered_by("a", "b")
         await asyncio.to_thread(store.kill)
         c = await env.start_announce("c")
-        await c.wait_line("the store cannot be reached: .*; trying again until it does")
+        await c.wait_line("the store cannot be reached: .*; retrying")
         env.kill_web("a")  # nobody can be told: the proxy finds out by itself
         await answers.answered_by("b")
         await asyncio.to_thread(store.serve)
@@ -203,7 +203,7 @@ async def test_tls_with_a_renewed_certificate(env, backends, tmp_path):
             assert await socket.receive_str() == "hello"
             install(other.cert, pair.key)  # half of a change
             assert (await curl("--cacert", str(first.cert), url))[0] == 0
-            await proxy.wait_line("error: tls: private key .* does not match public key .*going on with")
+            await proxy.wait_line("error: tls: private key .* does not match public key .*continuing with")
             install(other.cert, other.key)
             assert (await curl("--cacert", str(second.cert), url))[0] == 0
             assert (await curl("--cacert", str(first.cert), url))[0] != 0

@@ -14,7 +14,7 @@ from kvstore.pb.authpb_pb2 import Permission
 from tests.support.calls import Calls
 from tests.support.members import QUICK_ELECTIONS, new_member
 from tests.support.programs import free_ports
-from tests.support.successors import FEATURE_VERSION, started_by
+from tests.support.successors import CAUGHT_UP, started_by
 from tests.support.waiting import wait_for
 
 FLAGS = (*QUICK_ELECTIONS, "--strict-reconfig-check=false", "--bcrypt-cost=4")
@@ -331,11 +331,11 @@ class History:
                         assert "snapshot save" in successor.log_tail(400), successor.log_tail()
                     if not (member.data_dir / "kvstore").exists():
                         (member.data_dir / "snapshot.db").write_bytes(retried(member, _snapshot))
-                    waiting[successor] = _logged(successor, FEATURE_VERSION)
+                    waiting[successor] = _logged(successor, CAUGHT_UP)
                     successor.start()
             for each, count in waiting.items():
                 wait_for(
-                    lambda e=each, c=count: _logged(e, FEATURE_VERSION) > c or not e.is_running,
+                    lambda e=each, c=count: _logged(e, CAUGHT_UP) > c or not e.is_running,
                     each.log_tail,
                     LIMIT_S,
                 )

@@ -15,7 +15,7 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.system.chaos.faults import Impossible
 
 SERVES_LIMIT_S, SUCCESSION_LIMIT_S = 60.0, 120.0
-FEATURE_VERSION = "level with etcd"
+CAUGHT_UP = "level with etcd"
 BETWEEN_S = 1.0
 """While which members of both versions serve clients together."""
 
@@ -92,7 +92,7 @@ async def _with_machine(scene, machine, action):
 
 async def _wait_level(scene, machine):
     async with asyncio.timeout(SUCCESSION_LIMIT_S):
-        while FEATURE_VERSION not in machine.log_path.read_text(errors="replace"):
+        while CAUGHT_UP not in machine.log_path.read_text(errors="replace"):
             if machine.successor is not None and machine.successor.poll():  # its disk was full, for example
                 await until_done(lambda: _save(scene, machine), SUCCESSION_LIMIT_S)
                 await _with_machine(scene, machine, machine.follow)

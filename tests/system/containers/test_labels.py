@@ -93,7 +93,7 @@ async def test_containers_stay_announced_while_the_engine_restarts(env, cleared)
         pid = int(await docker(cleared, "inspect", "--format", "{{.State.Pid}}", "two"))
         seen = len(announcer.lines)
         await asyncio.to_thread(cleared.stop)
-        await announcer.wait_line("the Docker engine cannot be followed: .*; trying again", start=seen)
+        await announcer.wait_line("cannot watch the Docker engine: .*; trying again", start=seen)
         assert len(await announced(env)) == 2
         os.kill(pid, signal.SIGKILL)
         await asyncio.to_thread(cleared.start)

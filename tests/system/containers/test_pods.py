@@ -81,8 +81,8 @@ def test_writes_continue_while_pods_are_replaced(cleared, members):
 
 
 def test_members_with_the_certificate_that_the_page_describes(cleared, tmp_path):
-    page = (ROOT / "docs/how-to/kubernetes.md").read_text().partition("## TLS")[2]
-    names = re.findall(r"^    (\S+)$", page.partition("##")[0], re.MULTILINE)
+    page = (ROOT / "docs/how-to/kubernetes.md").read_text().partition("## Certificates")[2]
+    names = re.findall(r"^([\w*.-]+)$", page.partition("##")[0], re.MULTILINE)
     authority = Authority(tmp_path / "ca")
     made = authority.issue("kvstore", hosts=names)
     secret = tmp_path / "secret"

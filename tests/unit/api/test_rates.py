@@ -55,7 +55,7 @@ def test_member_admits_its_share():
     with pytest.raises(PrefixQuotaExceeded) as refused:
         rates.admit((b"p",), 0.0)
     assert refused.value.text == (
-        'kvstore: quota on "p" exceeded: 10 requests a second allowed, 3.333 of them at this member, all in use; '
+        'kvstore: quota on "p" exceeded: 10 requests per second allowed, 3.333 of them at this member, all in use; '
         "the next in 200 ms"
     )
     slow, _ = limits(5, p=1)

@@ -132,7 +132,7 @@ def test_an_interrupted_copy_resumes(tmp_path):
     assert (again.resumed, again.revision, again.next_key, again.copied) == (True, 7, b"\xff\0key", False)
     for content in ("nonsense", "[]", '{"source":"1"}', path.read_text().replace("/wBrZXk=", "?")):
         path.write_text(content)
-        with pytest.raises(BadJournal, match="is not the state of a migration"):
+        with pytest.raises(BadJournal, match="is not a migration state file"):
             Journal(str(path), 1, 2)
 
 

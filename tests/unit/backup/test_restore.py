@@ -76,12 +76,12 @@ def test_what_is_refused(snapshot, tmp_path):
         (b"", "is empty"),
         (b"nonsense" * 100, "not a bbolt database"),
         (gzip.compress(data), "unpack it first"),
-        (data[: 4096 * 3], "cut off"),
+        (data[: 4096 * 3], "truncated"),
     ):
         snapshot.write_bytes(content)
         with pytest.raises(RestoreFailed, match=text):
             restore(str(snapshot), config, Choices())
-    with pytest.raises(RestoreFailed, match="cut off"):
+    with pytest.raises(RestoreFailed, match="truncated"):
         restore(str(snapshot), config, UNCHANGED)
     snapshot.write_bytes(b"nonsense" * 1000)
     with pytest.raises(RestoreFailed, match="not a bbolt database"):

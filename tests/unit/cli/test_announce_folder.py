@@ -38,13 +38,13 @@ def test_words_of_a_service_file_are_flags():
     [
         ("weight: 300", "3: weight: 300 is not in the range 0<=x<=256."),
         ("interval: soon", "3: interval: "),
-        ("wieght: 3", "3: wieght: there is no such word; did you mean weight?"),
-        ("endpoints: h:1", "3: endpoints: there is no such word"),
+        ("wieght: 3", "3: wieght: unknown field; did you mean weight?"),
+        ("endpoints: h:1", "3: endpoints: unknown field"),
         ("check: nope", "3: check 'nope' is not one of: tcp, "),
-        ("check: notify", "3: check 'notify' is for a command, and there is none"),
+        ("check: notify", "3: check 'notify' requires a command, but none is given"),
         ("id: a/b", "3: id: 'a/b' is not a name"),
-        ("zone: [a, b]", "3: zone: this is not a single value"),
-        ("hold: 0s", "flip window and hold are greater than 0"),
+        ("zone: [a, b]", "3: zone: expected a single value"),
+        ("hold: 0s", "flip window and hold must be greater than 0"),
     ],
 )
 def test_mistakes(words, mistake, tmp_path, capsys):
@@ -59,7 +59,7 @@ def test_a_service_needs_an_address(tmp_path, capsys):
     (tmp_path / "web.yaml").write_text("service: web\n")
     (tmp_path / "api.yaml").write_text("service: api\naddress: h:80\n")
     assert main(["announce", "folder", str(tmp_path), "--validate"]) == 1
-    assert "web.yaml:1: there is no 'address'" in capsys.readouterr().err
+    assert "web.yaml:1: missing required field 'address'" in capsys.readouterr().err
     (tmp_path / "web.yaml").unlink()
     assert main(["announce", "folder", str(tmp_path), "--validate"]) == 0
     assert capsys.readouterr().out == "api/h:80\n"

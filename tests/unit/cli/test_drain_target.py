@@ -21,7 +21,7 @@ def test_container_is_found(wanted):
 
 
 @pytest.mark.parametrize(
-    ("wanted", "error"), [("web-1", "use web/a:web-1 or web/b:web-1"), ("api/web-2", "no instance is called")]
+    ("wanted", "error"), [("web-1", "use web/a:web-1 or web/b:web-1"), ("api/web-2", "no instance is named")]
 )
 def test_ambiguous_or_unknown_name_is_rejected(wanted, error):
     with pytest.raises(CommandFailed, match=error):

@@ -6,7 +6,7 @@ from kvstore.cli.main import main
 
 MISTAKES = {
     "announce web --address": {
-        "0.0.0.0:80": "address: '0.0.0.0:80': nobody can connect to 0.0.0.0",
+        "0.0.0.0:80": "address: '0.0.0.0:80': clients cannot connect to 0.0.0.0",
         "[::1]": "address: '[::1]' is not HOST:PORT",
         "host": "address: 'host' is not HOST:PORT",
         "host:70000": "'70000' is not a port from 1 to 65535",
@@ -15,29 +15,29 @@ MISTAKES = {
         "h:80 --check nope": "check 'nope' is not one of: tcp, tcp:HOST:PORT, ",
         "h:80 --check grpc:h": "check 'grpc:h': 'h' is not HOST:PORT",
         "h:80 --check tcp --watchdog 1s": "--watchdog works only with check 'notify'",
-        "h:80 --check notify": "check 'notify' is for a command that is given after --",
+        "h:80 --check notify": "check 'notify' requires a command after --",
         "h:80 --traefik Host(`w`) --protocol tcp": "works only with --protocol http, https, h2c, not with 'tcp'",
         "h:80 --traefik-entrypoint web": "--traefik-entrypoint needs --traefik RULE",
         "h:80 --traefik Host(`w`) --traefik-entrypoint a/b": "traefik-entrypoint: 'a/b' is not a name",
-        "h:80 --hold 0s": "hold are greater than 0",
-        "h:80 --interval 0s": "intervals are greater than 0",
+        "h:80 --hold 0s": "hold must be greater than 0",
+        "h:80 --interval 0s": "intervals must be greater than 0",
     },
     "announce": {
         "a/b --address h:80": "service: 'a/b' is not a name",
         "--address h:80 docker --check nope": "check 'nope'",  # a service of that name
-        "docker --host 0.0.0.0": "nobody can connect to 0.0.0.0",
+        "docker --host 0.0.0.0": "clients cannot connect to 0.0.0.0",
         "docker --engine /run/docker.sock": "'/run/docker.sock' is neither unix:///PATH nor tcp://HOST:PORT",
         "docker --address h:80": "unknown flag: --address",
-        "folder nowhere": "there is no folder 'nowhere'",
+        "folder nowhere": "'nowhere' is not a directory",
     },
     "migrate": dict.fromkeys(
-        ("--no-ttl", "--transformer=x", "--wal-dir=x"), "etcdctl 3.4 moves to version 3: do that first"
+        ("--no-ttl", "--transformer=x", "--wal-dir=x"), "convert the store to v3 with etcdctl 3.4 first"
     ),
     "route builtin --service=web --listen=127.0.0.1:0": {
-        "--tls-cert=web.pem": "--tls-cert and --tls-key belong together: give both or neither",
+        "--tls-cert=web.pem": "--tls-cert and --tls-key must be used together: give both or neither",
         "--tls-cert=no.pem --tls-key=no.key": "open no.pem: no such file or directory",
         "--trust=10.0.0.1/33": "'10.0.0.1/33' does not appear to be an IPv4 or IPv6 network",
-        "--timeout=0s": "Invalid value for '--timeout': more than 0",
+        "--timeout=0s": "Invalid value for '--timeout': must be more than 0",
         "--status-listen=nowhere": "'nowhere' is not [HOST]:PORT",
     },
     "route caddy --service=web": {
@@ -52,14 +52,14 @@ MISTAKES = {
         "--envoy-listener=web=host:80": "'host' is not an IP address",
         "--envoy-listener=api=0.0.0.0:80": "there is no --service api",
         "--envoy-listener=web=0.0.0.0:80 --envoy-listener=web=tcp://0.0.0.0:80": "already the listener of web",
-        "--cert-file=x": "--cert-file and --key-file belong together",
+        "--cert-file=x": "--cert-file and --key-file must be used together",
         "--client-ca-file=x": "it needs --cert-file and --key-file",
     },
     "route xds-bootstrap envoy": {
         "": "--server",
         "--server=nowhere": "'nowhere' is not HOST:PORT",
         "--server=h:1 --admin=x": "'x' is not HOST:PORT",
-        "--server=h:1 --key-file=x": "--cert-file and --key-file belong together",
+        "--server=h:1 --key-file=x": "--cert-file and --key-file must be used together",
         "--server=h:1 --cert-file=x --key-file=y": "it needs --ca-file",
     },
     "route xds-bootstrap --server=h:1": {
@@ -69,10 +69,10 @@ MISTAKES = {
     "snapshot restore": {
         "--at 10m": "need --archive",
         "x.db --archive file:///x": "either a FILE or --archive",
-        "--archive file:///x --at 2026-12-20T14:03:10Z --revision 3": "exclude each other",
+        "--archive file:///x --at 2026-12-20T14:03:10Z --revision 3": "are mutually exclusive",
         "--archive file:///x --position 12": "expected the value that an earlier restore printed",
         "--archive file:///x --at 2026-12-32T14:03:10Z": "expected a timestamp such as",
-        "--archive /x": "the URL of an archive is file:///FOLDER or s3://BUCKET/PREFIX",
+        "--archive /x": "an archive URL must be file:///DIRECTORY or s3://BUCKET/PREFIX",
         "--archive file:///x/y --archive-key-file /none": "/none: No such file",
     },
 }

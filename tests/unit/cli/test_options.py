@@ -207,4 +207,4 @@ def test_completion_scripts(capsys, monkeypatch, shell):
 def test_a_name_that_is_no_text_is_told(capsys):
     for words in (["role", "add", "a\udc80"], ["user", "get", "a\udc80"]):
         assert main(["--endpoints=127.0.0.1:1", *words]) == 128
-        assert capsys.readouterr().err == "Error: 'a\\udc80' is not UTF-8, as a name has to be\n"
+        assert capsys.readouterr().err == "Error: 'a\\udc80' is not UTF-8; names must be valid UTF-8\n"

@@ -33,7 +33,7 @@ def test_missing_xds_library_is_reported(monkeypatch, capsys):
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "envoy.config.core.v3", None)
     assert main(XDS) != 0
-    assert "this needs xds-protos: pip install grpcio xds-protos" in capsys.readouterr().err
+    assert "this command requires xds-protos: pip install grpcio xds-protos" in capsys.readouterr().err
 
 
 def test_bootstrap_for_envoy(capsys):

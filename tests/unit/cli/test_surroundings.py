@@ -58,7 +58,7 @@ def troubles(tmp_path_factory):
         yield {
             "Connection refused": ["--endpoints=127.0.0.1:1", soon],
             "no (connection|answer|snapshot)": [listener(folder), soon],
-            "it speaks HTTP/1": [listener(folder, b"HTTP/1.1 400 Bad Request\r\n\r\n"), soon],
+            "the server speaks HTTP/1": [listener(folder, b"HTTP/1.1 400 Bad Request\r\n\r\n"), soon],
             "certificate has expired": [listener(folder, context=contexts[1]), f"--cacert={ours.cert}"],
             "certificate is not accepted: .*--cacert": [
                 listener(folder, context=contexts[0]),

@@ -90,8 +90,8 @@ async def shuts_down(peer):
     [
         (shuts_down, "the server ended the connection: shutting down"),
         (hangs_up, "the server closed the connection"),
-        (speaks_http1, "it speaks HTTP/1, not gRPC"),
-        (speaks_garbage, "the server broke HTTP/2: its first bytes are no HTTP/2"),
+        (speaks_http1, "the server speaks HTTP/1, not gRPC"),
+        (speaks_garbage, "the server violated HTTP/2: its first bytes are not HTTP/2"),
     ],
 )
 async def test_servers_that_take_no_call(script, reason):
@@ -235,8 +235,8 @@ says_no_message = answering(lambda peer, stream, *_: (peer.head(stream), peer.en
     ("script", "reason"),
     [
         (breaks_off, "the server closed the connection"),
-        (pushes, "the server broke HTTP/2: a push, which was not asked for"),
-        (mumbles, "the answer cannot be read"),
+        (pushes, "the server violated HTTP/2: PUSH_PROMISE although push is disabled"),
+        (mumbles, "cannot decode the response"),
         (says_no_message, "no message"),
     ],
 )
@@ -248,7 +248,7 @@ async def test_outcome_of_a_write_without_a_proper_answer(script, reason):
 
 async def test_malformed_response_is_an_error():
     async with serving(mumbles) as running, client_of(running.endpoint) as client:
-        with pytest.raises(ClientError, match="the answer cannot be read"):
+        with pytest.raises(ClientError, match="cannot decode the response"):
             await client.get("a")
 
 

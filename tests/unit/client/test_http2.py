@@ -165,7 +165,7 @@ def test_resets(wire, code, status, delivery):
     ("said", "text"),
     [
         (lambda wire: wire.data(1, framed(b"a")), "data before headers"),
-        (lambda wire: wire.head(1, literal("content-type", "application/grpc")), "no status of HTTP"),
+        (lambda wire: wire.head(1, literal("content-type", "application/grpc")), "no HTTP status"),
         (lambda wire: (wire.head(1), wire.head(1)), "headers twice"),
         (lambda wire: (wire.head(1), wire.send(h2.DATA, h2.END_STREAM, 1)), "without trailers"),
         (lambda wire: (wire.head(1), wire.data(1, framed(b"abc")[:-1]), wire.end(1)), "within a message"),
@@ -343,8 +343,8 @@ def settings_of(payload):
         (frame(h2.HEADERS, h2.END_HEADERS, 2, HEAD), h2.PROTOCOL_ERROR, "stream 2, which was never opened"),
         (frame(h2.DATA, 0, 0, b"x"), h2.PROTOCOL_ERROR, "stream 0"),
         (frame(h2.RST_STREAM, 0, 9, bytes(4)), h2.PROTOCOL_ERROR, "stream 9"),
-        (frame(h2.RST_STREAM, 0, 1, bytes(3)), h2.FRAME_SIZE_ERROR, "3 bytes where 4 belong"),
-        (frame(h2.PING, 0, 0, b"short"), h2.FRAME_SIZE_ERROR, "5 bytes where 8 belong"),
+        (frame(h2.RST_STREAM, 0, 1, bytes(3)), h2.FRAME_SIZE_ERROR, "3 bytes, expected 4"),
+        (frame(h2.PING, 0, 0, b"short"), h2.FRAME_SIZE_ERROR, "5 bytes, expected 8"),
         (frame(h2.PING, 0, 1, bytes(8)), h2.PROTOCOL_ERROR, "wrong stream"),
         (frame(h2.PUSH_PROMISE, 0, 1, bytes(8)), h2.PROTOCOL_ERROR, "push"),
         (frame(h2.SETTINGS, 0, 1), h2.FRAME_SIZE_ERROR, "SETTINGS"),
@@ -354,14 +354,14 @@ def settings_of(payload):
             frame(h2.WINDOW_UPDATE, 0, 1, h2.U32.pack(h2.WINDOW_MAX - 70_000))
             + settings_of(setting(h2.INITIAL_WINDOW_SIZE, 200_000)),
             h2.FLOW_CONTROL_ERROR,
-            "a window beyond all bounds",
+            "flow-control window overflow",
         ),
-        (settings_of(setting(h2.MAX_FRAME_SIZE, 100)), h2.PROTOCOL_ERROR, "frames of at most 100"),
+        (settings_of(setting(h2.MAX_FRAME_SIZE, 100)), h2.PROTOCOL_ERROR, "invalid maximum frame size 100"),
         (frame(h2.WINDOW_UPDATE, 0, 0, bytes(4)), h2.PROTOCOL_ERROR, "window"),
         (frame(h2.WINDOW_UPDATE, 0, 0, b"\x7f\xff\xff\xff"), h2.FLOW_CONTROL_ERROR, "window"),
         (frame(h2.GOAWAY, 0, 0, bytes(7)), h2.PROTOCOL_ERROR, "GOAWAY"),
         (h2.FRAME.pack(0x7F, 0xFF, h2.DATA, 0, 1), h2.FRAME_SIZE_ERROR, "a frame of 32767 bytes"),
-        (frame(h2.CONTINUATION, 0, 1, b"x"), h2.PROTOCOL_ERROR, "CONTINUATION of nothing"),
+        (frame(h2.CONTINUATION, 0, 1, b"x"), h2.PROTOCOL_ERROR, "CONTINUATION without preceding HEADERS"),
         (frame(h2.HEADERS, 0, 1, HEAD) + frame(h2.PING, 0, 0, bytes(8)), h2.PROTOCOL_ERROR, "interrupted"),
         (
             frame(h2.HEADERS, 0, 1) + frame(h2.CONTINUATION, 0, 1, bytes(16_384)) * 5,
@@ -384,7 +384,7 @@ def test_connection_error_is_described(wire, said, code, text):
     wire.machine.fail(fault.value)
     [goaway] = [each for each in wire.take() if each.kind == h2.GOAWAY]
     assert goaway.payload[4:8] == h2.U32.pack(code)
-    assert recorder.ending.text == f"the server broke HTTP/2: {fault.value.reason}"
+    assert recorder.ending.text == f"the server violated HTTP/2: {fault.value.reason}"
 
 
 def test_data_beyond_the_stream_window(wire):
@@ -396,7 +396,7 @@ def test_data_beyond_the_stream_window(wire):
 
 def test_server_that_pings_without_reading(wire):
     wire.machine.socket_full()
-    with pytest.raises(ConnectionFault, match="does not read"):
+    with pytest.raises(ConnectionFault, match="too many unread"):
         wire.machine.receive(frame(h2.PING, 0, 0, bytes(8)) * (ACKS_UNWRITTEN_MAX + 1))
 
 

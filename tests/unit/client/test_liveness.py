@@ -70,7 +70,7 @@ def test_unacknowledged_data_ends_the_connection(sign: str) -> None:
     assert watched.end is None, "it may still be on its way"
     setattr(watched, sign, 2)
     watched.loop.run(0.2)
-    assert watched.end == (1.0, "the network has lost the connection: nothing that is sent arrives")
+    assert watched.end == (1.0, "the network has lost the connection: sent data is not acknowledged")
     assert not watched.loop.waiting
 
 
@@ -166,7 +166,7 @@ async def test_calls_survive_a_firewall_that_forgets_them(monkeypatch: pytest.Mo
 
     async def write() -> None:
         async with forgotten() as client:
-            with pytest.raises(OutcomeUnknown, match="nothing that is sent arrives"):
+            with pytest.raises(OutcomeUnknown, match="sent data is not acknowledged"):
                 await client.put("a", "b")
             await client.put("a", "b")
 

@@ -46,7 +46,7 @@ async def test_lock_survives_a_write_with_an_unknown_outcome():
 
 async def test_leaving_a_lost_lock_asks_nobody():
     store = Store(HELD)
-    with pytest.raises(LeaseLost, match="the lease of 'job' ended early"):
+    with pytest.raises(LeaseLost, match="the lease of 'job' was lost"):
         async with Lock(store, "job"):
             store.is_lost = True
 

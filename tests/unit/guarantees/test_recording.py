@@ -60,7 +60,7 @@ A, B, C = ({revision: written(key, revision)} for revision, key in ((2, b"a"), (
         (OutcomeUnknown(), A | B, 1),
         (OutcomeUnknown(), A, 1),
         (put_at(3), A, "real time|lost"),
-        (put_at(3), A | B | C, "nobody asked for revision 4"),
+        (put_at(3), A | B | C, "no request explains revision 4"),
     ],
 )
 async def test_two_puts_beside_the_log(answer, log, found):

@@ -143,11 +143,11 @@ async def test_writez_needs_the_log_a_majority_and_the_disk(member, monkeypatch)
     member.persisted_to, member.answers = 6, False
     checks = member.checks
     assert "stalled" in await checks.log()
-    assert "no majority answered" in await checks.quorum()
+    assert "no quorum responded" in await checks.quorum()
     member.persisted_to = 7
     assert await checks.log() == ""
     (member.folder / "member").rmdir()
-    assert "the disk refuses a small file: No such file" in await checks.disk()
+    assert "cannot write a small test file: No such file" in await checks.disk()
 
 
 async def test_hanging_disk_blocks_one_thread(member, monkeypatch):

@@ -51,7 +51,7 @@ WRONG = (
     ('{"key":"Zm9', "invalid JSON at character 7"),
     ("[]", "it must be a JSON object, not an array"),
     ('"x"', "it must be a JSON object, not a string"),
-    ("NaN", "NaN is no JSON value"),
+    ("NaN", "NaN is not a JSON value"),
     ("[" * 100_000, "nested too deeply"),
     ("9" * 10_000, "invalid JSON"),
     ("\udcff", "not UTF-8 at byte 0"),

@@ -85,9 +85,9 @@ BEGIN = encode_snapshot_begin(MESSAGE, len(DATA), 5)
 @pytest.mark.parametrize(
     ("frames", "reason"),
     [
-        ([BEGIN, encode_frame(SNAPSHOT_CHUNK, DATA), encode_snapshot_end(0)], "damaged in transfer"),
+        ([BEGIN, encode_frame(SNAPSHOT_CHUNK, DATA), encode_snapshot_end(0)], "corrupted in transfer"),
         ([BEGIN, encode_frame(SNAPSHOT_CHUNK, DATA[1:]), encode_snapshot_end(zlib.crc32(DATA))], "damaged"),
-        ([BEGIN, encode_snapshot_end(zlib.crc32(b""))], "damaged in transfer"),
+        ([BEGIN, encode_snapshot_end(zlib.crc32(b""))], "corrupted in transfer"),
         ([BEGIN, encode_frame(SNAPSHOT_CHUNK, DATA + b"more")], ""),
         ([BEGIN, BEGIN], ""),
         ([BEGIN, encode_snapshot_end(0), encode_frame(SNAPSHOT_CHUNK, DATA)], ""),

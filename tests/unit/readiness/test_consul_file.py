@@ -104,9 +104,12 @@ def test_what_cannot_be_the_same_is_refused_by_name(block, name):
         ({"check": {"id": "x"}}, "needs one of http, tcp, grpc, args"),
         ({"check": {**HTTP, "tcp": "h:1"}}, "needs one of http, tcp, grpc, args"),
         ({"check": {"http": "cmd:true"}}, "http: this is not a URL"),
-        ({"check": {"args": "a b"}}, "args: this is not a list"),
-        ({"checks": [{**HTTP, "interval": "5s"}, HTTP]}, "interval: give all checks of the service the same"),
-        ({"check": {**HTTP, "HTTP": "http://b"}}, "http: it is there twice"),
+        ({"check": {"args": "a b"}}, "args: expected a list"),
+        (
+            {"checks": [{**HTTP, "interval": "5s"}, HTTP]},
+            "interval: must be the same in all checks of the service",
+        ),
+        ({"check": {**HTTP, "HTTP": "http://b"}}, "http: duplicate key"),
         ({"check": {"args": ["a"]}, "weights": {"passing": 3, "warning": 2}}, "warning: "),
         ({"port": 0}, "there is no 'port'"),
         ({"name": ""}, "there is no 'name'"),
@@ -159,7 +162,7 @@ def test_several_services_and_settings_of_the_agent_itself():
 @pytest.mark.parametrize(
     ("text", "mistake"),
     [
-        ('service {\n name = "a"\n port = 1\n}\ncheck {\n  service_id = "a"\n}\n', "check: write it into"),
+        ('service {\n name = "a"\n port = 1\n}\ncheck {\n  service_id = "a"\n}\n', "check: move it into"),
         ('service {\n name = "a"\n port = 1\n check {\n  ttl = "3s"\n }\n}\n', "^4: ttl: "),
         ("service {\n name = \n}\n", "^2: this is not HCL: "),
         ("", "there is no 'service'"),

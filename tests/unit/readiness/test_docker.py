@@ -149,7 +149,7 @@ def test_container_is_inspected_when_the_other_one_s_network_changes():
     assert containers.sharing_network(event("exec_create", "v")) == []
     assert containers.sharing_network({}) == []
     _, wrong = sharing(state={"StartedAt": "2026-01-31T12:00:00.123456789Z"}).desired()
-    assert wrong == {"a": "the container whose network it uses was started again: start this one again too"}
+    assert wrong == {"a": "the container whose network it uses was restarted: restart this container too"}
 
 
 def test_older_container_keeps_a_shared_instance_name():

@@ -44,4 +44,4 @@ async def test_request_to_a_silent_engine_is_repeated(caplog):
         following.cancel()
         await asyncio.wait((following,))
     assert len(containers.desired()[0]) == 1
-    assert "cannot be followed" not in caplog.text
+    assert "cannot watch the Docker engine" not in caplog.text

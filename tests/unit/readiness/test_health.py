@@ -58,7 +58,7 @@ def test_interval_grows_while_starting():
     [{"rise": 0}, {"fall": 0}, {"interval_s": 0.0}, {"jitter": 1.0}, {"hold_s": 0.0}],
 )
 def test_invalid_policies_are_refused(wrong):
-    with pytest.raises(ValueError, match=r"at least 1|greater than 0|below 1"):
+    with pytest.raises(ValueError, match=r"at least 1|greater than 0|less than 1"):
         CheckPolicy(**wrong)
 
 

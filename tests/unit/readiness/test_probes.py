@@ -229,7 +229,7 @@ async def test_hanging_check_command_is_killed_with_its_children(children, tmp_p
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     reading = asyncio.create_task(asyncio.to_thread(pipe.read_bytes))  # until no process has it open
-    reason = "the check's command has not ended within 1 s, and was killed"
+    reason = "the check command did not exit within 1 s and was killed"
     check = f"cmd:sleep 60 >{pipe} & wait"
     assert await ask(check, timeout_s=1.0, children=children) == Answer(False, reason)
     assert await asyncio.wait_for(reading, 10) == b""
@@ -250,4 +250,4 @@ async def test_a_check_that_breaks_is_a_failed_one():
         async def _ask(self):
             raise KeyError("nobody expects it")
 
-    assert (await Broken(1.0).ask()).reason == "the check cannot be done: KeyError('nobody expects it')"
+    assert (await Broken(1.0).ask()).reason == "the check could not be run: KeyError('nobody expects it')"

@@ -40,4 +40,4 @@ def test_files_that_are_no_certificates(tmp_path, capfd):
 def test_a_gateway_to_nowhere():
     ended = CliRunner().invoke(gateway, ["start", "--endpoints="])
     assert ended.exit_code == 2
-    assert "--endpoints names no member" in ended.output
+    assert "--endpoints is empty" in ended.output

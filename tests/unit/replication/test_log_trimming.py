@@ -44,7 +44,7 @@ def test_the_log_is_cut_at_marks(options, cuts):
     assert tail.cut(commands) == 0, "a snapshot has replaced the log"
 
 
-FEATURE_VERSION = (2, 90)
+CAUGHT_UP = (2, 90)
 
 
 def told(teller, now):
@@ -66,44 +66,44 @@ def test_the_follower_that_is_furthest_behind_counts_while_it_makes_progress():
 def test_the_archive_counts_however_long_it_makes_no_progress():
     needs = FollowerNeeds()
     for now in (0.0, 10 * STANDSTILL_S):
-        assert needs.first_needed([FEATURE_VERSION], 100, now, 30) == 30
+        assert needs.first_needed([CAUGHT_UP], 100, now, 30) == 30
         other = told(needs, now)
         assert other.first_needed([], 100, now, None) == 30
         # This member may be the next to write it.
         assert other.first_needed([], 100, now + NOTICE_VALID_S, None) == 0
-    assert needs.first_needed([FEATURE_VERSION], 100, 1.0, 95) == 90
+    assert needs.first_needed([CAUGHT_UP], 100, 1.0, 95) == 90
 
 
 def test_the_log_is_kept_while_a_large_snapshot_is_installed():
     needs = FollowerNeeds()
     needs.snapshot_begins(3, 40, 30, 0.0)
     needs.snapshot_ends(3, True, 100.0)
-    assert needs.first_needed([FEATURE_VERSION, (3, 5)], 100, 100.0 + 2 * STANDSTILL_S) == 40
+    assert needs.first_needed([CAUGHT_UP, (3, 5)], 100, 100.0 + 2 * STANDSTILL_S) == 40
     assert needs.is_catching_up
-    assert needs.first_needed([FEATURE_VERSION, (3, 5)], 100, 100.0 + INSTALL_S) == log_trimming.NOTHING
+    assert needs.first_needed([CAUGHT_UP, (3, 5)], 100, 100.0 + INSTALL_S) == log_trimming.NOTHING
 
 
 def test_more_of_the_log_is_kept_from_a_snapshot_until_its_follower_is_level():
     needs = FollowerNeeds()
-    needs.first_needed([FEATURE_VERSION, (3, 5)], 100, 0.0)
+    needs.first_needed([CAUGHT_UP, (3, 5)], 100, 0.0)
     assert not needs.is_catching_up
     needs.snapshot_begins(3, 40, 30, 1.0)
-    needs.first_needed([FEATURE_VERSION, (3, 5)], 100, 1.0)
+    needs.first_needed([CAUGHT_UP, (3, 5)], 100, 1.0)
     assert needs.is_catching_up
     needs.snapshot_ends(3, True, 2.0)
-    needs.first_needed([FEATURE_VERSION, (3, 60)], 100, 2.0)
+    needs.first_needed([CAUGHT_UP, (3, 60)], 100, 2.0)
     assert needs.is_catching_up
     other = told(needs, 2.0)
     other.first_needed([], 100, 2.0)
     assert other.is_catching_up
     assert other.snapshot_begins(3, 80, 30, 2.0)  # nobody is sending one any more
-    needs.first_needed([FEATURE_VERSION, (3, 100)], 100, 3.0)
+    needs.first_needed([CAUGHT_UP, (3, 100)], 100, 3.0)
     assert not needs.is_catching_up
 
 
 def test_others_keep_the_log_as_long_as_the_leader_says_so():
     leader = FollowerNeeds()
-    leader.first_needed([FEATURE_VERSION, (3, 40)], 100, 0.0)
+    leader.first_needed([CAUGHT_UP, (3, 40)], 100, 0.0)
     other = told(leader, 0.0)
     assert leader.notice(100, log_trimming.NOTICE_EVERY_S / 2) is None
     assert other.first_needed([], 100, NOTICE_VALID_S - 1) == 40

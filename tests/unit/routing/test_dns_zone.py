@@ -208,9 +208,9 @@ def test_malformed_queries(zone):
 @pytest.mark.parametrize(
     ("origin", "services", "message"),
     [
-        ("a..b", ["web"], "'a..b' is not a name for a zone"),
-        ("kv.internal", ["x" * 64], "is not a name in kv.internal"),
-        (".".join(["y" * 60] * 4), ["web"], "'web' is not a name in y"),
+        ("a..b", ["web"], "'a..b' is not a valid zone name"),
+        ("kv.internal", ["x" * 64], "is not a valid name in kv.internal"),
+        (".".join(["y" * 60] * 4), ["web"], "'web' is not a valid name in y"),
         ("kv.internal", ["web", "Web"], "'Web' is given twice"),
     ],
 )

@@ -74,7 +74,9 @@ async def test_unresolvable_name_does_not_delay_others(caplog):
     name_server.released.set()
     await proxy.has("10.0.0.1:80", "10.0.0.9:80", "10.0.0.8:80")
     (line,) = [record.getMessage() for record in caplog.records if "unknown" in record.getMessage()]
-    assert line == "unknown cannot be resolved: Name or service not known; not routing to it until then"
+    assert (
+        line == "unknown cannot be resolved: Name or service not known; not routing to it until it resolves"
+    )
 
 
 async def test_proxy_is_not_updated_before_names_are_resolved(monkeypatch):

@@ -101,7 +101,7 @@ async def test_an_edited_template_with_a_mistake_changes_nothing(tmp_path, caplo
     async with updating(output, text="first"):
         await until(output.exists)
         template.write_text("{% for %}")
-        await until(lambda: "going on with the template before" in caplog.text)
+        await until(lambda: "continuing with the previous template" in caplog.text)
         assert output.read_text() == "first"
         template.write_text("mended")
         await until(lambda: output.read_text() == "mended")

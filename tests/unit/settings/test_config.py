@@ -50,7 +50,7 @@ KUBERNETES = ("ETCD_SERVICE_HOST", "ETCD_PORT", "ETCD_PORT_2379_TCP_ADDR", "KVST
         (
             ["--feature-gates=CompactHashCheck=true"],
             [],
-            {"CompactHashCheck=true": "--corrupt-check-time compares what the members hold"},
+            {"CompactHashCheck=true": "use --corrupt-check-time to compare the members' data"},
         ),
     ],
 )
@@ -132,8 +132,8 @@ def test_socket_files_and_repeated_urls():
         (["--listen-client-urls", "http://a"], "host:port"),
         (["--listen-client-urls", "http://a:99999"], "host:port"),
         (["--listen-client-urls", "unix://"], "no path"),
-        (["--listen-peer-urls", "unix:///a"], "only client URLs may be socket files"),
-        (["--max-request-bytes=0"], "no write would be taken"),
+        (["--listen-peer-urls", "unix:///a"], "only client URLs may be Unix sockets"),
+        (["--max-request-bytes=0"], "every write would be rejected"),
         (["--grpc-keepalive-interval=-1s"], "cannot be negative"),
         (["--snapshot-cout=5"], "did you mean --snapshot-count"),
         (["--snapshot-count", "many"], "snapshot-count"),

@@ -69,14 +69,14 @@ def test_unknown_keys_are_logged(tmp_path):
     ("text", "message"),
     [
         ("name: [", "is not YAML"),
-        ("name: " + "[" * 5000, "too many blocks inside each other"),
+        ("name: " + "[" * 5000, "is nested too deeply"),
         *(
             (f"name: {value}", "does not fit its tag")
             for value in ("!!int x", "!!bool x", "!!int", "!!timestamp x")
         ),
         ("just words", "has no settings"),
         ("peer-transport-security: 5", "must have settings"),
-        ("name: {a: b}", "must be one value"),
+        ("name: {a: b}", "must be a single value"),
         ("heartbeat-interval: fast", 'invalid value "fast" for heartbeat-interval in .*etcd.yml'),
         ("proxy: on", "proxy in .*etcd.yml: there is no v2 proxy"),
     ],

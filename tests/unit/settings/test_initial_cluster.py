@@ -29,7 +29,7 @@ def test_trailing_comma_and_spaces_are_ignored():
             'couldn\'t find local name "x".*must be one of n1, n2, n3',
         ),
         (["--name=n1", f"--initial-cluster={THREE}"], "missing from --initial-advertise-peer-urls"),
-        (["--initial-cluster=default"], "no name and URL in 'default'"),
+        (["--initial-cluster=default"], "expected NAME=URL, got 'default'"),
         (["--initial-cluster=a=http://h:1,b=http://h:1"], "duplicate urls"),
         (
             ["--name=n1", "--initial-advertise-peer-urls=http://127.0.0.1:1", f"--initial-cluster={EIGHT}"],

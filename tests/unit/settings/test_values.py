@@ -34,7 +34,7 @@ def test_values(parse, text, value):
         (
             archive_url,
             ["/backup", "file://host/b", "file:///", "s3:///x", "http://h/b"],
-            "file:///FOLDER or s3://BUCKET/PREFIX",
+            "file:///DIRECTORY or s3://BUCKET/PREFIX",
         ),
     ],
 )

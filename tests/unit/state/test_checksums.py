@@ -254,7 +254,7 @@ def test_damaged_older_version_is_not_served(replica, damage):
             lambda: list(keyspace.history(2)),
             lambda: list(keyspace.history(newest - 1)),
         ):
-            with pytest.raises(Damaged, match="not as it was written"):
+            with pytest.raises(Damaged, match="does not match its checksum"):
                 read()
         assert keyspace.get(b"k7") is not None
         assert len(list(keyspace.history(newest))) == 2 * (len(VALUES) - 7) - 1

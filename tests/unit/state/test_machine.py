@@ -134,7 +134,7 @@ def test_snapshot_names_the_command_level_it_needs(replica, tmp_path):
     other = Replica(str(tmp_path / "other"))
     other.put(b"mine")
     other.machine.flush()
-    text = f"holds data of command level {FEATURE_VERSION + 1}, which kvstore .* Start this member with the version"
+    text = f"holds data of feature version {FEATURE_VERSION + 1}, which kvstore .* Start this member with the version"
     with pytest.raises(UnknownState, match=text):
         other.machine.switch_to(other.machine.open_snapshot(copies[2]))()
     assert other.values() == {b"mine": b""}

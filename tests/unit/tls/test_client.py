@@ -104,17 +104,17 @@ async def test_tls_errors_are_described(one_way, mutual, authority, alice, tmp_p
     elsewhere = authority.issue("elsewhere", hosts=("10.9.8.7",))
     async with serving(one_way) as port:
         url = f"https://127.0.0.1:{port}"
-        assert "its certificate is not accepted" in await why(url)
-        assert "its certificate is not accepted" in await why(url, Tls(str(stranger.cert)))
-        assert await why(f"127.0.0.1:{port}") == "it speaks TLS: give the endpoint as https://"
+        assert "the server's certificate is not accepted" in await why(url)
+        assert "the server's certificate is not accepted" in await why(url, Tls(str(stranger.cert)))
+        assert await why(f"127.0.0.1:{port}") == "the server speaks TLS: give the endpoint as https://"
     async with serving(mutual) as port:
         url = f"https://127.0.0.1:{port}"
-        assert await why(url, trusting) == "it demands a certificate of the client (--cert, --key)"
+        assert await why(url, trusting) == "the server requires a client certificate (--cert, --key)"
         shown = replace(trusting, cert_file=str(other.cert), key_file=str(other.key))
-        assert await why(url, shown) == "it does not accept this client: unknown ca"
+        assert await why(url, shown) == "the server does not accept this client: unknown ca"
     async with serving(replace(mutual, crl_file=str(authority.revoke("r", alice.serial)))) as port:
         named = replace(trusting, cert_file=str(alice.cert), key_file=str(alice.key))
-        assert "may not allow the certificate" in await why(f"https://127.0.0.1:{port}", named)
+        assert "may not allow the client certificate" in await why(f"https://127.0.0.1:{port}", named)
     async with serving(replace(one_way, cert_file=str(elsewhere.cert), key_file=str(elsewhere.key))) as port:
         assert "not valid for '127.0.0.1'" in await why(f"https://127.0.0.1:{port}", trusting)
     async with serving(None) as port:
@@ -163,7 +163,7 @@ async def test_renewed_files_are_read_for_the_next_connection(mutual, authority,
         assert [await asked_anew(client) for _ in range(2)] == ["<bob>"] * 2
         assert caplog.text.count(f"cannot use {cert} with {key}") == 1
         renew(Authority(tmp_path, "stranger").cert.read_text(), bob)
-        with pytest.raises(Unreachable, match="its certificate is not accepted"):
+        with pytest.raises(Unreachable, match="the server's certificate is not accepted"):
             await asked_anew(client)
 
 

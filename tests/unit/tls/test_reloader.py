@@ -111,9 +111,9 @@ def test_invalid_change_is_ignored_and_logged_once(authority, own, caplog):
         assert serial_of(reloader, authority) == own.serial
     told = [record.getMessage() for record in caplog.records]
     assert told == [
-        "cannot use the changed TLS files; going on with those before",
-        "cannot use the changed TLS files; going on with those before",
-        "took over changed TLS files",
+        "cannot use the changed TLS files; keeping the previous certificates",
+        "cannot use the changed TLS files; keeping the previous certificates",
+        "reloaded TLS certificates",
     ]
 
 

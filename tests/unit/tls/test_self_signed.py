@@ -74,7 +74,7 @@ def test_files_that_are_in_the_way(tmp_path):
     folder.mkdir(parents=True)
     (folder / "cert.pem").write_text("nonsense")
     (folder / "key.pem").write_text("nonsense")
-    with pytest.raises(TlsError, match=r"cert.pem is no certificate: delete it"):
+    with pytest.raises(TlsError, match=r"cert.pem is not a valid certificate: delete it"):
         open_side(settings, str(tmp_path), URLS)
     with pytest.raises(TlsError, match="cannot make a certificate"):
         open_side(settings, str(folder / "key.pem"), URLS)

@@ -174,7 +174,7 @@ async def test_keys_of_others_are_no_jobs(client, others, kind):
 async def test_keys_of_others_are_no_members_and_come_to_no_barrier(client, others):
     async with client.double_barrier("x", 1):
         pass
-    with pytest.raises(ClientError, match="is no member"):
+    with pytest.raises(ClientError, match="is not a member"):
         async with client.group("x").join("last", "mine"):
             pass
     async with client.group("z").view() as view:

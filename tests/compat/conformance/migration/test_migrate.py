@@ -117,7 +117,7 @@ def test_migration_resumes_or_restarts_after_a_compaction(pair):
     pair.state.write_text(json.dumps({**entry, "target": "abc"}))
     status, _, errors = pair.run()
     assert status == 1
-    assert "is of a migration from cluster" in errors
+    assert "belongs to a migration from cluster" in errors
     pair.state.unlink()
 
 
@@ -148,7 +148,9 @@ def test_revisions_go_on_in_a_target_restored_from_a_snapshot(old, new, tmp_path
     """The way back to etcd, with everything that was written since: watches and versions stay valid."""
     with restored(old, new, tmp_path) as pair:  # whose lease ends meanwhile
         process = pair.start("--follow")
-        wait_for(lambda: "revisions go on" in process.stdout.readline(), "the target is recognised")
+        wait_for(
+            lambda: "revision numbers are preserved" in process.stdout.readline(), "the target is recognised"
+        )
         pair.source("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=78, TTL=500))
         for number in range(5):
             pair.source.put(b"late%d" % number, b"lease", 78)
@@ -199,7 +201,7 @@ def test_a_cutover_has_every_write_that_the_source_took(tmp_path):
 
 def test_an_etcd_is_not_cut_over(pair):
     status, _, errors = pair.run("--cutover")
-    assert status and "start kvstore in its data directory" in errors
+    assert status and "start kvstore in etcd's data directory" in errors
 
 
 def test_a_key_that_is_too_large_is_named_and_can_be_deleted(pair, tmp_path):

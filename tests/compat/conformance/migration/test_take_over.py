@@ -109,7 +109,7 @@ def test_a_rehearsal_changes_nothing():
         kvstore.stop()
         kvstore.start("--dry-run")
         assert kvstore.wait_exit() == 1
-        assert "has taken the place of this etcd already" in kvstore.log_tail()
+        assert "has already taken over from this etcd" in kvstore.log_tail()
         kvstore.end()
 
 

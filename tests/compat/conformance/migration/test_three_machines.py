@@ -19,7 +19,7 @@ from tests.support.pages import ROOT, blocks
 from tests.support.programs import Process, program_path
 from tests.support.waiting import wait_for
 
-HEADING = "## The same with three machines and TLS"
+HEADING = "## Example with three hosts and certificates"
 PASTED = "=== pasted ==="
 READY = "ready to serve client requests"
 SYSTEMCTL = """\

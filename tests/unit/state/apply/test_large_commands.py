@@ -164,7 +164,7 @@ def test_what_a_transaction_frees_of_a_quota_is_counted_in_pieces(filled):
         (Kind.TXN, pb.TxnRequest(success=overlapping)), between=lambda: steps.append(1)
     )
     assert len(steps) > 4
-    assert refusal.text.endswith("20 in use, 1 more asked for")
+    assert refusal.text.endswith("20 in use, 1 more requested")
 
 
 def test_an_entry_of_many_commands_is_applied_in_pieces(filled):

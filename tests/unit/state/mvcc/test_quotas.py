@@ -249,11 +249,11 @@ def test_refusal_names_prefix_limit_and_usage(replica):
     set_quota(replica, b"/team-a/", keys_max=2, bytes_max=100)
     replica.put(b"/team-a/1", b"x" * 41)
     assert refusal(lambda: replica.put(b"/team-a/2", b"x" * 60)) == (
-        'quota on "/team-a/" exceeded: 100 bytes allowed, 50 in use, 69 more asked for'
+        'quota on "/team-a/" exceeded: 100 bytes allowed, 50 in use, 69 more requested'
     )
     replica.put(b"/team-a/2", b"x")
     assert refusal(lambda: replica.put(b"/team-a/3")) == (
-        'quota on "/team-a/" exceeded: 2 keys allowed, 2 in use, 1 more asked for'
+        'quota on "/team-a/" exceeded: 2 keys allowed, 2 in use, 1 more requested'
     )
     replica.put(b"/team-b/3", b"x" * 1000)
     assert replica.machine.quotas.get(b"/team-a/").refused == {"bytes": 1, "keys": 1, "qps": 0}
