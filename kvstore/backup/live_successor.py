@@ -1,9 +1,9 @@
 """Verifies before a cutover that the members of the source would forward their clients to the target.
 
 Cluster IDs prove nothing, because clusters that were started with the same flags share one. So this module grants a
-lease with a random ID on the target, and looks that lease up through each member and each address in the member's file
-`successor`. The member relays the connection (member/server/successor.py), so it takes the route that clients will
-take.
+lease with a random ID on the target. Then, for each member, it looks that lease up at every address in the member's
+`successor` file. The member relays the connection (member/server/successor.py), so the lookup takes the route that
+clients will take.
 """
 
 from __future__ import annotations

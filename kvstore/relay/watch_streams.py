@@ -21,7 +21,7 @@ from kvstore.relay.watch_source import WatchSource
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 
 BUFFER_BYTES_MAX: Final = 4 << 20  # unsent bytes per client; further events wait in the source's log
-NO_LEADER_AFTER_S: Final = 3.0  # time without a member after which streams that require a leader fail
+NO_LEADER_AFTER_S: Final = 3.0  # streams that require a leader fail if no member is reachable for this long
 CHECK_INTERVAL_S: Final = 1.0  # between checks for idle and disconnected sources
 REJOIN_INTERVAL_S: Final = 1.0  # between attempts to move a watch from a private source to the shared one
 NO_WATCH_ID: Final = -1  # in responses that concern no single watch, as in etcd
@@ -113,7 +113,7 @@ class WatchRelay:
             log.info("a member can be reached again: watches have resumed")
 
     def _end_leaderless_streams(self, now: float) -> None:
-        """Ends the streams that require a leader while their source has no member."""
+        """Ends each stream that requires a leader if one of its sources has been disconnected for NO_LEADER_AFTER_S."""
         if not self._is_lost:
             return
         for stream in list(self.streams):
@@ -180,7 +180,8 @@ class RelayedWatch:
         return self.source is not None and self.watcher is not None and self.source.hub.synced(self.watcher)
 
     def progressed(self, source: WatchSource) -> None:
-        """Sends a progress notification if the client has asked for them, and has no event to receive."""
+        """Sends a progress notification if the client has asked for notifications and the watch has no pending
+        events."""
         if self.source is source and self.request.progress_notify and self.is_synced:
             self._call.send(source.encoded_header(source.revision) + self._encoded_id)
 
@@ -336,8 +337,8 @@ class RelayedStream:
         self.call.send(WatchResponse(header=header or ResponseHeader(), **fields).SerializeToString())
 
     async def catch_up(self, watch: RelayedWatch, start_revision: int) -> None:
-        """Attaches the watch to a private source, and back to the shared one as soon as that has kept every event that
-        the watch still needs."""
+        """Attaches the watch to a private source, and moves it back to the shared source as soon as the shared source
+        holds every event that the watch still needs."""
         watch.detach()
         private = self._relay.open_private(self._token, watch.key, watch.range_end, start_revision)
         try:

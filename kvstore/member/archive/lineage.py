@@ -1,8 +1,9 @@
 """Decides whether a leader continues a history in the archive or starts a new one.
 
-A history belongs to a cluster if they share the random ID of a data directory. That excludes unrelated stores,
-restored copies and members on empty volumes, whatever their cluster IDs. A data directory that was copied or rolled
-back keeps its ID, so the end of the history must also match the leader's log.
+Each data directory has a random ID. A history belongs to a cluster if it lists the ID of one of the cluster's data
+directories. That excludes unrelated stores, restored copies and members on empty volumes, whatever their cluster IDs.
+A data directory that was copied or rolled back keeps its ID, so the end of the history must also match the leader's
+log.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class Choice(NamedTuple):
 
 
 def superseded(catalog: Mapping[str, Described]) -> set[str]:
-    """Returns the IDs of the histories that their store has left for a continuation."""
+    """Returns the IDs of the histories that are superseded because their store now writes to a continuation."""
     links = [each.identity.parent for each in catalog.values() if each.identity.parent is not None]
     return {
         link.id
@@ -66,7 +67,7 @@ def choose(
     ]
     if not repository.keys:
         for candidate in catalog.values():
-            # Format 1 encrypts the data IDs, so only the cluster ID in its name is known.
+            # Format 1 encrypts the data IDs, so only the cluster ID in the history's name is known.
             if candidate.is_encrypted and (
                 candidate in own or candidate.id == restored_from or candidate.id.endswith(f"-{cluster_id:x}")
             ):
@@ -93,7 +94,8 @@ def choose(
         matches = history.last <= applied and _matches(reader, history, end, log_dir)
         if matches and end and not history.is_format_1 and candidate.is_encrypted == bool(repository.keys):
             return Choice(candidate, witness=end[2])
-        # Without proof, the log must not be appended to that history, but it most likely comes from the same store.
+        # The log must not be appended to this history without proof that the two match. They most likely come from the
+        # same store, though, so the new history is a continuation.
         if matches or (matches is None and len(own) == 1):
             return Choice(parent=Parent(candidate.id, "continuation", history.age_ms))
     ahead = min((candidate.history.last for candidate in own if candidate.history.last > applied), default=0)

@@ -15,7 +15,7 @@ from kvstore.member.archive.repository import Described
 
 
 def expired_files(history: History, intact: History, before_age_ms: int) -> list[File]:
-    """Returns the files that no position since `before_age_ms` needs, oldest first.
+    """Returns the files that are not needed to restore any log position from age `before_age_ms` onward, oldest first.
 
     `intact` is the history without the files that are known to be unusable."""
     old = [base for base in intact.bases if base.age_ms <= before_age_ms]
@@ -39,7 +39,8 @@ def ancestry(catalog: Mapping[str, Described], parent: Parent | None) -> Iterato
 
 
 def watch_ancestors(catalog: Mapping[str, Described], identity: Identity, age_ms: int) -> Identity:
-    """Returns the identity of a history of this age, with an updated record of when each ancestor last changed."""
+    """Returns `identity` with an updated record of when each ancestor last changed. `age_ms` is the current age of the
+    history that `identity` describes."""
     ancestors = {}
     for _, ancestor in ancestry(catalog, identity.parent):
         known, current = identity.ancestors.get(ancestor.id), ancestor.history.age_ms

@@ -1,7 +1,7 @@
 """The table of all metrics. A row has the form: type name{labels} =attribute help text.
 
-The attribute holds the metric's value and is a path from Sources.parts(). For a row without an attribute, sources.py or
-families.py provides the value.
+The attribute is a dotted path to the metric's value, resolved in the namespace that Sources.parts() returns. For a row
+without an attribute, sources.py or families.py provides the value.
 
 Names and types are etcd's, even the odd ones: some totals are gauges, and some counters do not end in _total. Metrics
 of components that kvstore lacks (a v2 store, bbolt's pages) are present but empty, and their help text says so, because

@@ -34,7 +34,8 @@ from kvstore.member.wal.log import SEGMENT_BYTES, Wal
 from kvstore.pb.etcdserverpb_pb2 import Member
 
 UNWRITABLE: Final = ".unwritable"
-"""The suffix of a marker file for a database that could not be written. No checksum covers LMDB's free list."""
+"""The suffix of a marker file for a database that could not be written. The marker is needed because no
+checksum covers LMDB's free list, so the checksums alone may not reveal the corruption."""
 DIFFERENT: Final = ".different"
 """The suffix of a marker file for a database that differs from the quorum's. It lists the IDs of that quorum."""
 PAUSES_S: Final = (1.0, 1.0, 2.0, 5.0, 10.0)
@@ -128,7 +129,8 @@ class _Repair:
         self._base_index = base_index
         self._bad_sources = bad_sources
         self._quorum: set[int] | None = None
-        """For a database that differs from the others, the members that agreed. An older leader lists none."""
+        """If the database differs from the others, the IDs of the members whose databases agreed. The set is empty if
+        the leader runs an older version, which does not send these IDs."""
         with contextlib.suppress(FileNotFoundError), open(database + DIFFERENT) as file:
             self._quorum = {int(word, 16) for word in file.read().split()}
 
@@ -148,7 +150,7 @@ class _Repair:
         raise Unrepairable(reason)
 
     def _reaches_log(self, path: str) -> bool:
-        """Returns whether the log continues this database. If it does not, the file is deleted."""
+        """Returns whether the database at `path` leaves no gap before the log. Deletes the file if there is a gap."""
         if path and snapshot.read_applied(path).entry_index < self._base_index:
             _delete(path, path + file_checksum.SUFFIX)
             return False

@@ -29,8 +29,8 @@ from kvstore.shared.instance import Instance, encode
 DIAL_TIMEOUT_S = 2.0
 MAX_PATIENCE = 8
 STANDBY_RETRY_S = 1.0
-"""Seconds between the attempts of a second announcer of a container. The store sends no event when the first announcer
-stops and its instance lingers."""
+"""Seconds between a standby announcer's attempts to announce a container that another announcer has registered. The
+store sends no event when that other announcer stops and its instance lingers."""
 # All instances of a process are renewed at the same time, so that the store reads and writes once for all of them.
 # The phase is random, which spreads the renewals of different processes.
 RENEWAL_PHASE = random.random()
@@ -134,7 +134,8 @@ class StreamRegistration:
         wanted = self._wanted
         retry_s = None
         if isinstance(conflict, SharedName) and wanted is not None and wanted.name:
-            # Another announcer has this container. The newer one takes over, once, so that the older can be stopped.
+            # Another announcer has registered this container. The newer announcer takes over so that the older one can
+            # be stopped. An announcer does this only once.
             if wanted.is_serving and not self._has_announced:
                 self._take_over = True
                 return None

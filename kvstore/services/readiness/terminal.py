@@ -45,8 +45,8 @@ class Terminal:
         if number in (signal.SIGTTIN, signal.SIGTTOU):
             self._give_to(child)
         elif number == signal.SIGTSTP and self._foreground_group() == child.pid:
-            # Ctrl-Z: the shell expects this process to stop as well. The timer fires after the shell continues it
-            # (fg, bg).
+            # Ctrl-Z: the shell expects this process to stop as well. The timer fires after the shell resumes this
+            # process (fg, bg).
             self._take_back(child)
             asyncio.get_running_loop().call_later(RETRY_S, self._resume, child)
             os.killpg(0, signal.SIGTSTP)
@@ -67,7 +67,7 @@ class Terminal:
         if not child.exited.done():
             if self._foreground_group() == os.getpgrp():
                 self._set_foreground_group(child.pid)
-            child.signal_group(signal.SIGCONT)  # SIGTTIN and SIGTTOU stop all of them
+            child.signal_group(signal.SIGCONT)  # SIGTTIN and SIGTTOU stop the whole process group
 
     def _take_back(self, child: Child) -> None:
         if self._foreground_group() == child.pid:

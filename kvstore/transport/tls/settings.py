@@ -19,7 +19,7 @@ class TlsSettings:
     side: Side
     cert_file: str = ""
     key_file: str = ""
-    client_cert_file: str = ""  # for dialing, if not cert_file
+    client_cert_file: str = ""  # for outgoing connections; if unset, cert_file is used
     client_key_file: str = ""
     trusted_ca_file: str = ""
     client_cert_auth: bool = False
@@ -80,8 +80,8 @@ def from_flags(values: Mapping[str, Any]) -> tuple[TlsSettings, TlsSettings]:
 
 
 def _side(side: Side, prefix: str, values: Mapping[str, Any], common: Mapping[str, Any]) -> TlsSettings:
-    """Returns the settings of one side. Its flags start with `prefix`, except that most of the flags that restrict
-    connecting clients start with the side's name."""
+    """Returns the settings of one side. Its flags start with `prefix`. However, most of the flags that restrict which
+    clients may connect start with the side's name ("client" or "peer")."""
     return TlsSettings(
         side=side,
         cert_file=values[f"{prefix}cert-file"],

@@ -29,7 +29,7 @@ from kvstore.member.state.storage.reader import Reader
 from kvstore.member.state.storage.write_buffer import MemTable
 
 RECORD_BYTES: Final = 2 << 10
-"""The bytes that a slice may read per allowed record. Bytes are limited because each one is checksummed."""
+"""A slice that may visit N records may read N times this many bytes. Bytes are limited because each is checksummed."""
 SLICE_EVERY_S: Final = 0.005
 RATE_FACTOR_MAX: Final = 4
 """A compaction that is falling behind runs at most this many times as fast."""
@@ -103,9 +103,10 @@ class CompactionRate:
     """Limits how fast a compaction removes records. Without a limit, it would occupy the event loop and the storage
     process of every member at the same time.
 
-    A slice has one step's worth of records plus one for each put since the last slice, or as many as are needed to
-    finish within DONE_WITHIN_S, up to RATE_FACTOR_MAX steps' worth. Only that deadline makes a late slice larger,
-    because on a busy host a larger slice would delay the next one even more."""
+    A slice may visit `step_records` records plus one for each put since the last slice. It may visit more if that is
+    needed to finish within DONE_WITHIN_S, but never more than RATE_FACTOR_MAX times `step_records`. Except to meet this
+    deadline, a late slice is not enlarged to make up for the delay, because on a busy host a larger slice would delay
+    the next one even more."""
 
     def __init__(self, step_records: int) -> None:
         self._step_records = step_records

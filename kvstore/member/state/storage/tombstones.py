@@ -65,7 +65,8 @@ class Tombstones:
     read methods only after it. After place(), another thread may also read."""
 
     def __init__(self, block_keys: int) -> None:
-        """Keys are kept in blocks of about `block_keys`, because a longer list could not grow within one step."""
+        """Keys are kept in blocks of about `block_keys` keys, because growing a longer list would take too long for one
+        scheduler step."""
         self._block_keys = block_keys
         self.blocks = [Block()]
         self._fences = [b""]  # no key of a block is below its fence
@@ -120,7 +121,8 @@ class Tombstones:
                 del self.lease_counts[lease]
 
     def place(self, revision: int, first: int) -> None:
-        """Assigns the tombstones their revision, and sub-revisions starting at `first`. There must be at least one."""
+        """Assigns the tombstones their revision, and sub-revisions starting at `first`. There must be at least one
+        tombstone."""
         self.revision, self.first = revision, first
         self.blocks = [block for block in self.blocks if block.keys]
         self._fences = [block.keys[0] for block in self.blocks]
@@ -183,7 +185,7 @@ class Tombstones:
         return keys, tombstones_of(keys, links, self.revision, self.first + start), leases
 
     def records(self, start: int) -> Iterator[bytes]:
-        """Yields the records from the tombstone with this index on."""
+        """Yields the tombstone records, starting at index `start`."""
         for block, before in zip(self.blocks, self._starts):
             for at in range(max(0, start - before), len(block.keys)):
                 yield tombstones_of(

@@ -44,7 +44,7 @@ class Stability:
         )
 
     def load(self, items: Iterable[Item], sent_at: float, now: float) -> None:
-        """Starts every period again from a complete list, which was requested at sent_at."""
+        """Loads a complete list of instances, which was requested at sent_at, and restarts every instance's period."""
         self.instances.replace(items)
         self._ready.clear()
         for key, _ in self.instances:

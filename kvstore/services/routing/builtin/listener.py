@@ -2,7 +2,7 @@
 
 stop() ─► no new connections ─► idle_grace_s: an idle connection may send one more request, and is then closed
        ─► idle connections are closed ─► requests and websockets finish
-       ─► stop_timeout_s after the start: websockets get close code 1001, requests are cut off
+       ─► stop_timeout_s after stop() was called: websockets get close code 1001, requests are cut off
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ class Nack:
     """A client has rejected a reply."""
 
     kind: Kind
-    names: tuple[str, ...]  # the resources that had changed in that reply; () if it was not the last one
+    names: tuple[str, ...]  # the resources that changed in the rejected reply; () unless it is the latest reply
     error: str
     pause_s: float  # time until the client gets another version of this kind
 
