@@ -24,7 +24,7 @@ def test_a_leader_confirms_its_own_copy_only_if_the_other_voters_agree(own_sums,
         compare_at=lambda index: None,
         confirm_copy=confirmed.append,
     )
-    peers = SimpleNamespace(notify=lambda *message: True)
+    peers = SimpleNamespace(notify=lambda *message: True, connected=lambda member_id: False)
     comparison = StateComparison(
         driver, machine, peers, now=lambda: clock[0], on_different=lambda voters: None
     )
