@@ -72,7 +72,7 @@ def _print(text: str) -> int:
     try:
         print(text, flush=True)
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # for the flush at the end
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # the flush at exit must not fail
     return 0
 
 
@@ -108,7 +108,7 @@ def _serve(settings: Config) -> int:
 
 
 def _take_over_etcd(settings: Config) -> tuple[DataDir, Predecessor | None]:
-    """Opens a data directory with etcd's files."""
+    """Opens a data directory that contains etcd's files."""
     from kvstore.backup.etcd_directory import open_beside  # imports a lot that is rarely needed
 
     return open_beside(settings)

@@ -20,7 +20,7 @@ Progress = Callable[[int, int], object]
 
 
 class NotArchived(Exception):
-    """The requested state cannot be read from the archive. The message gives the reason and, if any, a way out."""
+    """The requested state cannot be read from the archive. The message gives the reason and any known remedy."""
 
 
 class Unreadable(NotArchived):
@@ -31,8 +31,8 @@ class Unreadable(NotArchived):
 class Archive:
     """The location of an archive and its encryption keys.
 
-    `history` limits it to the history with that ID, or with that unique ID prefix. So does a URL that ends in an ID.
-    `on_retry` is called with the reason whenever a request is retried."""
+    `history` limits the archive to the history with that ID or unique ID prefix. A URL that ends in a history's ID has
+    the same effect. `on_retry` is called with the reason whenever a request is retried."""
 
     url: str
     key_file: str | Sequence[str] = ""
@@ -73,7 +73,8 @@ def store_errors() -> Iterator[None]:
 
 
 def only(catalog: Mapping[str, Described], prefix: str, *, is_whole: bool = False) -> dict[str, Described]:
-    """Returns a catalog of the one history whose ID starts with `prefix`, or equals it. Raises NotArchived."""
+    """Returns a catalog of the one history whose ID starts with `prefix`. With `is_whole`, the ID must equal `prefix`.
+    Raises NotArchived."""
     matches = {
         each.id: each
         for each in catalog.values()
@@ -88,7 +89,7 @@ def only(catalog: Mapping[str, Described], prefix: str, *, is_whole: bool = Fals
 def choose(
     catalog: Mapping[str, Described], *, at_ms: int | None = None, revision: int | None = None
 ) -> Described:
-    """Returns the history that a target refers to. Raises NotArchived if more than one could be meant.
+    """Returns the history that `at_ms` or `revision` refers to. Raises NotArchived if the choice is ambiguous.
 
     An archive does not distinguish a test restore from a production cluster, so a store is ruled out only if it did not
     exist at the requested time."""
@@ -115,7 +116,7 @@ def choose(
 
 
 def _predecessors(catalog: Mapping[str, Described], newest: Described, left: set[str]) -> Iterator[Described]:
-    """Yields the histories that the same store wrote before, newest first."""
+    """Yields the histories that the same store wrote before `newest`, newest first."""
     for link, ancestor in ancestry(catalog, newest.identity.parent):
         if link.reason != "continuation" or ancestor.id not in left:
             return
@@ -168,7 +169,7 @@ def _span_text(span: Span) -> str:
 
 
 def check_encryption(repository: Repository, chosen: Described) -> None:
-    """Raises Unreadable if keys are missing for an encrypted history, or were given for one in plaintext."""
+    """Raises Unreadable if the history is encrypted and no keys were given, or is unencrypted and keys were given."""
     if chosen.is_encrypted and not repository.keys:
         raise Unreadable(f"history {chosen.id} is encrypted; name the key with --archive-key-file")
     if repository.keys and not chosen.is_encrypted and chosen.identity.name:

@@ -87,7 +87,7 @@ class Replay:
         return outcomes or []
 
     def _stop_within(self, entry: Entry, revision: int) -> None:
-        """Undoes an entry that has exceeded the revision, and applies only its commands before that point."""
+        """Undoes an entry that advanced the store past `revision`, and reapplies only its commands up to `revision`."""
         commands = _one_revision_each(decode_commands(entry.data))
         self._roll_back()
         outcomes = self._apply(with_commands(entry, commands))

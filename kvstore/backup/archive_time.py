@@ -1,8 +1,8 @@
 """Resolves a wall-clock time to a log index in a history. This module performs no I/O of its own.
 
-A time means the moment at which the cluster's clock showed it. Timestamps normally rise, so they pass that time once,
-and the target is the entry just before. If a clock jumped, they pass it several times or leap over it. The result is
-then a list of candidates for the operator, never a guess.
+The requested time is interpreted by the cluster's clock. Timestamps normally increase, so they cross the requested time
+once, and the target is the last entry before the crossing. If a clock jumped, the timestamps cross that time several
+times or skip it. The result is then a list of candidates for the operator, never a guess.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from kvstore.member.archive.tracker import CLOCK_TOLERANCE_MS
 
 @dataclass(slots=True)
 class Cut:
-    """A place in the log at which the timestamps pass the requested time. `last` is the entry before it."""
+    """A place in the log at which the timestamps cross the requested time. `last` is the index of the last entry before
+    the crossing."""
 
     last: int
     is_certain: bool
@@ -26,7 +27,8 @@ class Cut:
 
 
 def find_cuts(history: History, at_ms: int, read: Callable[[Segment], Iterable[Stamped]]) -> list[Cut]:
-    """Returns the places at which a history passes a time, in log order. It reads only segments near those places."""
+    """Returns the places at which the timestamps of a history cross `at_ms`, in log order. Reads only the segments near
+    those places."""
     search = _Search(at_ms)
     for span in history.spans():
         search.begin(span)
@@ -46,9 +48,10 @@ def find_cuts(history: History, at_ms: int, read: Callable[[Segment], Iterable[S
 
 
 def resolved(cuts: list[Cut]) -> int | None:
-    """Returns the index that includes every write before the time and none after it, or None if that is unknown.
+    """Returns the index that includes every write before the requested time and no later write, or None if unknown.
 
-    An earlier uncertain cut does not matter: the clock only leapt over the time there, and showed it later."""
+    An earlier uncertain cut does not matter: the clock only jumped over the requested time there, and actually showed
+    that time later."""
     return cuts[-1].last if cuts and [cut for cut in cuts if cut.is_certain] == cuts[-1:] else None
 
 
@@ -73,7 +76,7 @@ class _Search:
             self.cuts.append(Cut(self._before, self.is_covered and self._previous_ms == self._at_ms, None))
 
     def skip(self, segment: Segment) -> bool:
-        """Accounts for a segment from its name alone if it lies on the current side of the time."""
+        """Skips a segment, and returns True, if its name shows that its timestamps do not cross the requested time."""
         if self._before is not None and segment.latest_ms < self._at_ms:
             self._before = segment.last
         elif self._before is None and segment.earliest_ms > self._at_ms:

@@ -52,7 +52,8 @@ def verify(archive: Archive, progress: Progress) -> tuple[list[Described], list[
 
 
 def _read_all(repository: Repository, history: History) -> tuple[History, list[BadFile]]:
-    """Returns the usable part of a history and its unusable files. It lists again when the leader has merged files."""
+    """Returns the usable part of a history, and the unusable files. Lists the files again if the leader has merged some
+    of them in the meantime."""
     results: dict[str, BadFile | None] = {}
     while True:
         for file in history.files:

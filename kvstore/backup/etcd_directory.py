@@ -1,11 +1,11 @@
 """Opens a data directory that holds etcd's files, so that kvstore replaces that etcd member, even in a cluster.
 
 The procedure is a state machine (take_over.Phase, docs/explanation/decisions/0008-taking-etcds-place.md). This module
-decides what a start does in each phase:
+decides what starting kvstore does in each phase:
 
     ABSENT               copies etcd's database, or a snapshot of it while etcd runs
-    FOLLOWING, ELECTING  continues with etcd's log (follow_etcd.py)
-    SERVING              verifies that etcd has not continued its own history
+    FOLLOWING, ELECTING  resumes copying etcd's log (follow_etcd.py)
+    SERVING              verifies that etcd has not written since the takeover
 
 If a start is rejected, nothing is changed, and the error contains the commands that solve the problem.
 """

@@ -3,8 +3,8 @@
     etcd ─► its write-ahead log ─► translate (replay_etcd.py) ─► driver ─► kvstore's log and state
 
 The member receives the entries as a follower receives them from its leader: with their index, their term, and etcd's
-commit index. Entries that are not known to be committed when etcd stops are decided by the following election, in which
-the members vote for the most up-to-date log, as etcd's members would have.
+commit index. When etcd stops, some entries may not be known to be committed. The next election decides whether they are
+kept: the members vote for the most up-to-date log, as etcd's members would have.
 """
 
 from __future__ import annotations
@@ -67,15 +67,15 @@ class EtcdFollower:
         self._advice = advice
         self._rehearsal = rehearsal
         self._lock = -1  # a lock on etcd's database, which keeps etcd from restarting while this process runs
-        self._state = HardState()  # the last one that etcd wrote
+        self._state = HardState()  # the last hard state that etcd wrote
         self._memberships: list[tuple[int, Membership]] = []  # (log index, membership from there on)
         self._is_on_dead_branch = False
         self._told_at = time.monotonic()
         self._was_level = False
 
     async def follow(self, driver: Driver) -> None:
-        """Returns in the phase ELECTING: etcd has stopped, and this member has all of its log. Raises MemberFailed,
-        Rehearsed, StartAnew."""
+        """Returns once the phase is ELECTING: etcd has stopped, and this member has copied etcd's entire log. Raises
+        MemberFailed, Rehearsed and StartAnew."""
         if self._record.phase is Phase.ELECTING:
             if _has_taken_part(driver.node, self._record):
                 self.settle()
@@ -113,8 +113,8 @@ class EtcdFollower:
             await asyncio.sleep(LOOK_EVERY_S)
 
     def _give_up(self, driver: Driver, problem: wal.BadLog) -> NoReturn:
-        """Moves from FOLLOWING to ABSENT, because etcd's log does not continue the copy. Starts over only if etcd's
-        database is newer than the copy, so that a log that cannot be read does not cause an endless loop."""
+        """Moves from FOLLOWING to ABSENT, because etcd's log cannot be appended to the copy. Starts over only if etcd's
+        database is newer than the copy, so that an unreadable log does not cause an endless loop."""
         reason = f"cannot continue with etcd's log: {problem}"
         self._advance(Phase.ABSENT)
         if not self._has_stopped():
@@ -130,7 +130,8 @@ class EtcdFollower:
     async def _begin_electing(self, driver: Driver) -> None:
         """Moves from FOLLOWING to ELECTING."""
         node, own = driver.node, driver.member_id
-        # The member needs a term in which it has not voted yet: as etcd, it may have voted in the last one.
+        # The member needs a term in which it has not voted yet, because etcd may have voted under the same member ID in
+        # the last term.
         driver.received([Heartbeat(ETCD, own, node.term + 1, node.commit)])
         while driver.persisted_to < driver.submitted_to:  # noqa: ASYNC110  the record describes the log on disk
             await asyncio.sleep(0.001)
@@ -185,7 +186,7 @@ class EtcdFollower:
             elif record.type == wal.ENTRY:
                 entry = Entry.FromString(record.data)
                 if entry.index <= node.commit:
-                    # Entries that follow one that was replaced have been replaced, too.
+                    # If an entry was replaced, all entries after it were replaced too.
                     self._is_on_dead_branch = node.log.term(entry.index) not in (None, entry.term)
                 if entry.index <= node.commit or not self._is_on_dead_branch:
                     wal.add(batch, entry, node.commit)
@@ -203,7 +204,7 @@ class EtcdFollower:
             yield batch
 
     def _pass_on(self, entries: list[Entry], driver: Driver) -> None:
-        """Translates the entries and appends them to the member's log, where they may replace uncommitted ones."""
+        """Translates the entries and appends them to the member's log, where they may replace uncommitted entries."""
         known, batch = self._memberships, list[RaftEntry]()
         while known[-1][0] >= entries[0].index:
             known.pop()
@@ -252,7 +253,7 @@ class EtcdFollower:
 
 def _has_taken_part(node: RawNode, record: TakeoverRecord) -> bool:
     """Returns whether the member's Raft state has changed since it began ELECTING: whether it has voted, seen a later
-    term or received an entry. Because of pre-vote, a member that no other one has contacted does none of these."""
+    term or received an entry. Because of pre-vote, none of this happens until another member contacts this member."""
     if (node.term, node.vote) > (record.own_term, 0):
         return True
     return (node.last_index, node.log.last_term) != (record.last_index, record.last_term)
@@ -265,7 +266,7 @@ async def _applied(driver: Driver) -> None:
 
 
 def _membership_of(driver: Driver) -> Membership:
-    """Returns the membership as of the commit index, which has to be applied."""
+    """Returns the membership as of the commit index. All committed entries must already be applied."""
     machine, members = driver.machine, dict[int, Member]()
     for member_id, record in machine.cluster.members.items():
         members[member_id] = Member(ID=member_id, peerURLs=record.member.peerURLs)

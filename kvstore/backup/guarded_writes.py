@@ -20,7 +20,8 @@ TXN_KEYS = 128
 TXN_BYTES = 1 << 20
 """Bytes of keys and values per transaction, which leaves a margin below the default of --max-request-bytes."""
 THROTTLED_ATTEMPTS = 100
-"""Attempts of a request that a rate quota rejects. The limit ends the wait if other clients use the whole quota."""
+"""The maximum number of attempts for a request that a rate quota rejects. Without this limit, the retries would never
+end if other clients use the whole quota."""
 MODIFIED = "of a concurrent change"
 LEASE_EXPIRED = "the lease has just expired"
 TOO_LARGE = "a guarded write would exceed --max-request-bytes"
@@ -58,8 +59,9 @@ async def write(
 ) -> None:
     """Writes the changes and records the result in `outcome`. Raises ClientError.
 
-    `proceed` is called before each transaction and stops the work by returning False. If a key cannot be written,
-    `skip` selects between writing the other keys and stopping without any key of that transaction.
+    `proceed` is called before each transaction and stops the work by returning False. If a key cannot be written and
+    `skip` is true, the other keys are still written. If `skip` is false, the work stops, and no key of that transaction
+    is written.
     """
     # Changes that free space come first, so that they make room under a quota for the others.
     ordered = sorted(changes, key=lambda change: _size(change.after) > _size(change.before))
@@ -105,12 +107,13 @@ async def _commit(client: aio.Client, batch: Sequence[Change], outcome: Outcome)
 
 
 async def denied_keys(client: aio.Client, changes: Sequence[Change]) -> list[bytes]:
-    """Returns the keys that the user may not write, or not attach to their lease. Writes nothing."""
+    """Returns the keys that the user may not write, or may not attach to the required lease. Writes nothing."""
     denied: list[bytes] = []
     pending = list(_batches(changes))[::-1] if changes and (await client.auth_status()).enabled else []
     while pending:
         batch = pending.pop()
-        # The server authorizes both branches of a transaction. No version is negative, so this one changes nothing.
+        # The server authorizes both branches of a transaction. No version is negative, so the comparison fails and
+        # nothing is written.
         never = aio.Compare.version(batch[0].key) < 0
         writes = [
             aio.Op.put(key, b"", lease=after.lease) if after else aio.Op.delete(key)

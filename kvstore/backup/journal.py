@@ -23,7 +23,7 @@ class Journal:
         self._clusters = {"source": f"{source:x}", "target": f"{target:x}"}
         self._is_written = False
         self.revision = 0
-        """The source revision that is being copied, or after the copy, the last revision that was followed."""
+        """The source revision that is being copied. After the copy, it is the last revision applied to the target."""
         self.next_key = b""  # where the copy resumes
         self.copied = False
         self.continues = False  # whether the target has the source's revision numbers, and must keep them
@@ -49,7 +49,7 @@ class Journal:
         """Updates `revision`, `next_key`, `copied` or `continues`, and replaces the file atomically.
 
         The file is not synced, because steps that are lost in a crash can be repeated. For the same reason a failed
-        write, as on a full disk, is ignored, except that the first write raises OSError.
+        write, as on a full disk, is ignored. Only a failure of the first write raises OSError.
         """
         vars(self).update(progress)
         if not self._path:

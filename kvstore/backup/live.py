@@ -5,7 +5,7 @@
     follow    applies the later revisions of the source, each atomically
     compare   compares every key, value and lease of the target with the source, at the last revision that was followed
     cut over  if requested: verifies the source's successor, makes the source read-only, follows its last writes, and
-              makes the source forward its clients (docs/how-to/from-etcd.md lists the states)
+              makes the source forward its clients to the target (docs/how-to/from-etcd.md lists the states)
 
 The copy only writes differences, so it can be repeated at any time: after an interruption, after the source compacted
 revisions that were still needed, or after a lease was lost. The target assigns its own revisions and versions.
@@ -104,9 +104,9 @@ class Migration:
         self._window = IN_FLIGHT_REVISIONS_MAX  # how many revisions may be in flight
 
     async def run(self, stop: asyncio.Event, *, follow: bool, cutover: bool = False) -> Comparison:
-        """Runs all steps. With `follow`, it follows the source until `stop` is set, and otherwise until the target has
-        caught up. After the first copy, it waits for a cluster that does not respond. Raises MigrationFailed and
-        ClientError; another run then resumes from the journal."""
+        """Runs all steps. With `follow`, the migration follows the source until `stop` is set, and otherwise until the
+        target has caught up. After the first copy, a cluster that does not respond is retried indefinitely. Raises
+        MigrationFailed and ClientError; another run then resumes from the journal."""
         async with self._leases.copied():
             attempts = followed = 0
             while attempts < ATTEMPTS:
@@ -207,12 +207,13 @@ class Migration:
                 self._report("follow", journal.revision, max(goal, journal.revision))
 
     async def _cut_over(self, stop: asyncio.Event) -> int:
-        """Makes the source read-only, copies its last writes, and has it forward its clients if it has a successor.
-        Returns the source's revision. After a failure before the last step, the source accepts writes again."""
+        """Makes the source read-only and copies its last writes. If the source has a successor, it is then told to
+        forward its clients there. Returns the source's revision. After a failure before the last step, the source
+        accepts writes again."""
         has_successor = await verify_successor(self._source, self._target)
         copied_auth = await auth_revision(self._source)
         await copy_auth(self._source, self._target, self.auth)
-        # Many writes may have arrived during the comparison, and more arrive while those are followed. The number of
+        # Many writes may have arrived during the comparison, and more arrive while the target catches up. The number of
         # rounds is limited, because the backlog grows forever if clients write faster than the target can.
         clock, behind = asyncio.get_running_loop().time, math.inf
         for _ in range(CATCH_UP_ROUNDS):
@@ -238,8 +239,8 @@ class Migration:
         return self._journal.revision
 
     async def _forward_clients(self) -> None:
-        """Raises the alarm CUTOVER. After an unknown outcome the target may already accept writes, so the source must
-        not become writable again, and no earlier step may be repeated."""
+        """Activates the CUTOVER alarm. If the outcome of that request is unknown, the target may already accept writes,
+        so the source must not become writable again, and no earlier step may be repeated."""
         while not self.forwards_clients:
             try:
                 await self._source.forward_clients()
@@ -266,7 +267,7 @@ class Migration:
             self._leases.followed = batch.revision
 
     async def _write(self, revisions: Mapping[int, Sequence[Change]], *, follow: bool) -> None:
-        """Writes the changes by revision of the source, and grants leases that the target does not have yet."""
+        """Writes `revisions`, the changes grouped by source revision. Grants any leases that the target lacks."""
         for _ in range(ATTEMPTS):
             for lease_id in {change.lease for changes in revisions.values() for change in changes} - {0}:
                 if lease_id not in self._leases:
@@ -284,10 +285,11 @@ class Migration:
         raise MigrationFailed("leases expire on the target as soon as they are granted")
 
     async def _continue(self, revisions: Sequence[Revision]) -> None:
-        """Writes the revisions with their numbers, several at a time. A transaction that overtakes its predecessor
-        changes nothing, nor do those after it, but each still costs the target a log entry. So the window shrinks to
-        what arrived in order: a target that reorders requests, as etcd does with authentication on, gets few at a
-        time."""
+        """Writes the revisions under their original numbers, several at a time.
+
+        A transaction that overtakes its predecessor changes nothing, nor do the transactions after it, but each still
+        costs the target a log entry. The window therefore shrinks to the number of transactions that arrived in order.
+        A target that reorders requests, as etcd does with authentication enabled, receives only a few at a time."""
         while revisions:
             sent = at_once(revisions, self._window)
             before = [b"", *(checked_key(changes) for _, changes in sent)]

@@ -1,7 +1,8 @@
-"""Keeps the source's leases alive on the target, until their owners have switched to it.
+"""Keeps the source's leases alive on the target, until their owners have switched to the target.
 
-A lease that has ended on the source is kept on the target until the deletion of its keys has been followed. If it
-expired there, the target would delete the keys at another time, and in a revision that the source does not have.
+A lease that has ended on the source is kept on the target until the migration has copied the deletion of its keys. If
+the lease expired on the target, the keys would be deleted at a different time, and in a revision that the source does
+not have.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ class KeptLeases:
         try:
             await self._target.client.lease_keep_alive_once(lease_id)
         except LeaseNotFound:
-            if self._ttls_s.pop(lease_id, None) is not None:  # it was not revoked just now
+            if self._ttls_s.pop(lease_id, None) is not None:  # copy() has not just revoked the lease
                 self.is_lost = True
         else:
             self._renew_at[lease_id] = now + self._ttls_s.get(lease_id, 0) / 3

@@ -121,8 +121,8 @@ class MigrationStore:
             request.limit = fitting_limit(response.ByteSize(), len(response.kvs))
 
     async def _streamed(self, request: pb.RangeRequest) -> AsyncIterator[Sequence[KeyValue]]:
-        """Yields pages from RangeStream. Range counts all remaining keys for each page, which takes seconds if there
-        are millions."""
+        """Yields pages from RangeStream, which is preferred to Range. Range counts all remaining keys for each page,
+        which takes seconds if there are millions of keys."""
         caller = self.client.caller
         endpoint = await caller.take(caller.order())
         await caller.connect(endpoint, caller.settings.dial_timeout_s)
@@ -201,16 +201,16 @@ class MigrationStore:
         return bool((await self.client.lease_time_to_live(lease_id, keys=True)).keys)
 
     async def grant(self, lease_id: int, ttl_s: int) -> None:
-        """Grants a lease with this id. An existing one is left as it is."""
+        """Grants a lease with this ID, unless the lease already exists."""
         try:
             await self.client.caller.read(LEASE_GRANT, pb.LeaseGrantRequest(ID=lease_id, TTL=ttl_s))
         except LeaseExists:
             return
 
     async def clusters(self, lease_id: int) -> set[tuple[int, bool]]:
-        """Returns (cluster ID, whether the lease exists) for all endpoints that respond. The ID alone does not
-        distinguish clusters: it is derived from the peer URLs and token, so clusters started with the defaults share
-        one."""
+        """Returns (cluster ID, whether the lease exists) for all endpoints that respond. The cluster ID alone does not
+        distinguish clusters: it is derived from the peer URLs and token, so all clusters started with the defaults have
+        the same ID."""
         caller, request = self.client.caller, pb.LeaseTimeToLiveRequest(ID=lease_id)
         answers = await asyncio.gather(
             *(caller.at(endpoint, LEASE_TIME_TO_LIVE, request) for endpoint in caller.choice.endpoints),
@@ -226,7 +226,8 @@ class MigrationStore:
         lease_id = secrets.randbits(62) + 1
         await self.grant(lease_id, PROBE_TTL_S)
         try:
-            # The leader answers lookups, and etcd's may apply the grant later than the member that acknowledged it.
+            # The leader answers lookups, and an etcd leader may apply the grant later than the member that acknowledged
+            # the grant.
             for _ in range(PROBE_LOOKUPS):
                 if await self.granted_ttl(lease_id):
                     break
@@ -244,7 +245,7 @@ class MigrationStore:
 
     async def forward_clients(self) -> None:
         """Makes the members forward all clients to their successor. If an earlier attempt has succeeded, this request
-        is forwarded too, and etcd does not implement it."""
+        is forwarded too. A successor that is etcd then responds with Unimplemented, which is ignored."""
         member_id = (await self.header()).member_id
         request = pb.AlarmRequest(action="ACTIVATE", memberID=member_id, alarm="CUTOVER")
         with contextlib.suppress(Unimplemented):
@@ -280,8 +281,8 @@ async def are_one_cluster(source: MigrationStore, target: MigrationStore) -> boo
 
 
 async def snapshot_revision(source: MigrationStore, target: MigrationStore) -> int:
-    """Returns the revision of the source snapshot that the target was restored from with its revision numbers intact,
-    or 0 if the target was not restored that way."""
+    """If the target was restored from a snapshot of the source and kept the revision numbers, returns the revision of
+    that snapshot. Otherwise returns 0."""
     revision = (await target.header()).revision
     if not await target.count() or revision > (await source.header()).revision:
         return 0
@@ -301,9 +302,11 @@ async def side_by_side(
     target_revision: int,
     start: bytes = b"\0",
 ) -> AsyncIterator[tuple[KeyValue | None, KeyValue | None]]:
-    """Yields the pairs of both clusters from the key `start`, each at its revision. etcd counts all remaining keys of a
-    range for each page, which takes minutes if there are millions, so each request to etcd is limited to the range that
-    one page of the other cluster covers."""
+    """Yields the key-value pairs of both clusters, starting at the key `start`. The source is read at `revision`, and
+    the target at `target_revision`.
+
+    etcd counts all remaining keys of a range for each page, which takes minutes if there are millions of keys. Each
+    request to etcd is therefore limited to the range that one page of the other cluster covers."""
     by_source = not await source.is_etcd()
     first, second = (source, revision), (target, target_revision)
     (leader, at_revision), (other, other_revision) = (first, second) if by_source else (second, first)
@@ -325,7 +328,7 @@ async def side_by_side(
 async def merged(
     one: AsyncIterator[KeyValue], other: AsyncIterator[KeyValue]
 ) -> AsyncIterator[tuple[KeyValue | None, KeyValue | None]]:
-    """Joins two iterators in key order. Yields a pair for each key; None for the side that does not have it."""
+    """Joins two iterators in key order. Yields a tuple for each key, with None for a side that lacks the key."""
     left, right = await anext(one, None), await anext(other, None)
     while left is not None or right is not None:
         if right is None or (left is not None and left.key < right.key):
@@ -350,8 +353,8 @@ def checked_key(changes: Sequence[Change]) -> bytes:
 
 
 def at_once(revisions: Sequence[Revision], most: int = IN_FLIGHT_REVISIONS_MAX) -> Sequence[Revision]:
-    """Returns the first revisions that can be in flight together. None follows a revision that only deletes, because
-    an absent key does not show whether it has been deleted yet."""
+    """Returns the first revisions that can be in flight together. A revision that only deletes keys ends the group,
+    because the absence of a key does not show whether that revision has been applied."""
     size = 0
     for number, (_, changes) in enumerate(revisions, 1):
         size += sum(change.size for change in changes)

@@ -1,4 +1,4 @@
-"""Copies keys with a prefix and their changes to another cluster, for `kvctl make-mirror`.
+"""Copies the keys under a prefix, and later changes to them, to another cluster, for `kvctl make-mirror`.
 
 Each revision of the source becomes one transaction at the destination, unless it exceeds the destination's limits. Puts
 and deletes are idempotent, so a transaction whose outcome is unknown is sent again.

@@ -1,4 +1,4 @@
-"""Creates a member's data directory from etcd's database: the state in LMDB, and a log that continues from it."""
+"""Creates a member's data directory from etcd's database: the state in LMDB, and a log that starts at that state."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def write_state(
 
     `position` returns the log index, term and revisions to store for the loaded state. `progress` is called with the
     bytes done and the total bytes. `removed` holds the IDs of former members. `follows_etcd` means that the member's
-    log continues the log of the etcd that wrote the database.
+    log will be copied from the log of the etcd that wrote the database.
     """
     os.makedirs(database_dir(folder), mode=0o700)
     file = os.path.join(database_dir(folder), DATABASE)

@@ -35,8 +35,8 @@ def save(
     data_dir: str, path: str, wal_dir: str = "", progress: Progress = lambda what, done, whole: None
 ) -> str:
     """Creates the snapshot file `path` atomically, without changing the data directory. `wal_dir` is the value of
-    etcd's --wal-dir. Equal directories give equal snapshots. Returns a warning if later writes may exist elsewhere, or
-    "". Raises SaveFailed."""
+    etcd's --wal-dir. Identical directories produce identical snapshots. Returns a warning if later writes may exist
+    elsewhere, and otherwise "". Raises SaveFailed."""
     data_dir = os.path.abspath(data_dir)
     files = member_dir.find(data_dir, wal_dir)
     folder = os.path.dirname(os.path.abspath(path))
@@ -99,7 +99,7 @@ def _replay(folder: str, etcd: EtcdMember, progress: Progress) -> None:
 
 
 def _later_writes(data_dir: str, etcd: EtcdMember) -> str:
-    """Returns a warning about where writes that are missing from etcd's files may be, or "" if there are none."""
+    """Returns a warning that says where to find writes that etcd's files may lack, or "" if no write can be missing."""
     record = take_over.load_record(data_dir)
     if record is not None and record.phase is not Phase.FOLLOWING:
         return (

@@ -86,7 +86,8 @@ class Reached:
 
 
 def save(moment: Moment, path: str, progress: Progress = lambda done, whole: None) -> Reached:
-    """Creates the snapshot file `path`. Equal positions give equal files. Raises NotArchived and OSError."""
+    """Creates the snapshot file `path`. The same position always produces an identical file. Raises NotArchived and
+    OSError."""
     with replayed(moment, os.path.dirname(os.path.abspath(path)), progress) as (machine, reached):
         machine.abandon()
         export_process.save(machine.path, MAP_BYTES, path)
@@ -95,7 +96,7 @@ def save(moment: Moment, path: str, progress: Progress = lambda done, whole: Non
 
 @contextmanager
 def replayed(moment: Moment, folder: str, progress: Progress) -> Iterator[tuple[StateMachine, Reached]]:
-    """Yields the state at a target, in a temporary directory below `folder`. Raises NotArchived and OSError."""
+    """Yields the state at `moment`, in a temporary directory below `folder`. Raises NotArchived and OSError."""
     repository, catalog = moment.archive.open()
     if moment.position is not None:
         catalog = only(catalog, moment.position.history, is_whole=True)
@@ -207,7 +208,8 @@ class _Recovery:
         )
 
     def _replay_to(self, last: int, revision: int | None, is_open_ended: bool, target: str) -> Replay:
-        """Replays to index `last`, stopping at the end of `revision`. If open-ended, only the revision must be met."""
+        """Replays to index `last`, stopping at the end of `revision`. With `is_open_ended`, the replay must reach
+        `revision` but need not reach `last`."""
         history, replay = self._history, self._replay
         base = _base_for(history, last, revision)
         if base is None:
@@ -232,7 +234,8 @@ class _Recovery:
         machine = replay.machine
         if revision not in (None, machine.revision) or not (is_open_ended or machine.applied_index == last):
             raise self._unavailable(target)
-        # A revision ends where the next one begins. Unless the log ends first, that point must have been seen.
+        # A revision ends where the next revision begins, so the replay must have reached the next revision or the end
+        # of the log.
         if (
             is_open_ended
             and not replay.has_stopped

@@ -53,7 +53,8 @@ async def check_access(client: aio.Client, selection: Selection, *, write: bool)
     key, prefix = selection.key, selection.prefix
     await throttled(lambda: client.get(key, prefix=prefix, limit=1, keys_only=True))
     if write:
-        # The server authorizes both branches of a transaction. No version is negative, so this one changes nothing.
+        # The server authorizes both branches of a transaction. No version is negative, so the comparison fails and
+        # nothing is deleted.
         never = aio.Compare.version(key or b"\0") < 0
         await throttled(lambda: client.txn([never], success=[aio.Op.delete(key, prefix=prefix)]))
 

@@ -1,4 +1,4 @@
-"""Translates entries of etcd's log into those of kvstore, one for one.
+"""Translates each entry of etcd's log into one entry of kvstore's log.
 
 Each request becomes the command that kvstore would log for it, with the user who made it, so it has the same effect and
 revision. The translation depends only on the entry, not on what a member has applied. Members that migrate from etcd
@@ -117,7 +117,7 @@ def raft_conf(members: Membership) -> ConfState:
 
 
 def _normalized(index: int, name: str, payload: bytes, lease_ttl_min_s: int) -> bytes | None:
-    """Returns the request with the adjustments that etcd makes when it applies it, or None if etcd rejects it."""
+    """Returns the request with the adjustments that etcd makes when applying it, or None if etcd would reject it."""
     if name == "lease_grant":
         lease = pb.LeaseGrantRequest.FromString(payload)
         lease.TTL = max(lease.TTL, lease_ttl_min_s)
@@ -134,7 +134,8 @@ def _normalized(index: int, name: str, payload: bytes, lease_ttl_min_s: int) -> 
 
 
 def _hashed(password: bytes, place: str) -> str:
-    """Hashes a password with a salt derived from its position in the log, so that all members store the same hash."""
+    """Hashes a password with a salt derived from `place`, the request's position in the log, so that all members store
+    the same hash."""
     import bcrypt
 
     digest = base64.b64encode(hashlib.sha256(place.encode()).digest(), b"./")

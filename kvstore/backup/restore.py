@@ -6,10 +6,10 @@ each other instead of diverging.
 
 Two defaults protect clients and members of the old cluster:
 
-- The cluster gets a new id, so that members of the old one do not accept the new members, even at the same URLs.
-- The revision is increased beyond any that the old cluster may have reached since the snapshot, and the history
-  before is compacted. A client that resumes a watch or read at a revision of the old cluster gets an error, not
-  another history.
+- The cluster gets a new id, so that members of the old cluster do not accept the new members, even at the same URLs.
+- The revision is increased beyond any that the old cluster may have reached since the snapshot, and the earlier history
+  is compacted. A client that resumes a watch or read at a revision of the old cluster gets an error instead of data
+  from a different history.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def restore(
     choices: Choices,
     progress: Progress = lambda what, done, whole: None,
 ) -> Restored:
-    """Creates the data directory of `settings`, the member's configuration, atomically. If that directory contains
+    """Atomically creates the data directory named in `settings`, the member's configuration. If that directory contains
     etcd's data, a subdirectory is used (take_over.py). `source` is a snapshot, the data directory of a stopped etcd, or
     a point in time in an archive. Raises RestoreFailed."""
     target, warning, reached = os.path.abspath(settings.data_dir), "", None
@@ -125,7 +125,7 @@ def restore(
 
 
 def _record_parent(folder: str, history: str) -> None:
-    """Records the history that the new cluster descends from, for its own archive."""
+    """Records the history that the new cluster was restored from, so that its archive can name the parent history."""
     path = DataDir(folder, lock_fd=-1).restored_from_file
     os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
     with open(path, "w") as file:
@@ -137,7 +137,7 @@ def _record_parent(folder: str, history: str) -> None:
 @contextlib.contextmanager
 def _new_directory(target: str, settings: Config) -> Iterator[tuple[str, str]]:
     """Yields (a temporary directory, the directory for the log or ""). When the block ends, the temporary directory
-    becomes the data directory. If the block fails, it is removed."""
+    becomes the data directory. If the block fails, the temporary directory is removed."""
     if not os.path.lexists(target):
         staging_dir = f"{target}{_TEMPORARY}{os.getpid()}"
         try:

@@ -188,9 +188,9 @@ def write_record(folder: str, record: TakeoverRecord) -> None:
 def divergence(files: EtcdFiles, record: TakeoverRecord) -> str:
     """Describes what etcd has done since the takeover that conflicts with kvstore's history; "" if there is nothing.
 
-    A single etcd may have run without changing data: alarms are ignored, and so is the end of a lease, because the
-    lease expires in kvstore as well. In a cluster every entry is a conflict, because another member may have copied it,
-    and kvstore's log has a different entry at that index. Raises BadDatabase, BadLog."""
+    A single-member etcd may have run without changing data. Alarms are ignored, and so are lease revocations, because
+    the lease expires in kvstore as well. In a cluster every new entry is a conflict, because another member may have
+    copied the entry, and kvstore's log has a different entry at that index. Raises BadDatabase and BadLog."""
     if not files.has_log or _log_files(files) == record.log:
         return ""
     log = wal.read(files.wal_dir, record.last_index)

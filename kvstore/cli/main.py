@@ -19,7 +19,8 @@ from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import CommandGroup, from_environment
 from kvstore.cli.process import Importing, cannot_write
 
-# Name -> (module, help in the list of commands). The command is the module's attribute of that name, see ATTRIBUTES.
+# Command name -> (module, help text in the list of commands). The module defines the command under the same name,
+# unless ATTRIBUTES gives another name.
 COMMANDS: dict[str, tuple[str, str]] = {
     "get": ("kvstore.cli.commands.kv", "Read keys"),
     "put": ("kvstore.cli.commands.kv", "Write a key"),

@@ -1,7 +1,7 @@
 """The flags that all commands have in common, and the settings made from them.
 
-A flag overrides its variable, and KVCTL_* overrides ETCDCTL_*. Importing the client takes most of kvctl's
-start time, so this module imports it only when a command needs it.
+A flag overrides its environment variable, and KVCTL_* overrides ETCDCTL_*. Importing the client takes most of kvctl's
+startup time, so this module imports the client only when a command needs it.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Settings:
     max_recv_bytes: int = 0
 
     def plain_endpoints(self) -> Sequence[Endpoint]:
-        """Returns the endpoints if a plain TCP connection is enough to make a request, and otherwise nothing."""
+        """Returns the endpoints if a plain TCP connection is enough to make a request, and otherwise an empty tuple."""
         secure = self.cacert or self.cert or self.key or not self.insecure_transport
         login = self.user or self.auth_jwt_token
         if secure or login or self.debug or self.max_request_bytes or self.max_recv_bytes:
@@ -118,8 +118,8 @@ class Settings:
         return ()
 
     def client(self, *, wait_for_endpoints: bool = False) -> aio.Client:
-        """Returns a client that tries the endpoints in the given order. Without `wait_for_endpoints`, it gives up if
-        all of them refuse the connection."""
+        """Returns a client that tries the endpoints in the given order. Without `wait_for_endpoints`, the client gives
+        up if all endpoints refuse the connection."""
         name, password = self.login()
         return aio.Client(
             self.endpoints,
@@ -308,8 +308,8 @@ class _CommonFlags:
 
     def parse_switches(self, arguments: Sequence[str]) -> tuple[list[str], dict[str, bool]]:
         """Returns the arguments without switches of the form --flag=false, and the values of those switches by name.
-        click does not support that form, and reads -w=json as -w with the value "=json". As in Go, the last occurrence
-        wins."""
+        click does not support that form. click also reads -w=json as -w with the value "=json", so such an argument is
+        split in two. As in Go, the last occurrence of a switch wins."""
         options = [param for param in self.params if isinstance(param, click.Option)]
         named = {spelling: option for option in options for spelling in option.opts}
         kept: list[str] = []
@@ -338,7 +338,7 @@ class _CommonFlags:
             kept, values = self.parse_switches(args)
             rest: list[str] = super().parse_args(ctx, kept)  # type: ignore[misc]
         except click.UsageError as wrong:
-            wrong.ctx = wrong.ctx or ctx  # for the hint at --help
+            wrong.ctx = wrong.ctx or ctx  # so that the error can suggest the command's --help
             raise
         ctx.params.update({name: value for name, value in values.items() if name in ctx.params})
         merge_settings(ctx)
@@ -360,7 +360,7 @@ def merge_settings(ctx: click.Context) -> None:
 
 def discover(domain: str, name: str, *, insecure: bool) -> tuple[str, ...]:
     """Returns the endpoints in the domain's SRV records. With `insecure`, the records are trusted and http endpoints
-    are included; without it, the result may be empty. Raises CommandFailed."""
+    are included. Without `insecure`, http endpoints are dropped, so the result may be empty. Raises CommandFailed."""
     endpoints, problems = srv_records.lookup(domain, name)
     if not endpoints:
         raise CommandFailed(f"no endpoint in DNS ({'; '.join(problems)})")
@@ -442,8 +442,8 @@ class CommandGroup(_CommonFlags, click.Group):
 
 def takes(metavar: str, otherwise: str = "") -> Callable[[Callable[..., Result]], Callable[..., Result]]:
     """Returns a decorator for a command's function, which then receives Settings, one argument for each word of
-    `metavar`, and the flags by name. With the wrong number of arguments, the command fails with the message
-    `otherwise`. If `otherwise` is empty, the arguments are ignored."""
+    `metavar`, and the flags by name. `otherwise` is the error message for the wrong number of arguments. If `otherwise`
+    is empty, the arguments are ignored."""
 
     def decorate(function: Callable[..., Result]) -> Callable[..., Result]:
         @click.argument("arguments", nargs=-1, metavar=metavar)

@@ -36,5 +36,5 @@ def cannot_write(problem: OSError) -> int:
     if not isinstance(problem, BrokenPipeError):
         what = problem.filename or "cannot write the output"
         print(f"Error: {what}: {problem.strerror or problem}", file=sys.stderr)
-    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # for the flush at exit
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # the flush at exit must not fail
     return 1

@@ -54,7 +54,7 @@ def show_lines(differences: Sequence[Difference], *, for_review: bool = False) -
 
 
 def _line_diff(before: aio.KeyValue | None, after: aio.KeyValue | None) -> list[str]:
-    """Returns the hunks of a unified diff, or nothing unless the values are different text with several lines."""
+    """Returns the hunks of a unified diff. The result is empty unless the values are multi-line text and differ."""
     try:
         old, new = (pair.value.decode().split("\n") if pair else [] for pair in (before, after))
     except UnicodeDecodeError:
@@ -96,7 +96,7 @@ def records(differences: Sequence[Difference]) -> list[dict[str, Any]]:
 
 
 def encoded(data: bytes) -> str:
-    """Returns a key or value in base64, as all JSON output has it."""
+    """Returns a key or value in base64, the encoding that all JSON output uses."""
     return base64.b64encode(data).decode()
 
 
@@ -128,7 +128,8 @@ def with_password(settings: Settings) -> Settings:
 
 
 def list_keys(heading: str, keys: Sequence[bytes], rest: str = "") -> None:
-    """Prints the first keys below a heading, in which {} stands for their number. `rest` says where the others are."""
+    """Prints the first LISTED_KEYS keys below `heading`, in which {} stands for the total number of keys. `rest` is
+    text that tells the user where to find the remaining keys."""
     if not keys:
         return
     lines = [

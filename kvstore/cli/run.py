@@ -23,7 +23,7 @@ Result = TypeVar("Result")
 MAX_START_WAIT_S = 5.0
 NOTICE_AFTER_S = 1.0
 HIDDEN = "***"
-# etcdctl gets this error while it connects, so it has the exit status BAD_CONNECTION.
+# etcdctl gets this error while it connects, and exits with BAD_CONNECTION. kvctl uses the same exit status.
 WRONG_LOGIN = "etcdserver: authentication failed, invalid user ID or password"
 
 
@@ -38,10 +38,10 @@ def with_client(
     """Runs `action` with a client, after waiting for a server that is still starting. Raises CommandFailed.
 
     `failing` is the text that precedes the server's error, as in "failed to grant lease (...)", and `status` is the
-    exit status for such an error. With `anyway`, the action runs even if no server is reachable, because it reports
-    unreachable servers itself.
+    exit status for such an error. With `anyway`, the action runs even if no server is reachable. This is for actions
+    that report unreachable servers themselves.
     """
-    import asyncio  # importing it takes longer than running a short command
+    import asyncio  # imported late, because the import takes longer than running a short command
 
     settings.check_format()
     if settings.debug:
@@ -112,7 +112,8 @@ async def _reach(client: aio.Client, settings: Settings) -> None:
             click.echo(f"waiting for a server at {', '.join(settings.endpoints)} ...", err=True)
         await reaching
     finally:
-        reaching.cancel()  # otherwise, after Ctrl-C, it fails with an unretrieved exception when the client closes
+        # Otherwise, after Ctrl-C, the task fails with an unretrieved exception when the client closes.
+        reaching.cancel()
 
 
 def ask(
@@ -126,7 +127,7 @@ def ask(
     status: int = ERROR,
 ) -> Response:
     """Sends one request and returns the response. With `write`, the request is not retried if its outcome is unknown.
-    With `leader`, a member that has no leader rejects it. See with_client() for `failing` and `status`."""
+    With `leader`, a member that knows no leader rejects the request. See with_client() for `failing` and `status`."""
     settings.check_format()
     for endpoint in settings.plain_endpoints():
         with _explained(settings, failing, status):
@@ -151,8 +152,9 @@ def _one_call(
     write: bool,
     leader: bool,
 ) -> Response | None:
-    """Sends the request without an event loop or TLS, whose imports take half the run time of a short command. Returns
-    None if the request must be retried with the full client, and raises ClientError if a retry would not help."""
+    """Sends the request without an event loop or TLS, because importing them takes half the run time of a short
+    command. Returns None if the request must be retried with the full client, and raises ClientError if a retry would
+    not help."""
     from google.protobuf.message import DecodeError
 
     host, _, port = endpoint.target.rpartition(":")
@@ -202,7 +204,7 @@ class _TakesClient(Exception):
 
 
 def change(settings: Settings, method: Method[Request, Response], text: str, **fields: Any) -> None:
-    """Sends a request built from `fields` whose response has no data. The format `simple` prints `text`."""
+    """Sends a request built from `fields`, for an RPC whose response has no data. The format `simple` prints `text`."""
     printer = settings.printer()
     write(printer.reply(ask(settings, method, method.request(**fields)), text))
 

@@ -12,7 +12,7 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 class Stop(asyncio.Event):
-    """An event that is set by the first signal, which is stored in `received`."""
+    """An event that the first signal sets. `received` holds that signal."""
 
     received: signal.Signals | None = None
 
@@ -23,7 +23,7 @@ class Stop(asyncio.Event):
 
 @contextlib.asynccontextmanager
 async def stopping() -> AsyncIterator[Stop]:
-    """Handles the signals inside the block only."""
+    """Yields an event that SIGINT or SIGTERM sets. The signal handlers are removed when the block ends."""
     loop, stop = asyncio.get_running_loop(), Stop()
     for number in SIGNALS:
         loop.add_signal_handler(number, stop.receive, number)

@@ -46,7 +46,7 @@ def find_instance(wanted: str, stored: Mapping[bytes, bytes], *, undo: bool) -> 
     known = drained | announced
     matches = (
         [key for key in known if id_from_key(key) == name]
-        # Docker may have given the address of a drained container to another container since.
+        # Since the drain, Docker may have given the drained container's address to another container.
         or [key for key in drained if name in drained[key]]
         or [key for key in announced if name in announced[key]]
     )

@@ -117,8 +117,9 @@ async def _hold(lock: aio.Leased, stop: asyncio.Event) -> None:
 
 
 async def _run(command: tuple[str, ...], lock: aio.Leased, stop: Stop) -> int:
-    """Runs the command with the lock's variables, forwards signals to it, and returns its exit status. If the lock is
-    lost, this prints a warning and lets the command continue, because only the command can decide what is safe."""
+    """Runs the command with ETCD_LOCK_KEY and ETCD_LOCK_REV set, forwards signals to it, and returns its exit status.
+    If the lock is lost, kvctl prints a warning and lets the command continue, because only the command can decide what
+    is safe."""
     variables = {"ETCD_LOCK_KEY": os.fsdecode(lock.key), "ETCD_LOCK_REV": str(lock.token)}
     try:
         process = await asyncio.create_subprocess_exec(*command, env={**os.environ, **variables})
@@ -148,7 +149,7 @@ async def _run(command: tuple[str, ...], lock: aio.Leased, stop: Stop) -> int:
 
 
 async def _observe(client: aio.Client, name: str, printer: output.Printer) -> None:
-    """Prints the leader of the election, and every new one, until kvctl is stopped."""
+    """Prints the current leader of the election, and each new leader, until kvctl is stopped."""
     from kvstore.client.recipes.election import observe_key
 
     async def follow() -> None:

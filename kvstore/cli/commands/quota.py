@@ -86,8 +86,8 @@ def remove(settings: Settings, prefix: str) -> None:
 
 
 def limit(name: str, text: str) -> int:
-    """Parses the value of --bytes, --keys or --qps, given its parameter `name`. Returns 0 for "none". Raises
-    CommandFailed."""
+    """Parses the value of --bytes, --keys or --qps. `name` is the flag's parameter name, such as bytes_max. Returns 0
+    for "none". Raises CommandFailed."""
     flag = "--" + name.removesuffix("_max")
     match = _SIZE.fullmatch(text.strip()) if name == "bytes_max" else re.fullmatch(r"(\d+)()", text.strip())
     if text.strip() == "none":

@@ -49,7 +49,7 @@ FOLDED = {"zone", "tags"}  # columns that are wrapped if the terminal is too nar
 FOLDED_WIDTH = 8  # the minimum width of a wrapped column
 COLOURS = {"ready": "green", "draining": "yellow", "starting": "cyan", "failed": "red"}
 ABSENT = "to drain, not there"  # the state shown for a drained instance that is not announced
-PIPE_WIDTH = 100_000  # columns without a terminal, so that no line wraps
+PIPE_WIDTH = 100_000  # output width if stdout is not a terminal; large enough that no line wraps
 
 
 class Services(CommandGroup):
@@ -241,7 +241,8 @@ def shift(settings: Settings, root: bytes, tag: str, share: float | None, undo: 
     after = None if share is None else Share(tag, share)
 
     async def do(client: aio.Client) -> tuple[list[Instance], Share | None]:
-        # Reading first means that a failure of the command never hides a change that took effect.
+        # The read comes before the write, so that a failed read cannot make the command report an error after the split
+        # has already changed.
         instances = [one for _, one in (await load(client, root))[0]]
         key = share_key(service)
         if after is None:
@@ -304,7 +305,7 @@ class Changes:
     def show(self, instances: InstanceTable) -> None:
         found = records(instances, self._tag)
         for record in found:
-            record.pop("share", None)  # it changes whenever another instance does
+            record.pop("share", None)  # the percentage changes whenever another instance changes
         known, self._known = self._known, {_name(one): one for one in found}
         changed = [record for name, record in self._known.items() if known.get(name) != record]
         gone = [{**known[name], "state": "gone"} for name in known.keys() - self._known.keys()]

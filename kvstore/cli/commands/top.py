@@ -75,7 +75,7 @@ def top(settings: Settings, once: bool) -> None:
 
 
 async def _measure(client: aio.Client) -> Page:
-    """Returns a page built from two samples, which writes_per_second needs."""
+    """Returns a page built from two samples, because `writes_per_second` is computed from their difference."""
     page = Page()
     page.add(await ask_members(client))
     try:
@@ -127,7 +127,7 @@ async def _print_lines(client: aio.Client) -> None:
 async def _follow(
     client: aio.Client, page: Page, *, sampled: Callable[[], None], changed: Callable[[], None]
 ) -> None:
-    """Keeps the page up to date until it is cancelled. Calls sampled() after each sample of the members, and
+    """Keeps the page up to date until the task is canceled. Calls sampled() after each sample of the members, and
     changed() when instances have changed."""
 
     async def follow_members() -> None:

@@ -24,7 +24,7 @@ NO_ANSWER: Final = "no answer"
 ROLE_COLOURS: Final = {"leader": "green", NO_ANSWER: "red", "learner": "cyan"}
 INSTANCE_COLUMNS: Final = ("service", "instance", "state", "for", "address", "reason")
 CLIENTS_MAX: Final = 5  # the number of clients shown in a terminal
-MIN_ROWS: Final = 3  # rows of instances, however small the terminal is
+MIN_ROWS: Final = 3  # instance rows that are shown however small the terminal is
 RIGHT: Final = {"lag", "calls/s", "CPU", "received/s", "sent/s"}
 CUT: Final = {  # columns whose text may be cut to fit the terminal
     "member",
@@ -84,7 +84,7 @@ class Page:
 
     @property
     def writes_per_second(self) -> float | None:
-        """New revisions per second between the last two samples; None if there is only one."""
+        """New revisions per second between the last two samples; None if there is only one sample."""
         if self.before is None or not self.before.revision or not self.now.revision:
             return None
         return max(0, self.now.revision - self.before.revision) / (self.now.at_s - self.before.at_s)
@@ -129,7 +129,7 @@ class Page:
 
 def member_records(sample: Sample) -> list[dict[str, Any]]:
     """Returns a record for each member. `lag` is the number of log entries that the member has not applied yet, or None
-    if it does not respond."""
+    if the member does not respond."""
     newest = max((each.status.raftIndex for each in sample.members if each.status), default=0)
     result = []
     for each in sample.members:

@@ -89,8 +89,8 @@ def parse_operation(line: str) -> pb.RequestOp:
 
 
 def split_words(line: str) -> list[str]:
-    """Splits at spaces. "..." (with Go's escapes) and '...' (without) are one word. An unclosed quote is
-    skipped."""
+    """Splits a line at spaces. Text in double or single quotes is one word, and Go's escapes apply only in double
+    quotes. An unclosed quote is skipped."""
     words = []
     for match in _WORD.finditer(line):
         word = match[0]

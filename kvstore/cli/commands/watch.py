@@ -145,8 +145,8 @@ async def follow(
 
 
 async def _wait_for_exit(process: asyncio.subprocess.Process) -> int:
-    """Returns the exit status. If the task is canceled, the process gets COMMAND_STOP_S to exit, because asyncio warns
-    about children that outlive the loop."""
+    """Returns the exit status. If the task is canceled, it first waits up to COMMAND_STOP_S for the process to exit,
+    because asyncio warns about child processes that outlive the event loop."""
     ending = asyncio.ensure_future(process.wait())
     try:
         return await asyncio.shield(ending)
@@ -190,7 +190,7 @@ class Session:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
-        """Runs until stdin ends, which is an error, or the command of a watch fails."""
+        """Runs until stdin ends or the COMMAND of a watch fails. Both cases raise CommandFailed."""
         lines = stdin_lines()
         try:
             while True:
@@ -246,8 +246,8 @@ class Session:
 def stdin_lines() -> asyncio.Queue[str | None]:
     """Returns a queue of the lines on stdin, without line endings, followed by None at the end of input.
 
-    A thread reads them, as an event loop cannot wait for a file. It is a daemon thread that reads without
-    Python's buffers, because its last read cannot be interrupted at exit.
+    A thread reads the lines, because an event loop cannot wait for a regular file. Its last read cannot be interrupted
+    at exit, so it is a daemon thread and bypasses Python's buffers.
     """
     loop = asyncio.get_running_loop()
     queue: asyncio.Queue[str | None] = asyncio.Queue()

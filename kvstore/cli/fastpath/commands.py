@@ -1,9 +1,9 @@
-"""A fast path for the commands that scripts and health checks repeat. It needs only a socket, because loading click and
-protobuf takes four times as long as everything else.
+"""A fast path for the commands that scripts and health checks repeat. It uses a plain socket and avoids click and
+protobuf, because importing them takes four times as long as the rest of the command.
 
 The fast path accepts a small grammar that the full parser provably reads in the same way (tests/unit/cli/
 test_quick_differential.py). For anything else, including an unusual response, run() returns None and kvctl starts over
-with the full parser. That is safe, because a write that may have taken effect is never handed over.
+with the full parser. That is safe, because run() never returns None after a write that may have taken effect.
 """
 
 from __future__ import annotations
@@ -106,7 +106,8 @@ PAIR = b'"key":"%b" "create_revision":%d "mod_revision":%d "version":%d "value":
 
 
 def _flat(message: bytes, templates: Sequence[bytes]) -> bytes:
-    """Encodes a flat message as JSON, omitting unknown fields. Numbers are signed in a pair, unsigned in a header."""
+    """Encodes a flat message as JSON, omitting unknown fields. Numbers are signed in a key-value pair, and unsigned in
+    a response header."""
     sign = 63 if templates is PAIR else 64
     return b"{%b}" % b",".join(
         templates[field - 1] % (b2a_base64(text, newline=False) if text else number - (number >> sign << 64))
@@ -116,7 +117,8 @@ def _flat(message: bytes, templates: Sequence[bytes]) -> bytes:
 
 
 def _as_json(message: bytes, *names: str) -> bytes:
-    """Encodes a response as JSON. `names` are those of its fields 1, 2, ...; a name that ends in s denotes a list."""
+    """Encodes a response as JSON. `names` are the names of its fields 1, 2, ...; a name that ends in "s" denotes a
+    list."""
     values_by_name = dict[str, list[bytes]]()
     for field, number, text in _fields(message):
         for name in names[field - 1 : field]:

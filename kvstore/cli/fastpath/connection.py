@@ -87,13 +87,14 @@ class Server:
         answer_s: float = ANSWER_S,
     ) -> bytes:
         """Sends a request and returns the serialized response. `method` is the full RPC path, or SERVICE/METHOD for an
-        RPC of etcd's. With `leader`, a member that has no leader rejects the request. Raises Unusual and Failed."""
+        RPC of etcd's API. With `leader`, a member that knows no leader rejects the request. Raises Unusual and
+        Failed."""
         host = self._address[0]
         if len(request) > MESSAGE_BYTES_MAX or len(host) > HOST_BYTES_MAX or not host.isascii():
             raise Unusual
         try:
             connection = socket.create_connection(self._address, min(CONNECT_S, answer_s))
-        except (OSError, UnicodeError):  # The latter is raised for an invalid host name.
+        except (OSError, UnicodeError):  # An invalid host name raises UnicodeError.
             raise Unusual from None
         with connection:
             try:

@@ -1,5 +1,5 @@
-"""-w json: the JSON that Go makes of etcdctl's structures. Keys and values are base64. Zero values are left
-out where Go's tags say omitempty."""
+"""-w json: the same JSON that Go's encoder produces from etcdctl's structs. Keys and values are in base64. Zero values
+are omitted where Go's struct tags say omitempty."""
 
 from __future__ import annotations
 
@@ -99,7 +99,8 @@ def dump(value: Any) -> bytes:
 def plain(message: Message) -> dict[str, Any]:
     """Converts a message as Go's JSON encoder does: with the fields in order, and without zero values."""
     if isinstance(message, pb.ResponseOp):
-        # A oneof is an interface in Go: one more level, without a tag to rename it.
+        # Go represents a oneof as an interface, which adds a level of nesting. That level has no JSON tag, so it keeps
+        # its Go name.
         kind = message.WhichOneof("response")
         return {"Response": {kind: plain(getattr(message, kind))} if kind else None}
     fields: dict[str, Any] = {}

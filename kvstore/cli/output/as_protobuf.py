@@ -1,5 +1,5 @@
 """-w protobuf: the serialized response. Several messages follow each other without a separator. For leases,
-etcdctl prints only the header, and so does this."""
+etcdctl prints only the response header, and so does kvctl."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""kvctl announce: registers an instance while it is ready, and can run its command."""
+"""kvctl announce: registers an instance while it is ready, and optionally runs the instance's process."""
 
 from __future__ import annotations
 
@@ -75,10 +75,10 @@ def stop_signal(text: str) -> signal.Signals:
 
 
 class Announce(Command):
-    """`kvctl announce SERVICE`. If the first argument is a name in reserved(), it is a subcommand instead."""
+    """`kvctl announce SERVICE`. A first argument that is listed in reserved() names a subcommand, not a service."""
 
     subcommands: ClassVar[dict[str, click.Command]] = {}
-    """Filled by command.py, because `announce folder` reads its files with this command's flags."""
+    """Filled by command.py to avoid an import cycle: `announce folder` parses its files with this command's flags."""
 
     def reserved(self) -> dict[str, click.Command]:
         return self.subcommands

@@ -67,7 +67,7 @@ def recover(
     selection = Selection(as_bytes(key), flags["prefix"], flags["delete_extra"], flags["make_permanent"])
     if not key and not selection.prefix:
         raise bad_arguments('the key is empty: to recover all keys, pass "" with --prefix')
-    # The replay can take minutes, so everything that can fail without it is checked first.
+    # The replay can take minutes, so all checks that do not need the replay come first.
     if not yes and not dry_run:
         review.require_terminal()
     settings = review.with_password(settings)
@@ -161,7 +161,7 @@ def _sigterm_interrupts() -> Iterator[None]:
 
 
 def _show(settings: Settings, plan: Plan, reached: Reached) -> None:
-    """Prints the diff on stdout, and the summary and the keys that are left alone on stderr."""
+    """Prints the diff on stdout. Prints the summary, and the keys that are skipped or kept, on stderr."""
     try:
         if settings.write_out == "json":
             left = {"expired": plan.expired, "kept": plan.extra + plan.leased}
@@ -187,7 +187,7 @@ def _show(settings: Settings, plan: Plan, reached: Reached) -> None:
 
 
 def _write(settings: Settings, selection: Selection, changes: Sequence[Change], reached: Reached) -> None:
-    """Writes the changes and reports what was written. Raises CommandFailed unless all of them were."""
+    """Writes the changes and reports what was written. Raises CommandFailed unless every change was written."""
     from kvstore.backup.guarded_writes import Outcome, write
     from kvstore.cli.signals import stopping
 

@@ -109,7 +109,7 @@ def prefix_of(text: str) -> bytes:
 def _takes_load(
     prefix: str, loads: dict[str, Load]
 ) -> Callable[[Callable[[Check], None]], Callable[..., None]]:
-    """Returns a decorator for a command that writes one of `loads`. `prefix` is the default of --prefix."""
+    """Returns a decorator for a command that generates one of `loads`. `prefix` is the default of --prefix."""
 
     def decorate(function: Callable[[Check], None]) -> Callable[..., None]:
         @takes("")

@@ -29,7 +29,7 @@ class Load:
     clients: int
     puts_per_second: int = 0  # 0: as fast as possible
     duration_s: float = math.inf
-    puts: int = 0  # 0: no limit but duration_s
+    puts: int = 0  # total number of puts; 0: limited only by duration_s
     key_bytes: int = KEY_BYTES
     value: bytes = VALUE
 
@@ -103,8 +103,8 @@ async def put_under_load(
     clock = asyncio.get_running_loop().time
     outcome = Outcome()
     async with contextlib.AsyncExitStack() as stack:
-        # load.clients puts run concurrently over a few connections. A single connection would be a bottleneck, and so
-        # would a thousand.
+        # load.clients puts run concurrently over a few connections. Either a single connection or a thousand
+        # connections would be a bottleneck.
         connections = min(load.clients, MAX_CONNECTIONS)
         clients = [await stack.enter_async_context(settings.client()) for _ in range(connections)]
         started = clock()
@@ -179,8 +179,8 @@ async def _measure_lag(outcome: Outcome) -> None:
 
 
 async def require_empty_prefix(client: aio.Client, prefix: bytes) -> int:
-    """Returns the revision of the store. Raises CommandFailed if the prefix has keys, because a check deletes all of
-    them at the end."""
+    """Returns the revision of the store. Raises CommandFailed if keys exist under the prefix, because a check deletes
+    all keys under the prefix at the end."""
     found = await client.get(prefix, prefix=True, limit=1, keys_only=True)
     if found.kvs:
         shown = prefix.decode("utf-8", "replace")

@@ -29,7 +29,8 @@ class Addresses:
 
     @classmethod
     def parse(cls, text: str) -> Addresses | None:
-        """Returns None for the empty string. A port is ignored, because the log has none. Raises ValueError."""
+        """Returns None for the empty string. A port is ignored, because the change log does not record ports. Raises
+        ValueError."""
         if not text:
             return None
         with_port = re.fullmatch(r"\[(.*)\](?::\d+)?|([^:]*):\d+", text)
@@ -61,7 +62,8 @@ class AuthorFilter:
     addresses: Addresses | None = None
 
     def narrow(self, request: changes_pb.ChangesListRequest) -> None:
-        """Filters on the member if its exact comparison selects the same changes, so that less data is transferred."""
+        """Adds the user filter to `request`, so that the member sends less data. This is done only if the member's
+        exact name comparison selects the same changes as matches()."""
         if re.fullmatch(r"[A-Za-z][\w@.-]*", self.user) and self.user not in (UNKNOWN, MEMBER, UNIX):
             request.user = self.user
 

@@ -54,7 +54,7 @@ def history(settings: Settings, name: str) -> None:
 
 
 async def _versions(client: aio.Client, key: bytes) -> list[changes_pb.Version]:
-    """Returns the stored versions and the compacted ones that the change log still has, the oldest first."""
+    """Returns the stored versions of a key and the compacted versions that the change log still lists, oldest first."""
     versions: list[changes_pb.Version] = []
     request = changes_pb.ChangesVersionsRequest(key=key)
     while True:
@@ -125,7 +125,8 @@ def log(
         raise bad_arguments(f"--since ({format_time(since)}) is later than --until ({format_time(until)})")
     printer = settings.printer(fields=False, protobuf=False)
     authors, table = AuthorFilter(by, address), Columns(LOG_HEAD)
-    # Certificate names such as system:node:a have colons too, so only a failed search points to a misplaced login.
+    # Certificate names such as system:node:a also contain colons, so the hint that --user may be a misplaced login is
+    # shown only if the search fails or finds nothing.
     may_be_login = ":" in by and not settings.user
 
     def show(changes: Sequence[changes_pb.Change]) -> None:
@@ -205,7 +206,7 @@ async def _follow(
     authors: AuthorFilter,
     show: Callable[[Sequence[changes_pb.Change]], None],
 ) -> None:
-    """Shows the changes after the scope's revision, in order and once each, until a watch or a request fails."""
+    """Shows each change after `scope.revision` once, in order, until a watch or a request fails."""
     import asyncio
 
     turn, lowest = asyncio.Lock(), request.min_revision
@@ -230,7 +231,7 @@ async def _follow(
 
 
 def _start(change: changes_pb.Change) -> list[str]:
-    """Returns the columns that both commands have."""
+    """Returns the leading columns, which `kvctl history` and `kvctl log` have in common."""
     time = format_time(change.at_ms) if change.at_ms else "-"
     return [str(change.revision), time, who(change), shown(change.call.encode() or b"-")]
 

@@ -45,11 +45,13 @@ def _request(prefix: bytes) -> changes_pb.ChangesListRequest:
 
 
 async def readable_scope(client: aio.Client, prefix: bytes) -> Scope:
-    """Returns the scope, with a notice if permissions narrow it. Raises CommandFailed if no key is readable."""
+    """Returns the scope of `prefix`, and prints a notice if the user may read only some of its keys. Raises
+    CommandFailed if no key is readable."""
     request = _request(prefix)
     request.min_revision = 2**63 - 1  # selects no change
     try:
-        # The call also rules out etcd, some versions of which report progress before they have sent all events.
+        # This request also fails on etcd, which is intended: some etcd versions report a watch's progress before they
+        # have sent all events.
         page = await client.caller.read(methods.CHANGES_LIST, request)
     except aio.PermissionDenied as error:
         keys = f"the prefix {shown(prefix)}" if prefix else "all keys"
@@ -76,7 +78,7 @@ async def pages(
 
 
 async def events(client: aio.Client, scope: Scope, after: int, until: int) -> AsyncIterator[aio.Event]:
-    """Yields the events after one revision and up to another, in order for each key. Raises ValuesCompacted."""
+    """Yields the events of the revisions `after` + 1 to `until`, in order for each key. Raises ValuesCompacted."""
     if max(after, until) > scope.revision:
         raise CommandFailed(
             f"revision {max(after, until)} does not exist yet: the newest is {scope.revision}"
@@ -101,18 +103,19 @@ async def events(client: aio.Client, scope: Scope, after: int, until: int) -> As
 
 @dataclass
 class Changed:
-    """The states of a key before and after some revisions. None means that the key did not exist."""
+    """The states of a key before and after the selected revisions. None means that the key did not exist."""
 
     before: aio.KeyValue | None
     after: aio.KeyValue | None
     other_revision: int = 0
-    """The newest revision that changed the key after the first of those revisions, without being one of them."""
+    """The newest unselected revision that changed the key after a selected revision had changed it, or 0."""
 
 
 async def changed_keys(
     client: aio.Client, scope: Scope, revisions: list[range], until: int
 ) -> dict[bytes, Changed]:
-    """Returns the keys that the ascending revisions changed, in key order, with their state at `until` as `after`."""
+    """Returns the keys that `revisions` changed, in key order. `revisions` must be ascending. `Changed.after` is the
+    key's state at revision `until`."""
     changed: dict[bytes, Changed] = {}
     starts = [each.start for each in revisions]
     async for event in events(client, scope, starts[0] - 1, until):
@@ -129,7 +132,8 @@ async def changed_keys(
 
 
 async def revision_at(client: aio.Client, scope: Scope, at_ms: int) -> int:
-    """Returns a revision with the state that the keys had at a time. Raises CommandFailed if that is unknown."""
+    """Returns a revision at which the keys had the same state as at the time `at_ms`. Raises CommandFailed if that
+    state is unknown."""
     request = scope.request()
     request.until_ms, request.locate, request.limit = at_ms, True, 1
     first, last = 1, scope.revision
@@ -144,7 +148,7 @@ async def revision_at(client: aio.Client, scope: Scope, at_ms: int) -> int:
     try:
         is_affected = bool([None async for _ in events(client, scope, first, last)])
     except ValuesCompacted:
-        # Only the keys that still existed afterwards can be checked, so a deletion in between goes unnoticed.
+        # Only the keys that exist at revision `last` can be checked, so a deletion since `first` goes unnoticed.
         is_affected = first == 1 or await _has_writes(client, scope, first, last)
         if not is_affected:
             click.echo(f"Warning: {unknown}, so keys that they deleted are not shown.", err=True)
@@ -156,7 +160,8 @@ async def revision_at(client: aio.Client, scope: Scope, at_ms: int) -> int:
 
 
 async def _has_writes(client: aio.Client, scope: Scope, after: int, revision: int) -> bool:
-    """Returns whether the state at a revision has a key that was written after another. Raises ValuesCompacted."""
+    """Returns whether any key that exists at `revision` was written later than the revision `after`. Raises
+    ValuesCompacted."""
     for key, range_end in scope.ranges:
         try:
             found = await client.get(

@@ -170,7 +170,7 @@ async def _plan(
 
 
 async def _write_back(client: aio.Client, settings: Settings, changes: Sequence[Change]) -> None:
-    """Writes the changes. If any are not written, raises CommandFailed with the number of keys that were."""
+    """Writes the changes. If some are not written, raises CommandFailed, which says how many keys were written."""
     from kvstore.backup.guarded_writes import TOO_LARGE, Outcome, write
     from kvstore.cli.signals import stopping
 

@@ -11,7 +11,8 @@ import click
 
 from kvstore.cli.options import CommandGroup
 
-# Each is a module of kvstore.cli.commands.route with a click command of the same name, "-" written as "_".
+# Each name is a module of kvstore.cli.commands.route that defines a click command of the same name. In both Python
+# names, "-" is written as "_".
 COMMANDS = (
     "builtin",
     "caddy",
