@@ -1,7 +1,8 @@
-"""The errors of requests. Each has the gRPC status and the error string that clients receive and etcd clients match on.
+"""The errors of requests. Each error defines the gRPC status and the error string that clients receive. etcd clients
+match on that string.
 
-They follow etcd's api/v3rpc/rpctypes, and docs/reference/compatibility.md lists the differences. Where etcd returns
-Unknown by accident (too many requests), kvstore returns the code that etcd declares.
+The errors follow etcd's api/v3rpc/rpctypes, and docs/reference/compatibility.md lists the differences. Where etcd
+returns Unknown by accident (too many requests), kvstore returns the code that etcd declares.
 
 If an error is `definite`, the request had no effect and can be retried safely. Otherwise it may have taken effect, like
 a write that timed out, and no part of this project retries it automatically.
@@ -336,7 +337,7 @@ class RequestTimeout(StoreError, text="etcdserver: request timed out", status=St
 
 
 class OutcomeUnknown(RequestTimeout):
-    """The leader was lost after the write was sent to it. It may still take effect."""
+    """The leader was lost after the write was sent to it. The write may still take effect."""
 
 
 class ConnectionLost(RequestTimeout, text="etcdserver: request timed out, possibly due to connection lost"):

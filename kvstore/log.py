@@ -228,7 +228,8 @@ def error(message: str, **fields: Any) -> None:
 
 
 on_unexpected: Callable[[BaseException], None] | None = None
-"""Called with each unexpected exception. A member uses it to notice those that reveal a corrupt database."""
+"""Called with each unexpected exception. A member uses this hook to detect exceptions that reveal a corrupt
+database."""
 
 
 def unexpected(problem: BaseException) -> None:

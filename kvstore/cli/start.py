@@ -11,8 +11,8 @@ from kvstore.cli.process import Importing
 
 
 def end_by_sigterm() -> None:
-    """Makes SIGTERM terminate kvctl when it is process 1 of a container, for which the kernel drops signals that have
-    no handler. Commands that need to clean up install their own handlers."""
+    """Makes SIGTERM terminate kvctl when kvctl is process 1 of a container. The kernel drops signals to process 1
+    unless they have a handler. Commands that need to clean up install their own handlers."""
     if os.getpid() == 1:
         signal.signal(signal.SIGTERM, lambda number, frame: os._exit(128 + number))
 

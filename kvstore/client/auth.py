@@ -129,6 +129,6 @@ class AuthMethods(CallerMethods):
         prefix: bool = False,
         from_key: bool = False,
     ) -> None:
-        """Revokes a permission. The keys must be exactly those for which it was granted."""
+        """Revokes a permission. The key or range must be exactly the same as when the permission was granted."""
         start, end = key_range(key, range_end=range_end, prefix=prefix, from_key=from_key)
         await self._write(methods.ROLE_REVOKE_PERMISSION, role=role, key=start, range_end=end)

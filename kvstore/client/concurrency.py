@@ -1,7 +1,7 @@
 """Locks and elections on a lease that the caller provides. New code should use Client.lock() and leadership().
 
 Each client writes the key name/LEASE, as etcd's clients do, and the oldest key under name/ holds the lock. A holder
-that cannot reach the store for longer than its lease loses the lock, perhaps without noticing. For strict mutual
+that cannot reach the store for longer than its lease's TTL loses the lock, perhaps without noticing. For strict mutual
 exclusion, compare the key's create revision in the transactions that the lock protects.
 """
 
@@ -42,8 +42,9 @@ class Turn:
         self._lease_id = lease_id
 
     async def acquire(self, value: str | bytes = b"") -> None:
-        """Waits until this client holds the lock, and withdraws the request if the wait is canceled. A lease that is
-        already queued keeps its position, and its key gets the new value. Raises SessionExpired."""
+        """Waits until this client holds the lock, and withdraws the request if the wait is canceled. If a request with
+        the same lease is already queued, that request keeps its position, and its key is set to `value`. Raises
+        SessionExpired."""
         client, encoded_value = self._client, to_bytes(value)
         try:
             self.revision, own = await write_own(
@@ -84,6 +85,6 @@ class Turn:
 
 
 def observe(client: EtcdClient, name: str | bytes) -> AsyncIterator[tuple[Header, KeyValue]]:
-    """Yields the key of the current holder with the header of the response, and again whenever the holder or its value
+    """Yields the response header and the key of the current holder, and yields again whenever the holder or its value
     changes."""
     return observe_key(client, name)

@@ -1,7 +1,7 @@
 """Parses endpoints and chooses the next one to try. Pure: the caller reports outcomes and the time, and does the I/O.
 
-The client stays with the endpoint that responded last, and then tries the others in order. An endpoint that failed is
-tried last until its backoff has expired; the backoff doubles with each failure. No endpoint is ever skipped: if all
+The client first tries the endpoint that responded most recently, and then the others in order. An endpoint that failed
+is tried last until its backoff has expired; the backoff doubles with each failure. No endpoint is ever skipped: if all
 have failed, the one whose backoff expires first is tried first.
 """
 
@@ -24,7 +24,7 @@ class Endpoint:
 
     `name` is the text that the user gave, for messages and lookups, and `target` is host:port. `secure` says whether
     the scheme requires TLS. It is None without a scheme, in which case the client's settings decide, as in etcdctl.
-    `domain` is the name for which the server's certificate must be valid; "" means the host."""
+    `domain` is the name for which the server's certificate must be valid; "" means the host in `target`."""
 
     name: str
     target: str

@@ -51,8 +51,8 @@ class ClientError(Exception):
         """Registers the class for `text`, which is etcd's error string without its prefix, or kvstore's with its
         prefix.
 
-        Clients match on the string and not on the code, because several strings are sent with a different code than the
-        one they are declared with."""
+        Errors are matched by string and not by status code, because several errors are sent with a code that differs
+        from their declared code."""
         super().__init_subclass__()
         for name, value in declared.items():
             setattr(cls, name, value)
@@ -289,8 +289,8 @@ def from_reason(reason: str) -> ClientError | None:
 
 
 def may_pass(error: ClientError) -> bool:
-    """Returns whether an error from a store that has worked before may be temporary. That includes authentication
-    errors, because a password may be changed and then changed back."""
+    """Returns whether an error may be temporary, given that earlier requests to the store succeeded. Authentication
+    errors count as temporary, because a password may be changed and then changed back."""
     return error.elsewhere or isinstance(error, (AuthenticationFailed, Unauthenticated))
 
 

@@ -1,9 +1,9 @@
 """Lease RPCs, and a session that keeps a lease alive.
 
 A session considers its lease lost when the server says so, or when a full TTL has passed since the last acknowledged
-renewal was sent. The server starts its timer later than that, so is_lost is never late, even if the event loop was
-blocked or the host was suspended. The event `lost` is set when the loop runs again, which after a suspend can be up to
-a third of the TTL later.
+renewal was sent. The server restarts the TTL only after it receives a renewal, so `is_lost` becomes true no later than
+the lease expires, even if the event loop was blocked or the host was suspended. The event `lost` is set only when the
+loop runs again. After a suspend, the event can lag behind `is_lost` by up to a third of the TTL.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
 
 def _now() -> float:
-    """Returns seconds on a clock that keeps running while the host is suspended, unlike the event loop's on Linux."""
+    """Returns seconds on a clock that keeps running while the host is suspended. On Linux, the event loop's clock stops
+    during a suspend."""
     return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 

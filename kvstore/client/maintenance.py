@@ -45,9 +45,9 @@ class MaintenanceMethods(CallerMethods):
         """Saves a snapshot of one member's data to `path`, and returns its size in bytes. The file appears only when it
         is complete. Both `kvctl snapshot restore` and etcd's tools can restore it.
 
-        `endpoint` selects the member. By default, the client uses the first member that has every write acknowledged so
-        far or, if the cluster has no quorum, the first member that responds. It then tries the next member if the
-        connection is lost."""
+        `endpoint` selects the member. By default, the client uses the first member that has applied every write
+        acknowledged so far or, if the cluster has no quorum, the first member that responds. Without `endpoint`, the
+        client also tries the next member if the connection is lost."""
         if endpoint:
             return await snapshot.save(self.caller, self._one(endpoint), os.fspath(path))
         return await snapshot.save_latest(self.caller, os.fspath(path))

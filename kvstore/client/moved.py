@@ -20,8 +20,8 @@ MOVED = {
 
 
 class MovedModules:
-    """An import hook that resolves a former name to the same module object. It does not derive from importlib.abc,
-    which takes 10 ms to import."""
+    """An import hook that resolves a module's former name to the same module object as its current name. The class does
+    not derive from importlib.abc, which takes 10 ms to import."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]

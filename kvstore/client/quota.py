@@ -55,7 +55,7 @@ class QuotaMethods(CallerMethods):
         return [_quota(each) for each in response.quotas]
 
     async def quota_remove(self, prefix: Key) -> Quota:
-        """Removes the quota of a prefix, and returns it. Raises `QuotaNotFound` if the prefix has none."""
+        """Removes and returns the quota of a prefix. Raises `QuotaNotFound` if the prefix has none."""
         request = pb.QuotaRemoveRequest(prefix=to_bytes(prefix))
         return _quota((await self.caller.write(methods.QUOTA_REMOVE, request)).quota)
 

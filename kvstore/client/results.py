@@ -96,8 +96,9 @@ class Event:
 
 @dataclass(slots=True)
 class WatchBatch:
-    """Events from a watch. With this batch, all events up to `revision` have been delivered. If `is_progress` is true,
-    the batch has no events and only reports the revision. The events of one revision are never split across batches."""
+    """Events from a watch. This batch and the earlier ones together contain all events up to `revision`. If
+    `is_progress` is true, the batch has no events and only reports the revision. The events of one revision are never
+    split across batches."""
 
     revision: int
     events: list[Event]

@@ -50,8 +50,9 @@ async def snapshot(caller: Caller, endpoint: Endpoint) -> AsyncIterator[tuple[by
 
 
 async def latest(caller: Caller) -> tuple[Endpoint, bool]:
-    """Returns the first endpoint that has every write acknowledged so far, and True. Without a quorum no member can
-    confirm that, so this returns the first endpoint that responds, and False. Raises ClientError if none responds."""
+    """Returns (endpoint, True) for the first member that has applied every write acknowledged so far. Without a quorum,
+    no member can confirm that it is up to date, so the result is (endpoint, False) for the first member that responds.
+    Raises ClientError if no member responds."""
     try:
         await caller.read(RANGE, pb.RangeRequest(key=b"\0", count_only=True))
     except (NoLeader, RequestTimeout):

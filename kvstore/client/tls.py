@@ -89,7 +89,8 @@ class TlsContext:
 
 @functools.cache
 def _copy(path: str) -> str:
-    """Returns the path of an in-memory copy of a pipe, as in --cacert=<(pass show ca), which can be read only once."""
+    """Returns the path of an in-memory copy of a pipe's contents. A pipe, as in --cacert=<(pass show ca), can be read
+    only once."""
     if hasattr(os, "memfd_create"):
         copy = os.memfd_create("tls")
     else:  # Python builds for old systems, such as conda's, lack memfd_create.

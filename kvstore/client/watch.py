@@ -42,7 +42,7 @@ class Watch:
         self._batches: deque[WatchBatch] = deque()
         self._failure: ClientError | None = None
         self._canceled = False
-        self._tried_token = ""  # a replacement for a rejected token, not yet accepted itself
+        self._tried_token = ""  # the replacement for a rejected token, until the server accepts it
         self._token = ""  # the token that the current stream sent
         self._fruitless_count = 0  # streams lost in a row before the server had confirmed the watch
         self._complains_at = 0.0  # when to log a warning; 0 while connected, infinity once logged
@@ -169,7 +169,8 @@ class Watch:
         return renewed
 
     def _answer_limit_s(self) -> float | None:
-        """Returns the read timeout. A member that never confirms the watch is hung, but later silence is normal."""
+        """Returns the read timeout. Only the confirmation of the watch has a timeout: a member that never confirms is
+        hung, but later silence is normal."""
         return None if self._state.is_created else self._caller.settings.timeout_s
 
     async def _pause(self) -> None:

@@ -1,7 +1,7 @@
 """The state of one watch: which revision comes next, which events to deliver, and when to give up. Pure.
 
-It gets every response of the current stream, and returns the batches to deliver, and whether the watch has failed.
-After a lost stream, create_request() returns the request that resumes the watch on a new one.
+feed() takes each response of the current stream, and returns the batches to deliver and any failure of the watch.
+After a stream is lost, create_request() returns the request that resumes the watch on a new stream.
 
 These invariants hold across reconnections:
 - next_revision is the first revision of which no event has been delivered, or 0 if that is not yet known.
@@ -34,7 +34,8 @@ class Step:
 
 @dataclass(slots=True)
 class WatchState:
-    """The progress of one watch. `request` is the user's request, in which start_revision 0 means the current one."""
+    """The progress of one watch. `request` is the user's request, in which a start_revision of 0 means that the watch
+    starts now."""
 
     request: pb.WatchCreateRequest
     next_revision: int = field(init=False)
@@ -78,7 +79,7 @@ class WatchState:
         return Step(self._progress(head))
 
     def _events(self, response: pb.WatchResponse, head: Header) -> Sequence[WatchBatch]:
-        """Delivers all revisions that are complete: with more fragments to come, all but the last."""
+        """Returns the events of all complete revisions. If more fragments follow, the last revision is held back."""
         events = self._held
         events += [event(e) for e in response.events if e.kv.mod_revision >= self.next_revision]
         self._held = []
@@ -94,8 +95,8 @@ class WatchState:
         return (WatchBatch(revision, events, header=head),)
 
     def _progress(self, head: Header) -> Sequence[WatchBatch]:
-        """Handles a progress notification. One that is older than the delivered events comes from a lagging member, and
-        is ignored."""
+        """Handles a progress notification. A notification that is older than the delivered events comes from a lagging
+        member, and is ignored."""
         if head.revision < self.next_revision - 1 or not self.is_created:
             return ()
         self.next_revision = head.revision + 1

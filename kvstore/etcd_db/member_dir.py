@@ -4,8 +4,8 @@
     DATA_DIR/member/snap/TERM-INDEX.snap     the members at that log entry
     DATA_DIR/member/wal/                     the log, unless --wal-dir was given
 
-A running etcd holds an flock on the database, except while it replaces the file (defragmentation, a snapshot from the
-leader). It holds fcntl locks on the newest segments of its log without interruption.
+A running etcd holds an flock on the database, except while it replaces the file during defragmentation or after a
+snapshot from the leader. etcd holds fcntl locks on the newest segments of its log without interruption.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class EtcdIsRunning(Exception):
 
 @dataclass(frozen=True)
 class EtcdFiles:
-    """The paths of database and log. Either may be missing."""
+    """The paths of etcd's database and write-ahead log. Either may be missing."""
 
     data_dir: str
     wal_dir: str
@@ -86,8 +86,8 @@ class EtcdFiles:
         return handle
 
     def _log_is_locked(self) -> bool:
-        """Tests for etcd's locks without taking one, which would make a starting etcd fail. The segments are tested
-        oldest first, because etcd locks a new segment before it releases an old one."""
+        """Tests for etcd's locks without taking a lock, because taking one would make a starting etcd fail. The
+        segments are tested oldest first, because etcd locks a new segment before it releases an old one."""
         query = _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
         for name, _ in wal.segments(self.wal_dir):
             try:
@@ -139,12 +139,12 @@ def read(files: EtcdFiles, saved: str = "", max_learners: int = DEFAULT_MAX_LEAR
         except (wal.BadLog, FileNotFoundError):
             if (wal.segments(files.wal_dir)[:1], _snapshot_names(files)[-1:]) == before:
                 raise
-            # A running etcd has deleted a file that is not needed.
+            # A running etcd has deleted a file that is no longer needed, so read again.
 
 
 def _read(files: EtcdFiles, saved: str, max_learners: int) -> EtcdMember:
-    """Finds the members as etcd does when it starts: it replays the log from the newest snapshot. If that part of the
-    log is gone, the members in the database are used, which are reliable since etcd 3.5."""
+    """Finds the members as etcd does at startup, by replaying the log from the newest snapshot. If that part of the log
+    is gone, the function uses the member list in the database, which has been reliable since etcd 3.5."""
     with Database(saved or files.database) as database:
         meta = dict(database.values(schema.META))
         # After a restore with etcd 3.4, the stored members may be those of the old cluster.
@@ -232,8 +232,8 @@ def _snapshot_names(files: EtcdFiles) -> list[str]:
 
 
 def _newest_snapshot(files: EtcdFiles, index_max: int) -> tuple[SnapshotMetadata, dict[str, Any]]:
-    """Returns the newest valid snapshot up to a log index, and the root of its v2 store. Both are empty if there is no
-    such snapshot."""
+    """Returns the newest valid snapshot whose log index is at most `index_max`, and the root of its v2 store. Both are
+    empty if there is no such snapshot."""
     for name in _snapshot_names(files):
         with open(os.path.join(os.path.dirname(files.database), name), "rb") as file:
             content = file.read()

@@ -29,7 +29,7 @@ BRANCH, LEAF, META, FREELIST = 0x01, 0x02, 0x04, 0x10
 IS_BUCKET = 0x01
 MAGIC, VERSION = 0xED0CDAED, 2
 NO_FREELIST = 0xFFFF_FFFF_FFFF_FFFF
-LONG_FREELIST = 0xFFFF  # as count: the real count is stored before the page ids
+LONG_FREELIST = 0xFFFF  # in a header's count field, means that the real count is stored before the page ids
 MAX_KEY_BYTES = 32768
 MAX_INLINE_BYTES = PAGE_BYTES // 4  # the largest bucket that is stored in its parent's leaf
 

@@ -119,7 +119,7 @@ class Database:
         return self._map
 
     def begin_verify(self) -> None:
-        """Starts to record the pages that are read. Reading one twice raises BadDatabase."""
+        """Starts to record the pages that are read. From then on, reading a page twice raises BadDatabase."""
         self.claimed = bytearray(self.meta.page_count)
         self.claimed[:2] = b"\1\1"
 

@@ -22,11 +22,11 @@ IGNORED_BY_HASH = {
     (schema.META, schema.TERM),
     (schema.META, schema.STORAGE_VERSION),
 }
-"""Maintenance.Hash ignores these, because members with the same data may differ in them. etcdutl's hash includes
-them."""
+"""The entries that Maintenance.Hash ignores, because they may differ between members with the same data. etcdutl's hash
+includes these entries."""
 
 Progress = Callable[[int], object]
-"""Called with the number of elements or bytes done."""
+"""Called with the number of elements or bytes processed so far."""
 
 
 @dataclass(frozen=True)

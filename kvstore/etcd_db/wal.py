@@ -4,8 +4,8 @@
     frame := length i64 | Record | padding                                                       (little-endian)
 
 The low 56 bits of a length are the size of the record. If the highest bit is set, the lowest three bits of the top
-byte are the number of padding bytes after it. A record's crc is the CRC-32C of the data of all records so far,
-including its own. Each file begins with a record of type CHECKSUM, which has the crc of the file before.
+byte are the number of padding bytes after the record. A record's crc is the CRC-32C of the data of all records so far,
+including its own. Each file begins with a record of type CHECKSUM, which repeats the last crc of the previous file.
 
 The last file may end with an incomplete record, if etcd was killed while writing it or is still writing it.
 That write was never acknowledged.
@@ -59,8 +59,8 @@ def segments(directory: str) -> list[tuple[str, int]]:
 
 
 def read(directory: str, after: int, wanted: Callable[[Entry], object] = lambda entry: True) -> Log:
-    """Reads the entries after index `after`. Unwanted entries are returned without their data, to save memory. Raises
-    BadLog, also if the log no longer has all of these entries."""
+    """Reads the entries after index `after`. Entries for which `wanted` returns false are returned without their data,
+    to save memory. Raises BadLog if the log is corrupt or no longer contains all entries after `after`."""
     log, term = Log(), 0  # term: of the entry at `after`
     try:
         for record in LogReader(directory, after).records():
@@ -84,7 +84,8 @@ def read(directory: str, after: int, wanted: Callable[[Entry], object] = lambda 
 def add(
     entries: list[Entry], entry: Entry, after: int, wanted: Callable[[Entry], object] = lambda entry: True
 ) -> None:
-    """Adds an entry. It replaces an earlier entry with the same index, and all after that. Raises BadLog."""
+    """Adds `entry` to `entries`. An existing entry with the same index is removed first, along with all later entries.
+    Raises BadLog."""
     if entry.index <= after:
         entries.clear()
         return
@@ -128,7 +129,8 @@ class LogReader:
             self._name, self._at = later[0], 0
 
     def _in_file(self, path: str, data: mmap.mmap, *, is_last: bool, is_growing: bool) -> Iterator[Record]:
-        """Yields the records of one file. A truncated earlier file is detected by the checksum that starts the next."""
+        """Yields the records of one file. If a file other than the last is truncated, the checksum at the start of the
+        next file reveals the truncation."""
         while frame := _frame_at(data, self._at):
             begin, end, padded = frame
             try:

@@ -4,8 +4,9 @@ The tree is built bottom-up. Each level keeps only the page that it is filling. 
 and its first key and page id are added to the level above. So no page is changed later, and equal items give equal
 files.
 
-The metas at the beginning need the size of the file and the place of its root. write_database() writes them last.
-Layout computes them before the largest bucket is read, so that the file can be sent while it is written.
+The meta pages at the beginning contain the size of the file and the page id of its root, so write_database() writes
+them last. Layout computes both values before the largest bucket is read, so that the file can be sent while it is
+written.
 
 Pages are filled completely. bbolt leaves room for new keys, but a snapshot is only read.
 """
@@ -71,8 +72,8 @@ class Layout:
 
     def __init__(self, others: Buckets, name: bytes, run_sizes: Iterable[int], key_bytes: int) -> None:
         """`name` is the name of the largest bucket, and `others` holds all other buckets. `run_sizes` gives an upper
-        bound for the size of each leaf of the largest bucket, which must have at least one. `key_bytes` is the length
-        of its longest key."""
+        bound for the size of each leaf of the largest bucket, and must not be empty. `key_bytes` is the length of that
+        bucket's longest key."""
         self._key_bytes = key_bytes
         self._others: list[Buffer] = []
         pages = _Pages(lambda parts, size: self._others.extend(parts), _FIRST_FREE_PAGE)
@@ -160,7 +161,8 @@ class _Branches:
         self._above: _Branches | None = None
 
     def add(self, key: bytes, child: int) -> None:
-        """Adds a child page. A full page is written only when MIN_BRANCH_KEYS more keys are there for the next page."""
+        """Adds a child page. A full branch page is written only when MIN_BRANCH_KEYS further keys are available for the
+        next branch page."""
         self._size += self._needed(key)
         if not self._full_count and self._size > PAGE_BYTES and len(self._keys) >= MIN_BRANCH_KEYS:
             self._full_count = len(self._keys)

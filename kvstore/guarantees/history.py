@@ -31,7 +31,7 @@ class KeyValue(NamedTuple):
 
 
 class Revision(NamedTuple):
-    """A revision with its changes, and the moment at which the first member had it."""
+    """A revision with its changes, and the moment at which it first existed on any member."""
 
     number: int
     events: tuple[KeyValue, ...]
@@ -139,7 +139,7 @@ class History:
     # The times of elections. A new leader resets every lease to its full TTL.
     elections_s: list[float] = field(default_factory=list)
     ended_s: float = 0.0
-    healthy_since_s: float = FOREVER  # from then on there were no faults
+    healthy_since_s: float = FOREVER  # the time after which there were no faults
     # Speed of the fastest member's clock, relative to the seconds of this history.
     clock_rate_max: float = 1.0
 

@@ -1,14 +1,14 @@
 """Checks leases against time. A Violation names one of these properties:
 
-early        a lease expires no sooner than its TTL after its grant, and after the sending of every successful renewal
-late         without faults and renewals, a lease expires within its TTL and SLACK_S
+early        a lease lasts at least its TTL, counted from its grant and from the sending of each successful renewal
+late         without faults and renewals, a lease expires within its TTL plus SLACK_S
 revived      a renewal sent after the end of the lease fails
-denied       a renewal succeeds if the lease existed from its sending to its response
-survivor     the end of a lease deletes all its keys in one revision, and no key has a lease that does not exist
+denied       a renewal succeeds if the lease existed for the whole time between the request and the response
+survivor     the end of a lease deletes all its keys in one revision, and no key is attached to a nonexistent lease
 lost         a grant or revocation takes effect between its invocation and its response
 unexplained  a lease that did not expire was revoked by a client, and every lease was granted
 reported     LeaseTimeToLive and LeaseLeases report leases as they are
-ttl          responses to grants and renewals have the TTL of the lease
+ttl          responses to grants and renewals report the TTL of the lease
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def _check_renewals(history: History, starts: dict[int, LeaseStart], ends: dict[
 
 
 def _check_late(history: History, starts: dict[int, LeaseStart], ends: dict[int, LeaseEnd]) -> None:
-    """Checks that leases expire in time. The TTL counts from the last election, because a new leader resets it."""
+    """Checks that leases expire in time. The TTL counts from the last election, because a new leader resets the TTL."""
     renewed_s = max([history.healthy_since_s, *history.elections_s])
     for start in starts.values():
         if start.lease in ends:

@@ -9,7 +9,7 @@ writes is known, and no search over orders (as in Porcupine or Knossos) is neede
                or by the end of a lease
   compaction   a read does not return revisions that were compacted before it was invoked
 
-Serializable reads may be stale: for them, a revision may be older than those that clients knew of.
+Serializable reads may be stale, so they may return a revision that is older than the revisions that clients knew of.
 """
 
 from __future__ import annotations

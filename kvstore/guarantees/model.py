@@ -183,8 +183,8 @@ def _check_put(request: pb.PutRequest, view: OverlayView, lease_exists: LeaseExi
 
 
 def _check_revision(revision: int, current: int, compact_revision: int, *, negative_is_newest: bool) -> None:
-    """Checks the revision of a range request, in which 0 means the newest. If `negative_is_newest` is true, so does a
-    negative number, which is the case outside transactions."""
+    """Checks the revision of a range request, in which 0 means the newest revision. If `negative_is_newest` is true, as
+    it is outside transactions, a negative number also means the newest revision."""
     if revision > current:
         raise RequestFails("FutureRevision")
     lowest = compact_revision or -1  # etcd's own value before the first compaction

@@ -1,8 +1,8 @@
 """Records the requests and responses of real clients as a history for the checkers.
 
-RPCs are recorded where the client library passes them to the network, so those of its recipes (locks, lease sessions)
+RPCs are recorded where the client library passes them to the network, so the RPCs of recipes (locks, lease sessions)
 are included. The moment at which a real cluster creates a revision cannot be observed. Each revision is therefore
-assigned the latest moment that the responses allow: just before the first response that reveals it.
+assigned the latest moment that the responses allow: just before the first response that reveals the revision.
 """
 
 from __future__ import annotations
@@ -254,8 +254,8 @@ class Recording:
                         yield (key, asked.get(key, ANY)), operation.invoked
 
     def _revision_orders(self, log: dict[int, Events], ends: dict[int, int]) -> dict[int, int]:
-        """Returns the latest possible moment of each revision, just before the first response that reveals it or a
-        later one."""
+        """Returns the latest possible moment of each revision, which is just before the first response that reveals
+        that revision or a later revision."""
         first_shown = self._first_shown(ends)
         latest = 2 * len(self._moments)
         orders = {}

@@ -47,7 +47,7 @@ class Session:
         self._tasks.append(asyncio.create_task(workload(client), name=workload.__name__))
 
     def check(self) -> None:
-        """Raises a Violation if a client has detected one or has stopped unexpectedly."""
+        """Raises a Violation if a client has detected a violation or has stopped unexpectedly."""
         for task in self._tasks:
             if task.done():
                 error = task.exception()
@@ -56,8 +56,9 @@ class Session:
                 raise Violation(task.get_name(), f"ended: {error!r}")
 
     async def end(self, members: Sequence[str], limit_s: float) -> None:
-        """Stops the workload. Raises Violation unless leases expire, watches receive all events, and these members
-        report the same history, each within `limit_s`. Raises ClientError if no member accepts a final write."""
+        """Stops the workload, and checks that leases expire, that watches receive all events, and that `members` report
+        the same history. Raises Violation if a check does not pass within `limit_s`, and ClientError if no member
+        accepts a final write."""
         self.check()
         lasting = [task for task in self._tasks if task.get_name() in ("follow", "one_watch")]
         await _cancel([task for task in self._tasks if task not in lasting])

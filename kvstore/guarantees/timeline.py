@@ -25,8 +25,8 @@ class Timeline:
             self.append(revision)
 
     def append(self, revision: Revision) -> None:
-        """Adds the next revision. Raises Violation if a revision is missing, or if the counters of a version do not
-        follow from the version before it."""
+        """Adds the next revision. Raises Violation if a revision is missing, or if a key's `version` or
+        `create_revision` is inconsistent with the previous version of that key."""
         number = revision.number
         if number != self.revision + 1 and not (self._shared and number > self.revision):
             raise Violation("log", f"revision {number} follows {self.revision}")

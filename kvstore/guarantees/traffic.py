@@ -109,7 +109,8 @@ class Traffic:
             await self.think()
 
     async def one_watch(self, client: Client) -> None:
-        """Runs one watch for the entire run, and restarts it only if compaction overtakes it while it reconnects."""
+        """Runs one watch for the entire run. The watch is restarted only if revisions that it needs are compacted while
+        it reconnects."""
         while True:
             with contextlib.suppress(Compacted):
                 async for _ in client.watch(self.prefix + b"key/", prefix=True):

@@ -40,8 +40,8 @@ class _WatchCheck:
         self.start, self.end = interval(watch.request.key or b"\0", watch.request.range_end)
         self.puts = WatchCreateRequest.NOPUT not in watch.request.filters
         self.deletes = WatchCreateRequest.NODELETE not in watch.request.filters
-        self.start_revision = 0  # the first revision that it asked for
-        self.next_revision = 0  # the first revision whose events it has not received
+        self.start_revision = 0  # the first revision that the watch requested
+        self.next_revision = 0  # the first revision whose events the watch has not received
         self.is_ended = False
         self.count = 0
         self.fragments: list[Event] = []  # events of a response whose last fragment has not come

@@ -88,8 +88,9 @@ class DoubleBarrier:
                     return
 
     async def _leave(self) -> None:
-        """Waits until all processes have left. The first to arrive leaves last and deletes the "ready" key. It watches
-        the newest waiter, and all others watch it."""
+        """Waits until all processes have left. The process that arrived first leaves last and deletes the "ready" key.
+        That process watches the key of the newest waiter, and all other processes watch the key of the oldest
+        waiter."""
         while True:
             if self._session.is_lost:
                 raise LeaseLost("the lease expired inside the barrier, so the other processes did not wait")

@@ -133,7 +133,7 @@ class Leased:
         return sum(kv.create_revision < self._token for kv in first.kvs) < self._limit
 
     async def _ahead(self) -> tuple[bytes, int] | None:
-        """Returns the key that precedes this client's in the queue, and the store's revision. Returns None if this
+        """Returns the key that precedes this client's key in the queue, and the store's revision. Returns None if this
         client holds the lock."""
         older = await first_own(
             self._client,
@@ -150,8 +150,9 @@ class Leased:
         return any(is_holder(self._queue_prefix + queue, kv.key, kv.lease) for queue in self._queues)
 
     async def _wait(self, ahead: tuple[bytes, int] | None) -> None:
-        """Waits until this client holds the lock. If only one can hold it, each client watches only the key before its
-        own, so a release wakes one client and not all. Raises LeaseLost if its own key is gone by then."""
+        """Waits until this client holds the lock. If the lock allows only one holder, each client watches only the key
+        before its own, so a release wakes only one client. Raises LeaseLost if this client's key was deleted during the
+        wait."""
         while ahead is not None:
             key, revision = ahead
             alone = self._limit == 1
@@ -162,8 +163,8 @@ class Leased:
             raise LeaseLost("the lease ended while waiting")
 
     async def _leave(self, session: LeaseSession) -> None:
-        """Deletes the key, if this client still owns it, and ends the lease. The end of the lease alone would also
-        delete the key, but later if the store cannot be reached. A lost lease has deleted it."""
+        """Deletes the key, if this client still owns it, and revokes the lease. Ending the lease would also delete the
+        key, but with a longer delay if the store is unreachable. If the lease was lost, the key is already deleted."""
         request = [self.held], [Op.delete(self._key)]
         is_written, self._token = self._token > 0 and not session.is_lost, 0
         try:

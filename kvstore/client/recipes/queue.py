@@ -25,7 +25,7 @@ class Queue:
     `OutcomeUnknown`. If that is unacceptable, store the work in progress in a key and protect it with a lock."""
 
     _order: SortTarget = "create"
-    _own = re.compile(rb"\d{19}(-[0-9a-f]{8})?")  # after the prefix: a time in nanoseconds, as in Go
+    _own = re.compile(rb"\d{19}(-[0-9a-f]{8})?")  # the key after the prefix: a time in nanoseconds, as in Go
 
     def __init__(self, client: ValueClient, name: str | bytes) -> None:
         self._client = client

@@ -78,8 +78,8 @@ class Settings:
 
 @dataclass(slots=True)
 class Question(Generic[Response]):
-    """A unary RPC, independent of its endpoint. `write` is true if it may have an effect. If `leader` is true, a member
-    without a leader must reject it."""
+    """A unary RPC, independent of its endpoint. `write` is true if the RPC may have an effect. If `leader` is true, a
+    member without a leader must reject the RPC."""
 
     method: Method[Any, Response]
     request: Message
@@ -185,7 +185,8 @@ class Caller:
         timeout_s: float | None = None,
         metadata: Metadata = (),
     ) -> Response:
-        """Sends a write, retrying only while it certainly had no effect. Otherwise raises OutcomeUnknown."""
+        """Sends a write, and retries it only if the failed attempt certainly had no effect. Raises OutcomeUnknown if an
+        attempt may have had an effect."""
         return await self._call(
             Question(method, request, write=True, leader=True, metadata=metadata), timeout_s
         )
@@ -247,7 +248,7 @@ class Caller:
         return endpoint.secure
 
     def note(self, endpoint: Endpoint, error: ClientError) -> None:
-        """Records what a failed attempt says about its endpoint, for the choice of the next."""
+        """Records whether a failed attempt was the endpoint's fault, which affects the choice of the next endpoint."""
         if error.elsewhere or isinstance(error, OutcomeUnknown):
             self.choice.failed(endpoint, asyncio.get_running_loop().time())
             if endpoint in self._channels:
@@ -270,8 +271,8 @@ class Caller:
     async def _with_token(
         self, endpoint: Endpoint, question: Question[Response], timeout_s: float
     ) -> Response:
-        """Sends the request. If the token is rejected, gets a new one and sends the request again, which is safe
-        because the server did not process it."""
+        """Sends the request. If the token is rejected, gets a new token and sends the request again, which is safe
+        because the server did not process the first attempt."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
         await self.connect(endpoint, timeout_s)
@@ -365,9 +366,9 @@ class Caller:
         return self.choice.order(asyncio.get_running_loop().time())
 
     async def take(self, waiting: list[Endpoint], timeout_s: float | None = None) -> Endpoint:
-        """Removes and returns the endpoint in `waiting` to connect to next. This is the first one, unless another
-        accepts or refuses a connection sooner. Connection attempts start NEXT_ENDPOINT_S apart and run concurrently
-        (RFC 8305)."""
+        """Removes and returns the endpoint in `waiting` to connect to next. The result is the first endpoint in the
+        list, unless another endpoint accepts or refuses a connection sooner. Connection attempts start NEXT_ENDPOINT_S
+        apart and run concurrently (RFC 8305)."""
         if len(waiting) == 1 or self.closed or self._channel(waiting[0]).is_connected:
             return waiting.pop(0)
         if timeout_s is None:

@@ -56,6 +56,6 @@ class Call:
         self.end_sent = False
         self.head: Head | None = None
         self.reader: MessageReader | None = None
-        self.held = 0  # bytes of messages that the owner has not taken
-        self.unacknowledged = 0  # bytes received without a WINDOW_UPDATE for them, held ones included
+        self.held = 0  # bytes of messages that the call's owner has not consumed yet
+        self.unacknowledged = 0  # bytes received but not yet covered by a WINDOW_UPDATE, including `held`
         self.has_ended = False

@@ -32,20 +32,20 @@ class Login:
         """The token to send with each call; "" if none is needed."""
 
     async def prepare(self, endpoint: Endpoint, timeout_s: float) -> None:
-        """Gets a token if there is none yet and the server requires one. Raises the errors of Authenticate."""
+        """Gets a token if there is none yet and the server requires one. Propagates errors from `authenticate`."""
         if not self._known:
             await self._fetch(endpoint, "", timeout_s)
 
     async def renew(self, endpoint: Endpoint, error: ClientError, refused: str, timeout_s: float) -> bool:
-        """Called after a call with the token `refused` has failed. If the token was the reason, gets a new one and
-        returns True. Raises the errors of Authenticate."""
+        """Called after an RPC with the token `refused` has failed. If the token caused the failure, gets a new token
+        and returns True. Propagates errors from `authenticate`."""
         if not isinstance(error, REFUSALS):
             return False
         await self._fetch(endpoint, refused, timeout_s)
         return self.token != refused
 
     async def _fetch(self, endpoint: Endpoint, refused: str, timeout_s: float) -> None:
-        """Gets a new token. RPCs that were rejected with the same token share one request."""
+        """Gets a new token. RPCs that were rejected with the same token share one authentication request."""
         async with self._lock:
             if self._known and self.token != refused:
                 return

@@ -1,7 +1,7 @@
 """The event loop of the synchronous clients. Each process has one, on a separate thread.
 
-The thread starts with the first call and stops at process exit. A forked process starts a new one, because threads do
-not survive a fork.
+The thread starts with the first call and stops at process exit. A forked process starts a new thread, because threads
+do not survive a fork.
 
 Each call switches threads twice: the calling thread wakes the loop, and the end of the coroutine wakes the calling
 thread.
@@ -74,8 +74,8 @@ forks.in_child(_forget)
 
 
 class _Call(Generic[T]):
-    """One coroutine on the loop, and the thread that waits for it. concurrent.futures would take two more
-    iterations of the loop."""
+    """One coroutine on the loop, and the thread that waits for it. This class replaces concurrent.futures, which would
+    take two more iterations of the loop per call."""
 
     __slots__ = ("_coroutine", "_done", "_error", "_result", "_task")
 

@@ -1,6 +1,6 @@
 """Wrappers that derive the classes in client/sync.py from the asyncio classes. Methods run on the background loop.
 
-A class lists its methods; their arguments, types and docstrings are those of the asynchronous class.
+Each synchronous class lists its methods; their arguments, types and docstrings come from the asynchronous class.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ Made = TypeVar("Made")
 
 
 class LookupWithDefault(Protocol):
-    """The type of methods that return a value or a default. awaited() cannot carry overloads over."""
+    """The type of methods that return a value or a default. It is needed because awaited() does not preserve
+    overloads."""
 
     @overload
     def __call__(self, key: Key, default: bytes) -> bytes: ...

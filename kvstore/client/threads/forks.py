@@ -1,7 +1,8 @@
 """Resets state in a forked process: threads and event loops do not survive a fork, and connections belong to the
 parent.
 
-Python reports its own forks. uWSGI forks from C, so code must also call notice() before it uses inherited state.
+Python runs the hooks automatically after os.fork(). uWSGI forks from C without telling Python, so code must also call
+notice() before it uses inherited state.
 """
 
 from __future__ import annotations

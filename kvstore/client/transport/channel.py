@@ -3,9 +3,9 @@
     idle ── connect() ──► dialing ── the server's settings ──► connected ── lost, GOAWAY ──► idle
                              └── failed ──► backoff: connect() fails immediately, with the last attempt's error
 
-The backoff is 50 ms at first and doubles to 1 s. A connection that the server is about to close (GOAWAY) is kept for
-the calls on it, and new calls get a new one. A request is written only to a connection whose server has sent its
-settings. If there is no such connection, the request was certainly not sent.
+The backoff is 50 ms at first and doubles up to 1 s. A connection that the server is about to close (GOAWAY) is kept for
+its calls in progress, and new calls use a new connection. A request is written only to a connection whose server has
+sent its settings. If there is no such connection, the request was certainly not sent.
 """
 
 from __future__ import annotations
@@ -129,8 +129,8 @@ class Channel:
         self._backoff_until = asyncio.get_running_loop().time() + self._backoff.next_s()
 
     def change_address(self) -> None:
-        """Called after a failure that another member may not have. If the endpoint's host name has several addresses,
-        later calls use another one. Calls in progress continue on their connection."""
+        """Called after a failure that may be specific to the connected member. If the endpoint's host name has several
+        addresses, later calls use a different address. Calls in progress continue on their connection."""
         connection = self._connection
         if connection is not None and connection.has_alternatives:
             self._left = connection.address
@@ -187,8 +187,8 @@ class Channel:
     async def unary(
         self, path: str, metadata: Metadata, message: bytes, deadline: float
     ) -> tuple[Ending, bytes]:
-        """Makes a unary RPC, and returns its final status and, if that is OK, the response. `deadline` is a time on the
-        event loop's clock."""
+        """Makes a unary RPC, and returns its final status and, if the status is OK, the response. `deadline` is a time
+        on the event loop's clock."""
         connection, loop = self._connection, asyncio.get_running_loop()
         if connection is None or not connection.takes_calls:
             return Ending(Status.UNAVAILABLE, _LOST.reason, Delivery.UNSENT), b""

@@ -192,7 +192,8 @@ async def _over(
 
 
 async def _speaks_tls(endpoint: Endpoint) -> bool:
-    """Returns whether a server that silently closed a plaintext connection speaks TLS, by opening a second one."""
+    """Returns whether a server that silently closed a plaintext connection speaks TLS. The check opens a second
+    connection, with TLS."""
     context = Tls(insecure_skip_verify=True).context()
     sock: socket.socket | None = None
     try:

@@ -6,8 +6,8 @@
 Invariants:
 - Everything in `output` was within both of the server's flow-control windows and its stream limit when it was added.
 - A listener's ended() is called exactly once, as its last callback. After cancel(), the listener is not called at all.
-- Messages that a call's owner has not taken yet (`held`) keep the stream's flow-control window small, so that a slow
-  reader slows the server down. An incomplete message does not, or the rest of it could never arrive.
+- Messages that a call's owner has not consumed yet (`held`) keep the stream's flow-control window small, so that a slow
+  reader slows the server down. An incomplete message is not counted, because otherwise its rest could never arrive.
 - Every header block is decoded, also for calls that have ended, as HPACK's state depends on all of them.
 - receive() raises no exception other than ConnectionFault, whatever the server sends.
 """
@@ -56,7 +56,8 @@ class Http2:
         self._waiting: dict[Call, None] = {}  # calls that exceed the server's stream limit, in order
         self._blocked: dict[Call, None] = {}  # calls whose data waits for flow control or the socket
         self._next = 1
-        self._block: bytearray | None = None  # an incomplete header block; its stream and flags follow
+        # An incomplete header block. The next two attributes are its stream ID and flags.
+        self._block: bytearray | None = None
         self._block_stream = 0
         self._block_flags = 0
         self._unacknowledged = 0
@@ -203,7 +204,8 @@ class Http2:
         call.reader = None
 
     def _end(self, call: Call, ending: Ending, code: int = h2.NO_ERROR) -> None:
-        """Ends a call that the server has completed or, if `code` is set, on which it violated the protocol."""
+        """Ends a call that the server has completed. If `code` is set, the call ends because the server violated the
+        protocol."""
         if not call.end_sent or code:
             self.output.append(frame(h2.RST_STREAM, 0, call.number, U32.pack(code)))
         self._forget(call)
@@ -213,8 +215,8 @@ class Http2:
     # Sending pending data
 
     def _pump(self, call: Call) -> None:
-        """Sends as much of a call's pending data as allowed. If data remains, the call goes last in the blocked
-        queue."""
+        """Sends as much of a call's pending data as flow control and the socket allow. If data remains, the call moves
+        to the end of the blocked queue."""
         was_blocked = call in self._blocked
         if was_blocked:
             del self._blocked[call]
@@ -326,7 +328,8 @@ class Http2:
         self.output.append(data)
 
     def _call(self, number: int) -> Call | None:
-        """Returns the call of a stream, or None if it has ended. Raises ConnectionFault if it was never opened."""
+        """Returns the call of stream `number`, or None if the call has ended. Raises ConnectionFault if the stream was
+        never opened."""
         call = self._calls.get(number)
         if call is None and (number >= self._next or not number & 1):
             raise ConnectionFault(h2.PROTOCOL_ERROR, f"a frame for stream {number}, which was never opened")

@@ -23,7 +23,7 @@ from typing import Protocol
 
 ACKNOWLEDGED_WITHIN_S = 0.5
 RETRANSMITS_MAX = 2  # reached after 0.8 s on a fast network, and later on a slow one
-PROBED_WITHIN_S = 0.2  # after a probe, on a fast network
+PROBED_WITHIN_S = 0.2  # how long to wait for the response to a keepalive probe, on a fast network
 _LAST_READ_S = 0.001
 _TCP_KEEPALIVE = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}  # seconds, seconds, probes
 """The kernels handle these probes, so 10,000 idle clients cost a member's host only a few percent of a core."""
@@ -50,7 +50,8 @@ class Watched(Protocol):
 
 
 class Liveness:
-    """Monitors one connection, which reports when it sends and receives data. A `ping_after_s` of 0 disables pings."""
+    """Monitors one connection. The connection must call sent() and heard() when it sends and receives data. A
+    `ping_after_s` of 0 disables pings."""
 
     def __init__(
         self,
@@ -117,7 +118,8 @@ class Liveness:
 
     def _check_probed(self) -> None:
         """Checks TCP's keepalive probes, which are sent after each second of silence. An unanswered probe is repeated
-        immediately. If that one also fails, TCP closes the connection, unless it could not even send the probes."""
+        immediately. If the second probe also fails, TCP closes the connection. If TCP could not even send the probes,
+        this method aborts the connection."""
         self._probe = None
         sock = self._connection.socket
         info = _tcp_info(sock) if self._connection.is_busy else b""

@@ -1,7 +1,7 @@
 """Parses the header blocks of responses, and determines the gRPC status of a call from the way it ended. Pure.
 
 The client offers no dynamic HPACK table, so equal blocks have equal meanings, and their decoded form is cached. Some
-servers use a table anyway: nothing is cached while it has entries.
+servers use a dynamic table anyway, so nothing is cached while the table has entries.
 """
 
 from __future__ import annotations

@@ -19,8 +19,8 @@ from kvstore.rpc import Status
 
 
 class Stream(Generic[Request, Response]):
-    """A streaming RPC, for one reader and one writer at a time. Canceling a read loses no message, because it is kept
-    for the next read. Unread messages apply backpressure to the server, so memory stays bounded."""
+    """A streaming RPC, for one reader and one writer at a time. Canceling a read loses no message, because the message
+    is kept for the next read. Unread messages apply backpressure to the server, so memory stays bounded."""
 
     def __init__(
         self,

@@ -57,7 +57,7 @@ class Context:
     """The hook for LargeDeletions.prepare(). The default proposes the write without preparation."""
     announced: dict[bytes, float] = field(default_factory=dict)
     """The time of the last announcement on this member, by service prefix (the key without the instance name). Metrics
-    need it because a service may appear and disappear between two scrapes."""
+    need these times because a service may appear and disappear between two scrapes."""
     auth: AuthStore = field(init=False)
     usages: Usages = field(default_factory=Usages)
     guard: Guard = field(init=False)
@@ -120,8 +120,8 @@ class Context:
     def later(
         self, delay_s: float, go_on: Callable[[], None], failed: Callable[[errors.StoreError], None]
     ) -> None:
-        """Calls go_on() after `delay_s` seconds on behalf of a waiting client. If it raises an exception, logs the
-        exception and calls `failed` with an Internal error."""
+        """Calls go_on() after `delay_s` seconds on behalf of a waiting client. If go_on() raises an exception, this
+        method logs the exception and calls `failed` with an Internal error."""
 
         def guarded() -> None:
             try:

@@ -20,8 +20,8 @@ STATUS = "/etcdserverpb.Maintenance/Status"
 
 def has_cluster_data(driver: Driver) -> bool:
     """Returns whether the member has ever applied one of its own writes, and therefore everything that was committed
-    before its first start. Every member writes its own record at startup. The result comes from the database, so a
-    restarted member does not need a quorum."""
+    before its first start. Such a write always occurs, because every member writes its own record at startup. The
+    result comes from the database, so a restarted member does not need a quorum."""
     return driver.machine.last_batch(driver.member_id) != (0, 0)
 
 
@@ -41,8 +41,9 @@ class DataGate:
         driver.on_turn.append(self._check)
 
     def holds(self, path: str) -> bool:
-        """Returns whether a request for this method has to wait. After an election timeout without a leader, Status is
-        served (and reports "no leader"), because disaster recovery uses it to find the most recent log."""
+        """Returns whether a request for the method `path` has to wait. After an election timeout without a leader,
+        Status is served (and reports "no leader"), because disaster recovery uses Status to find the member with the
+        most recent log."""
         if path == STATUS and not self._driver.leader_id:
             return self._now() - self._leader_seen_at < self._election_timeout_s
         return path != LIVENESS_PROBE

@@ -71,8 +71,8 @@ def decoded(kind: type[M], data: bytes) -> M:
 
 
 class Guard:
-    """Admits an RPC to its service if the user has permission and, when the client requires a leader, the cluster has
-    one. Also turns a StoreError that the service raises into the RPC's error status.
+    """Passes an RPC to its service if the user has permission. If the client requires a leader, the member must also
+    have a leader. The guard also turns a StoreError that the service raises into the RPC's error status.
 
         call ─► wrap()ped method ─┬─ authentication off: the service itself
                                   └─ on: identify the user (token or certificate), check access.py, then the service
@@ -147,8 +147,9 @@ class Guard:
         """Returns the identity of an open stream. `known` is the identity determined earlier, if any.
 
         A stream that presented a token keeps its user after the token expires or the password changes, so that
-        applications keep running until they receive the new password. A certificate can be checked at any time, so it
-        also stays valid if authentication is temporarily disabled. Raises the same errors as identity()."""
+        applications keep running until they receive the new password. A certificate can be checked again at any time,
+        so a certificate's identity stays valid even if authentication is temporarily disabled. Raises the same errors
+        as identity()."""
         auth = self._auth
         if (
             known is not None
@@ -165,7 +166,8 @@ class Guard:
             self.check_identity(self.identity(call), request)
 
     def check_identity(self, identity: Identity, request: Message) -> None:
-        """Checks a request on a stream, whose user was identified when it was opened. Raises PermissionDenied."""
+        """Checks a request on a stream. `identity` was determined when the stream was opened. Raises
+        PermissionDenied."""
         authorize(self.access(identity), self._machine.lessor, request)
 
     def check_root(self, call: Call) -> None:
@@ -216,7 +218,7 @@ class Guard:
                 handler(call, data)
             except errors.StoreError as error:
                 if isinstance(error, TokenAhead) and not has_caught_up:
-                    # This member may not have applied the token yet.
+                    # The token may be newer than this member's state, so catch up and try again.
                     read(driver.read, call, lambda: guarded(call, data, True))
                 else:
                     fail(call, error)

@@ -23,7 +23,7 @@ class HeaderEncoder:
         """Returns the encoded header field of a response. Revision 0 omits the revision.
 
         Every write has a different revision, but 128 consecutive revisions differ in only one byte. Caching the bytes
-        before and after it reduces the cost per response from 0.6 us to 0.2 us."""
+        before and after that byte reduces the cost per response from 0.6 us to 0.2 us."""
         term, high = self._node.term, revision >> 7
         if high and self._cached != (high, term):
             self._cached = (high, term)

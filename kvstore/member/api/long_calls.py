@@ -1,7 +1,8 @@
 """Runs the jobs of client calls on the scheduler, and limits the memory that their partial responses take.
 
-Responses share one memory budget, from their first step until they are sent. A call that exceeds the budget alone fails
-with ResponseTooLarge. A large call that exceeds it together with others fails with TooManyRequests.
+All responses share one memory budget, from the first step of their job until they are sent. A call whose response alone
+exceeds the budget fails with ResponseTooLarge. If only the total of all responses exceeds the budget, a call with a
+large response fails with TooManyRequests.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ from kvstore.shared.scheduler import Job
 STARTED_MAX: Final = 8
 """The number of RPCs, at most one per client, that may keep a partial response between steps. Other RPCs wait."""
 SMALL_RESPONSE_BYTES: Final = 2 << 20
-"""A response up to this size is never rejected because of others, so that a slow reader cannot block ordinary reads."""
+"""A response of up to this many bytes is never rejected because other responses use the memory budget, so that a slow
+reader cannot block ordinary reads."""
 
 
 def _nothing() -> None: ...
@@ -48,7 +50,7 @@ class LongCalls:
         self._machine = machine
         self._memory = MemoryBudget(machine.memory_bytes)
         self._client_of = client_of
-        self._response_bytes = 0  # of all unfinished calls
+        self._response_bytes = 0  # the total size of the partial responses of all unfinished calls
         self._started: dict[Hashable, _Work] = {}
         self._waiting: OrderedDict[Hashable, deque[_Work]] = OrderedDict()
 

@@ -1,12 +1,12 @@
 """Computes and checks bcrypt hashes of passwords, outside the event loop.
 
-A hash takes tens of milliseconds by design, so requests for them are queued and limited:
+Computing a hash takes tens of milliseconds by design, so the computations are queued and limited:
   - each user has a queue, served round-robin, so guessing one user's password does not delay other users;
   - after a wrong password that user's queue pauses, and each further failure lengthens the pause;
   - clients that log in concurrently with the same password share one hash computation;
   - a repeated wrong password is rejected immediately, so clients with an outdated password delay no one;
-  - all unknown names share one queue, and their passwords are hashed too, so that neither the timing nor the response
-    reveals which users exist;
+  - all unknown user names share one queue, and their passwords are hashed too, so that neither the timing nor the
+    response reveals which users exist;
   - queues have a maximum length, above which requests are rejected.
 Only PasswordThread, which does the work, uses a thread.
 """
@@ -39,8 +39,8 @@ _UNKNOWN_USERS = ""  # name of the queue for all unknown users
 _NEW_HASHES = "\0"  # name of the queue for new hashes, which only root can request
 
 Run = Callable[[Callable[[], Any], Callable[[Any], None]], None]
-"""run(work, done): calls work() in a thread, then done(result) on the loop, or done(Internal()) if it raises an
-exception."""
+"""run(work, done) calls work() in a thread, and then calls done(result) on the event loop. If work() raises an
+exception, the result is Internal()."""
 
 
 Caller = tuple[Callable[[bool], None], Callable[[], bool]]
@@ -76,8 +76,9 @@ class Passwords:
         self._call_later = call_later
         self._is_running = False
         self._waiting = 0
-        self._queues: dict[str, deque[_Job]] = {}  # by user, the next one to serve first
-        self._wrong: dict[str, tuple[int, float]] = {}  # by user: wrong passwords in a row, end of the pause
+        self._queues: dict[str, deque[_Job]] = {}  # by user, in the order in which the users are served
+        # By user: the number of consecutive wrong passwords, and the time at which the pause ends.
+        self._wrong: dict[str, tuple[int, float]] = {}
         self._refused: dict[bytes, None] = {}  # digests of wrong attempts, the latest last
         self._timer_at: float | None = None
         self._dummy_hash = b"$2b$%02d$" % cost + b"." * 53
@@ -131,8 +132,9 @@ class Passwords:
         self._add(queue, _Job(work, finished, attempt, callers))
 
     def usable(self, hashed: bytes) -> bytes:
-        """Returns the hash in the form that Python's bcrypt accepts, or b"" if it is malformed or its cost is out of
-        range. Other implementations ignore the last four bits of the salt, and some set them."""
+        """Returns the hash in the form that Python's bcrypt accepts, or b"" if the hash is malformed or its cost is out
+        of range. The last four bits of the salt are cleared, because other implementations ignore those bits and some
+        set them."""
         match = _HASH.fullmatch(hashed)
         if match is None or not COST_MIN <= int(match[2]) <= max(COST_MAX, self._cost):
             return b""

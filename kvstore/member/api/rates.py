@@ -1,8 +1,8 @@
 """Enforces quotas on requests per second, with a token bucket for each prefix on each member. Pure: `now` is passed
 in.
 
-Each member allows an equal fraction of the quota without coordination, so the cluster as a whole never exceeds it. A
-client that uses only one member gets only that member's fraction.
+Each member allows an equal fraction of the quota without coordination, so the cluster as a whole never exceeds the
+quota. A client that uses only one member gets only that member's fraction.
 
 Range, RangeStream, Put, DeleteRange, Txn and announcements count once against each quota whose prefix matches one of
 their keys or range starts, including the compares of a transaction. Requests that fail for other reasons count as well.
@@ -57,13 +57,14 @@ class RateLimits:
             quota = quota.outer
 
     def _bucket(self, prefix: bytes, per_s: float, now: float) -> TokenBucket:
-        """Returns the prefix's token bucket, whose capacity is one second of requests and at least one request."""
+        """Returns the prefix's token bucket. Its capacity is one second's worth of requests, but at least one
+        request."""
         burst = max(per_s, 1.0)
         bucket = self._buckets.get(prefix)
         if bucket is not None:
             bucket.set_rate(per_s=per_s, burst=burst, now=now)
             return bucket
-        if len(self._buckets) >= self._quotas.rated:  # some belong to removed quotas
+        if len(self._buckets) >= self._quotas.rated:  # some buckets belong to removed quotas
             self._buckets = {old: kept for old, kept in self._buckets.items() if self._quotas.get(old)}
         bucket = self._buckets[prefix] = TokenBucket(per_s=per_s, burst=burst, now=now)
         return bucket
