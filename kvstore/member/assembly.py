@@ -112,8 +112,8 @@ class Member:
         return self.context.guard.wrap(self.require_leader.wrap(methods))
 
     def begin(self) -> None:
-        """Starts Raft. A single voter elects itself immediately. Other members start two ticks before an election, as
-        in etcd; pre-vote keeps this from disrupting an existing leader."""
+        """Starts Raft. A single voter elects itself immediately. Other members start two ticks short of the election
+        timeout, as in etcd. Pre-vote keeps an early election from disrupting an existing leader."""
         self.driver.outbox.all_know_authors = self._all_know_authors
         node = self.driver.node
         if node.conf.voters == (self.driver.member_id,):

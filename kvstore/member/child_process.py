@@ -65,7 +65,7 @@ class ChildProcess:
         self._transports: list[asyncio.BaseTransport] = []
 
     def stop(self, timeout_s: float = 0.0) -> ChildFailed | None:
-        """Blocks until the process has exited, and kills it after the timeout. Returns its failure, if any."""
+        """Blocks until the process has exited, and kills it after `timeout_s`. Returns its failure, if any."""
         try:
             return _failure(self.popen.wait(timeout_s), "")
         except subprocess.TimeoutExpired:
@@ -84,7 +84,8 @@ class ChildProcess:
         await asyncio.get_running_loop().run_in_executor(None, self.popen.wait)
 
     async def open_input(self) -> asyncio.WriteTransport:
-        """Returns the process's input, for which `stdin` must be subprocess.PIPE."""
+        """Returns a transport for the process's stdin. The process must have been started with
+        stdin=subprocess.PIPE."""
         transport, _ = await asyncio.get_running_loop().connect_write_pipe(asyncio.Protocol, self.popen.stdin)
         self._transports.append(transport)
         return transport

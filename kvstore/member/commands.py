@@ -73,7 +73,7 @@ class Kind(IntEnum):
     QUOTA_REMOVE = 41  # kvstore.v1.QuotaRemoveRequest
     # kvstore.internal.AuthorizedCommand: from the log of the etcd cluster that this cluster replaced.
     LOGGED_BY_ETCD = 50
-    AUTHORS = 60  # kvstore.internal.Authors: who sent the other commands of the batch; always the last
+    AUTHORS = 60  # kvstore.internal.Authors: who sent the batch's other commands; always last in a batch
 
 
 AUTHORS: Final = int(Kind.AUTHORS)
@@ -81,9 +81,9 @@ FEATURE_VERSION: Final = 6
 """Version number of the set of commands. It grows by one with each release that adds a kind, or a field that changes
 what a command does.
 
-Members publish their feature versions. A command that needs more than the lowest of them is not proposed, because it
-would stop the members that do not support it. The state records the highest feature version of all commands that
-changed it, and a member with a lower feature version refuses to open it (Applier._recording_version)."""
+Members publish their feature versions. A command that needs more than the lowest published version is not proposed,
+because it would stop the members that do not support it. The state records the highest feature version of all commands
+that changed it. A member with a lower feature version refuses to open that state (Applier._recording_version)."""
 REQUIRED_VERSIONS: Final = {
     Kind.LEASE_CHECKPOINT: 1,
     Kind.QUOTA_SET: 1,
@@ -93,7 +93,7 @@ REQUIRED_VERSIONS: Final = {
 }
 TAKE_OVER_VERSION: Final = 1  # Announce.take_over
 EXPIRED_GRANTS_VERSION: Final = 2  # LeaseExpire.grant_indexes
-READ_ONLY_VERSION: Final = 3  # MemberRecord.read_only: an older leader would promote such a member
+READ_ONLY_VERSION: Final = 3  # MemberRecord.read_only; an older-version leader would promote such a member
 ALARM_VERSIONS: Final = {100: 5, 101: 6}  # AlarmType.READONLY and CUTOVER
 
 MEMBERS_OWN: Final = frozenset(

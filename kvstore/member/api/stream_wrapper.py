@@ -39,8 +39,8 @@ NEEDS_NO_LEADER = frozenset(
         "/kvstore.v1.Readiness/Announce",
     )
 )
-"""Alarm is exempt because it also lists alarms. Changes of alarms are replicated and wait for a leader like any
-write."""
+"""The RPCs that ignore a client's requirement for a leader. Alarm is included because it also lists alarms. Changes of
+alarms are replicated and wait for a leader like any write."""
 
 
 class StreamWrapper:
@@ -139,8 +139,8 @@ class RequireLeaderInterceptor:
 
 
 class GuardedStream(StreamWrapper):
-    """A stream with one request, whose rule is checked before the service sees it. Ends when the user loses the
-    permission."""
+    """A stream with one request, which the guard authorizes before the service sees it. The stream is closed when the
+    user loses the permission."""
 
     def __init__(self, guard: Guard, path: str, call: StreamCall, opener: StreamOpener) -> None:
         super().__init__(call)
@@ -178,8 +178,8 @@ class GuardedStream(StreamWrapper):
 
 
 class PendingStream(StreamWrapper):
-    """Buffers the messages of a stream until wait() reports that this member has caught up: with the stream's token,
-    or with the cluster's data."""
+    """Buffers the messages of a stream until wait() reports that this member has caught up, either far enough to know
+    the stream's token or with the cluster's data."""
 
     def __init__(self, wait: Callable[[ReadDone], None], call: StreamCall, opener: StreamOpener) -> None:
         super().__init__(call)

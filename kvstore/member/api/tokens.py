@@ -6,8 +6,8 @@ simple   Random letters plus the index of the log entry that granted the token o
 jwt      Signed, so that members need not store it. It contains the user, the auth revision of the login and an expiry
          time. It expires at that time, or when the password changes.
 
-Both stand for an Identity (kvstore/member/state/auth/store.py). The replicated state decides whether that is still
-valid.
+Both kinds stand for an Identity (kvstore/member/state/auth/store.py). The replicated state decides whether the identity
+is still valid.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ class SimpleTokens:
     def new_letters(self) -> str:
         """Returns the random part of a new token, which has a dot in the middle.
 
-        etcd takes a token with exactly one dot for its own, and blocks the request until its log reaches the token's
-        index. After a cutover, that may never happen. It rejects a token with two dots immediately, so the client logs
-        in again. Members of every version read the index after the last dot."""
+        etcd assumes that it issued any token with exactly one dot, and blocks the request until its log reaches the
+        token's index. After a cutover, that may never happen. etcd rejects a token with two dots immediately, so the
+        client logs in again. Members of every version read the index after the last dot."""
         letters = "".join(self.random.choice(LETTERS) for _ in range(LETTER_COUNT))
         return f"{letters[: LETTER_COUNT // 2]}.{letters[LETTER_COUNT // 2 :]}"
 
@@ -214,8 +214,8 @@ def parse_options(text: str) -> TokenOptions:
 
 
 def open_jwt(options: TokenOptions, auth: AuthStore, *, wall_s: Callable[[], float]) -> JwtTokens:
-    """Reads the keys. Raises OSError, and ValueError for keys that do not fit. Imports PyJWT only here, because it
-    loads all of `cryptography`."""
+    """Reads the keys. Raises OSError, and ValueError for keys that do not match the method or each other. Imports PyJWT
+    only here, because it loads all of `cryptography`."""
     import jwt
 
     public, private = _content(options.public_file), _content(options.private_file)
@@ -260,7 +260,8 @@ def open_jwt(options: TokenOptions, auth: AuthStore, *, wall_s: Callable[[], flo
 
 def _hmac_signatures(method: str) -> PyJWS:
     """Returns an HMAC signer that accepts any secret, as Go does. PyJWT rejects secrets that look like a key file or
-    JSON, which are a risk only if the token's header may choose the method; here --auth-token decides."""
+    JSON. Such secrets are a risk only if the token's header may choose the method, but here --auth-token sets the
+    method."""
     import jwt
     from jwt.algorithms import HMACAlgorithm
 

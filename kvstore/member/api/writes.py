@@ -24,9 +24,10 @@ from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.shared.scheduler import Job
 
 LARGE_COST: Final = 8 << 10
-"""A transaction with this cost (checks.put_cost), about 25 small puts, must wait for room in the window."""
+"""A transaction with at least this cost (checks.put_cost), about 25 small puts, must wait for room in the window."""
 WINDOW_COST: Final = 384 << 10
-"""The total cost of large transactions that are proposed but not applied. Other writes wait behind these."""
+"""The size of the window: the limit on the total cost of large transactions that are proposed but not yet applied.
+Other writes wait behind those transactions."""
 
 Prepare = Callable[[], Job[tuple[bytes, list[Selection]]]]
 """Does slow work before a write is proposed. Returns the payload, and the large deletions to prepare."""
@@ -151,7 +152,7 @@ class WritePipeline:
 
 
 class _LargeWrite:
-    """A large transaction, and the callback that returns its room to the window."""
+    """A large transaction. Calling it with the outcome frees its room in the window and reports the outcome."""
 
     def __init__(
         self, call: Call, payload: bytes, done: Done, cost: int, release: Callable[[int], None]

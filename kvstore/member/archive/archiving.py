@@ -1,4 +1,5 @@
-"""The member's side of the archive: runs the archiver while it leads, and knows whether the present can be restored."""
+"""The member's side of the archive: runs the archiver while the member is the leader, and tracks whether the current
+state can be restored."""
 
 from __future__ import annotations
 
@@ -84,7 +85,7 @@ class Archiving:
             self._failed(
                 "leader", f"member {driver.leader_id:x} has no --archive-url, or runs an older version"
             )
-        # Only after applying an entry of its own term does a leader have everything that was acknowledged before.
+        # A leader has applied all previously acknowledged writes only once it has applied an entry of its own term.
         leads = driver.is_leader and self._machine.applied_term == driver.term
         if not leads or (self._process is not None and self._term != driver.term):
             self._finish()
@@ -175,7 +176,7 @@ class Archiving:
             self._transport.notify(peer, PeerMessage.ARCHIVE_STATUS, status)
 
     def _finish(self) -> None:
-        """Makes the archiver exit when it has archived what it was told about."""
+        """Makes the archiver exit once it has archived all observed entries."""
         self._term, self._confirmed = 0, None
         if self._input is not None:
             self._send()

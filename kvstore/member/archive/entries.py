@@ -4,7 +4,7 @@
 
 A timestamp is never later than the moment at which the entry was committed. So every write that was acknowledged
 before a given time precedes the first entry with a later timestamp. Where that cannot be ensured, the entry is marked
-as uncertain, and a time between its predecessor's timestamp and its own does not identify a position.
+as uncertain. A time between the timestamps of an uncertain entry and its predecessor does not identify a log position.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from kvstore.member.wal.format import DecodeError, decode_records
 from raft import Entry, EntryKind
 
 PROPOSAL_LEAD_MS: Final = CLOCK_TOLERANCE_MS // 2
-"""A proposal time that precedes the leader's observation by more than this is not used: its clock may be wrong."""
+"""A proposal time that precedes the leader's observation by more than this is not used, because the proposer's clock
+may be wrong."""
 _RECORD: Final = struct.Struct(">QQBQ?I")
 
 
@@ -69,7 +70,8 @@ class Stamper:
     """Assigns timestamps to consecutive entries.
 
     The proposal time in an entry is exact and survives restarts, but it comes from the clock of whichever member
-    received the request. It is used only if it agrees with the leader's observation, or if there is none."""
+    received the request. It is used only if it agrees with the leader's observation, or if the leader did not observe
+    when the entry was applied."""
 
     def __init__(self, time_ms: int, *, is_uncertain: bool = False) -> None:
         """`time_ms` is the last timestamp in the archive."""
@@ -133,8 +135,8 @@ def decode_blocks(blocks: Iterable[bytes]) -> Iterator[Stamped]:
 def decode_format_1_blocks(blocks: Iterable[bytes], marks: Sequence[Sequence[int]]) -> Iterator[Stamped]:
     """Yields the entries of a format 1 segment, whose blocks hold write-ahead log records. Raises Corrupt.
 
-    A mark is (index, revision, time in ms) and gives an upper bound for the entries up to that index. It can be far
-    too late after an election, so an entry without commands takes the time of its predecessor, or 0."""
+    A mark is (index, revision, time in ms). Its time is an upper bound for the entries up to that index. The bound can
+    be far too late after an election, so an entry without commands takes the time of its predecessor, or 0."""
     at = time_ms = 0
     for block in blocks:
         try:

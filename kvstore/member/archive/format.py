@@ -36,7 +36,7 @@ BLOCK_BYTES: Final = 1 << 20
 BLOCK_BYTES_MAX: Final = 1 << 30
 KEY_BYTES: Final = 32
 COMPRESSION_LEVEL: Final = 1
-"""A higher level takes three times as long and saves only a tenth."""
+"""A higher level takes three times as long and reduces the size by only a tenth."""
 LENGTH: Final = struct.Struct(">I")
 _NONCE_BYTES: Final = 12
 _DIGEST_BYTES: Final = 32
@@ -47,7 +47,7 @@ Reason = Literal["restore", "divergence", "continuation"]
 
 
 class Unusable(Exception):
-    """A file cannot be used. The message is a predicate that follows the path of the file."""
+    """A file cannot be used. The message, such as "is corrupt", is meant to follow the path of the file."""
 
 
 class Corrupt(Unusable):
@@ -89,16 +89,17 @@ class Identity:
     retention_s: float  # 0: forever
     parent: Parent | None = None
     ancestors: Mapping[str, Sequence[int]] = field(default_factory=dict)
-    """For each ancestor, its last known age and the age of this history when that was first seen (retention.py)."""
+    """For each ancestor: its last known age, and the age of this history when the ancestor was first seen to have that
+    age (retention.py)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Header:
     identity: Identity
-    term: int  # of the last log entry that the file covers
-    key_count: int | None  # in the store at that entry; None if unknown
-    witness: str = ""  # identifies the last entry with data up to there (entries.py); "" if unknown
-    key_id: str = ""  # of the encryption key; "" for plaintext
+    term: int  # the term of the last log entry that the file covers
+    key_count: int | None  # the number of keys in the store at that entry; None if unknown
+    witness: str = ""  # identifies the last entry with data up to that entry (entries.py); "" if unknown
+    key_id: str = ""  # the ID of the encryption key; "" for plaintext
 
 
 def read_keys(paths: Iterable[str]) -> tuple[bytes, ...]:
@@ -206,8 +207,9 @@ def _contents(read: Read, magic: bytes) -> Iterator[bytes]:
 def decode(read: Read, path: str, keys: Sequence[bytes]) -> tuple[Header, Iterator[bytes]]:
     """Reads the header of a file, and returns it with an iterator over the blocks. Raises Corrupt.
 
-    The header needs no key. The iterator raises WrongKey or Corrupt, and the blocks are verified only when it has
-    ended. If any key is given, a plaintext file is corrupt: otherwise it could replace an encrypted one."""
+    The header needs no key. The iterator raises WrongKey or Corrupt, and the blocks are verified only once the iterator
+    is exhausted. If any key is given, a plaintext file counts as corrupt, so that it cannot replace an encrypted
+    file."""
     if read(len(MAGIC)) != MAGIC:
         raise Corrupt("it does not start with the signature of archive format 2")
     contents = _contents(read, MAGIC)

@@ -29,7 +29,7 @@ MERGE_COUNT: Final = 100
 MERGE_BYTES: Final = 4 << 20
 """Segments are not merged beyond this compressed size, because readers hold a whole segment in memory."""
 TOP_LEVEL: Final = 2
-"""Under constant writes, the levels hold half a second, about a minute and about an hour."""
+"""Under constant writes, a segment of level 0, 1 or 2 covers half a second, about a minute or about an hour."""
 
 HISTORY_ID: Final = re.compile(r"[0-9a-f]{16}")
 FORMAT_1_ID: Final = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{1,16}")
@@ -50,12 +50,13 @@ class File:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Base(File):
-    """A base snapshot. It contains no write that was made after `time_ms`, but may lack the last ones before."""
+    """A base snapshot. It contains no write made after `time_ms`, but may lack the last writes before that time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Segment(File):
-    """A range of log entries. `time_ms` is the timestamp of the last entry; `earliest_ms` and `latest_ms` bound all."""
+    """A range of log entries. `time_ms` is the timestamp of the last entry. `earliest_ms` and `latest_ms` bound the
+    timestamps of all entries."""
 
     first: int
     earliest_ms: int
@@ -124,7 +125,8 @@ class Span(NamedTuple):
 
     @property
     def covers_time(self) -> bool:
-        """Whether the log reaches the time of the base snapshot. If not, only positions can be restored."""
+        """Whether the log reaches the time of the base snapshot. If not, the span can be restored to a log position,
+        but not to a point in time."""
         return self.end is not self.base and (
             self.end.last > self.base.last or self.end.age_ms >= self.base.age_ms
         )
@@ -168,7 +170,7 @@ class History:
         )
 
     def after(self, index: int) -> list[Segment]:
-        """Returns the fewest segments that continue the log after `index`, up to the first gap."""
+        """Returns the fewest segments that hold the entries after `index`, up to the first gap."""
         path: list[Segment] = []
         best: Segment | None = None
         for segment in self.segments:
@@ -182,12 +184,12 @@ class History:
         return path if best is None else [*path, best]
 
     def reach(self, index: int) -> int:
-        """Returns the last index to which the log leads from `index` without a gap."""
+        """Returns the last index that is reachable from `index` without a gap in the log."""
         path = self.after(index)
         return path[-1].last if path else index
 
     def unbroken_from(self, index: int) -> int:
-        """Returns the lowest index from which the log leads to `index` without a gap."""
+        """Returns the lowest index from which `index` is reachable without a gap in the log."""
         for segment in sorted(self.segments, key=lambda segment: -segment.last):
             if segment.first <= index <= segment.last:
                 index = segment.first - 1

@@ -39,8 +39,8 @@ def read_log(directory: str, after: int, last: int, term: int) -> list[Entry] | 
 class LogTail:
     """Follows a write-ahead log and returns its committed entries in order.
 
-    An uncommitted entry may be replaced by one with the same index later in the log. So entries are returned only up to
-    one that is known, by index and term, to be committed. The entries before that one are then committed too."""
+    An uncommitted entry may be replaced by an entry with the same index later in the log. So reading stops at an entry
+    that is known, by index and term, to be committed. All earlier entries are then committed too."""
 
     def __init__(self, directory: str, last: int) -> None:
         """`last` is the index before the first entry to read. Raises LogGap."""

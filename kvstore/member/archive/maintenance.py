@@ -1,4 +1,5 @@
-"""Keeps the present restorable: verifies the archive, takes base snapshots, merges segments and applies retention.
+"""Keeps the current state restorable: verifies the archive, takes base snapshots, merges segments and applies
+retention.
 
 Whatever the cause of a gap, the same check finds it: do verified files lead from a base snapshot to the last entry
 that was written? If they do not, the answer is always a new base snapshot.
@@ -25,8 +26,8 @@ BASE_EVERY_MS: Final = 24 * 3600 * 1000
 SMALL_LOG_BYTES: Final = 16 << 20
 """A log up to this compressed size is replayed in seconds, so it does not justify a new base snapshot."""
 SCRUB_BYTES: Final = 1 << 20
-"""Each inspection reads this much of the verified files again, on average. At one inspection per minute, that finds
-later corruption in a small archive immediately and limits the traffic for a large one to 43 GiB per month."""
+"""Each inspection rereads this many bytes of the verified files, on average. At one inspection per minute, new
+corruption in a small archive is found immediately, and the traffic for a large archive is at most 43 GiB per month."""
 SCRUB_FILE_BYTES: Final = 8 << 10
 """The cost of a request, counted against SCRUB_BYTES."""
 SPOOL_FILE: Final = "out-0.db"
@@ -51,17 +52,18 @@ class Maintenance:
         """The size of each file that was read successfully, least recently read first."""
         self._bad = set[str]()
         self._agreeing = set[str]()
-        """Segments that are known to agree with those that they overlap."""
+        """Segments that are known to agree with the segments that they overlap."""
         self._scrub_credit = 0
         self._gaps: set[int] | None = None
-        """The indexes after which the log had gaps at the last inspection, if the present was restorable then."""
+        """The indexes after which the log had gaps at the last inspection, or None if the latest state could not be
+        restored then."""
         self._was_broken = False
         self._has_ancestors = True
         self.base_from: int | None = None
         """If a base snapshot is due, the lowest index that it must have."""
 
     def inspect(self, session: Session) -> None:
-        """Finds out whether the present can be restored, and whether a base snapshot is due."""
+        """Finds out whether the current state can be restored, and whether a base snapshot is due."""
         try:
             self._inspect(session)
         except BaseException:
@@ -123,7 +125,7 @@ class Maintenance:
         return False
 
     def _needed(self, written: int) -> list[File]:
-        """Returns the base snapshot and the segments that a restore of the present would read, or an empty list."""
+        """Returns the base snapshot and the segments needed to restore the current state, or an empty list."""
         intact = self._history.without(self._bad)
         if intact.bases and intact.reach(intact.bases[-1].last) >= written:
             return [intact.bases[-1], *intact.after(intact.bases[-1].last)]
@@ -211,7 +213,7 @@ class Maintenance:
                 self._environment.log("info", "deleted an expired archive history", history=ancestor.id)
 
     def _expired(self, before_age_ms: int) -> list[File]:
-        """Returns the expired files, after verifying the base snapshot that replaces the expired ones."""
+        """Returns the expired files, after verifying the base snapshot that replaces the expired snapshots."""
         while True:
             intact = self._history.without(self._bad)
             expired = retention.expired_files(self._history, intact, before_age_ms)

@@ -41,9 +41,11 @@ LOG_DELAY_S: Final = 0.05
 """The time to wait for an applied entry to reach the leader's own write-ahead log."""
 RETRY_S: Final = 2.0
 SEGMENT_RETRY_S: Final = 2.0
-"""How long the store itself retries a segment. It is short, so that the member learns of an outage promptly."""
+"""How long the Store retries the upload of a segment. The time is short, so that the member learns of an outage
+promptly."""
 MAINTENANCE_RETRY_S: Final = 60.0
-"""How long the store retries other requests. A base snapshot that fails has to be uploaded again from its start."""
+"""How long the Store retries other requests. The time is long, because a base snapshot that fails has to be uploaded
+again from its start."""
 INSPECT_EVERY_S: Final = 60.0
 NICENESS: Final = 5
 

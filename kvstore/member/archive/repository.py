@@ -51,7 +51,7 @@ class Described:
 
 
 class Repository:
-    """An archive and the keys to it. The first key encrypts new files. Methods raise StoreFailed."""
+    """An archive and its encryption keys. The first key encrypts new files. Methods raise StoreFailed."""
 
     def __init__(self, store: Store, keys: Sequence[bytes] = ()) -> None:
         self.store = store
@@ -61,7 +61,7 @@ class Repository:
         """Called with the number of bytes that each read of a segment or base snapshot returns."""
 
     def history(self, history_id: str) -> History:
-        """Lists one history. It is empty if it does not exist."""
+        """Lists the files of one history. The result is empty if the history does not exist."""
         return histories(self.store.list(history_id)).get(history_id, History(history_id))
 
     def catalog(self) -> dict[str, Described]:
@@ -98,7 +98,7 @@ class Repository:
         return Header(identity, fields.get("term", 0), None, key_id="unknown" if is_encrypted else "")
 
     def blocks(self, history: History, file: File) -> Iterator[bytes]:
-        """Yields the content of a file as it arrives. It is verified only at the end. Raises BadFile."""
+        """Yields the content of a file as it arrives. The checksum is verified only at the end. Raises BadFile."""
         path = f"{history.id}/{file.name}"
         with _as_bad_file(history, file), self.store.open(path) as opened:
 
@@ -146,7 +146,8 @@ class Repository:
     ) -> int | None:
         """Returns the lowest index at which these overlapping segments disagree, or None.
 
-        Segments of one cluster always agree. A conflict proves that a copy of a data directory wrote here too."""
+        Segments of one cluster always agree. A conflict proves that a copy of a data directory also wrote to this
+        history."""
         seen: dict[int, int] = {}
         conflicts: list[int] = []
         for segment in segments:

@@ -157,7 +157,7 @@ class Bucket:
         def pieces() -> Iterator[bytes]:
             try:
                 for part in parts:
-                    # obstore limits the parts in flight only between two items.
+                    # obstore enforces its limit on parts in flight only between two items of this iterator.
                     for at in range(0, len(part), PART_BYTES):
                         yield part[at : at + PART_BYTES]
             except GeneratorExit:

@@ -41,7 +41,8 @@ class Settings:
         return f"s3://{name} at {redacted(self.endpoint)}" if self.endpoint else f"s3://{name}"
 
     def without_secrets(self, text: str) -> str:
-        """Removes credentials from a server's message. Values too short to be real could match ordinary words."""
+        """Removes credentials from a server's message. Values too short to be real credentials are not removed, because
+        they could match ordinary words."""
         for name in _SECRETS:
             if len(secret := self.options.get(name, "")) >= 8:
                 text = text.replace(secret, "xxxxx")

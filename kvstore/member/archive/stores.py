@@ -110,7 +110,8 @@ class Folder:
     def __init__(self, path: str) -> None:
         self._path = path
         self._root: os.stat_result | None = None
-        """The root directory at the last write, or None if it has been reported missing since."""
+        """The stat result of the root directory at the last write, or None if the directory has since been reported
+        missing."""
 
     def list(self, directory: str = "") -> list[tuple[str, int]]:
         if directory:
@@ -214,7 +215,7 @@ class Folder:
                 except OSError as error:
                     if error.errno not in _GONE and not os.path.islink(os.path.join(path, name)):
                         raise
-                    # The leader may have merged the file into a new one, without which the log would have a gap.
+                    # The leader may have merged the file into a new file. List again, or the log would show a gap.
                     names = [name for name in os.listdir(path) if name not in seen]
                     continue
                 if not stat.S_ISDIR(status.st_mode):

@@ -12,7 +12,7 @@ CLOCK_TOLERANCE_MS: Final = 1000
 """A clock that changes by more than this has jumped. Smaller differences are skew and network delay."""
 NOT_RESTORABLE: Final = -1
 WAITING_MAX: Final = 1000
-"""Limits the memory for apply times during an outage. The metric needs only the oldest one."""
+"""The maximum number of apply times kept during an outage, to limit memory. The metric needs only the oldest time."""
 _JUST_NOW_S: Final = 0.001
 
 
@@ -26,10 +26,10 @@ class Observation(NamedTuple):
     stored: int  # the database file has the entries up to this index
     after_ms: int  # the entries since the previous observation were applied after this time; 0: unknown
     time_ms: int  # and no later than this time
-    clock_jumped: bool = False  # between these two times
+    clock_jumped: bool = False  # whether the clock jumped between after_ms and time_ms
     confirmed: tuple[float, int] | None = None
-    """The (monotonic, wall) time at which a linearizable read began that has completed since. It proves that no entry
-    after `last` had been committed by then, which a deposed leader could not know otherwise."""
+    """The (monotonic, wall) start time of a linearizable read that has since completed. The read proves that no entry
+    after `last` had been committed by that time. Without this proof, the leader might have been deposed unknowingly."""
 
 
 class Tracker:
@@ -56,8 +56,8 @@ class Tracker:
             self._waiting.popleft()
 
     def behind_s(self, applied_index: int, now: float) -> float:
-        """Returns for how many seconds the oldest change that cannot be restored has been known to be in that state.
-        The result is 0 only if the present can be restored."""
+        """Returns the number of seconds since the oldest unrestorable change became known as unrestorable. The result
+        is 0 only if the current state can be restored."""
         if applied_index <= self.restorable:
             return 0.0
         return max(_JUST_NOW_S, now - self._waiting[0][1] if self._waiting else 0.0)

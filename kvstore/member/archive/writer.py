@@ -1,4 +1,4 @@
-"""Copies the committed entries of the write-ahead log to the archive, and writes heartbeats while there are none."""
+"""Copies the committed entries of the write-ahead log to the archive, and writes heartbeats while no entries arrive."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ SEGMENT_BYTES: Final = 4 << 20
 HEARTBEAT_MS: Final = 30_000
 """An idle store writes a heartbeat this often, so that a recent time is known to lie inside the archive."""
 WITNESS_ENTRIES: Final = 8
-"""A new history looks this far back in the log for an entry with data, by which later leaders recognize it."""
+"""A new history searches this many entries back in the log for an entry with data, by which later leaders recognize the
+history."""
 WAITING_MAX: Final = 10_000
 """During an outage, observations beyond this number are combined. Entries then rely on their proposal times."""
 
@@ -61,7 +62,8 @@ class Environment:
 class Session:
     """An unbroken stretch of writing to one history. The writer and the maintenance thread share it.
 
-    A gap or a divergence starts a new session, so a verdict about the old one cannot be mistaken for a current one."""
+    A gap or a divergence starts a new session, so an inspection result for the old session cannot be mistaken for a
+    result for the new session."""
 
     history_id: str
     identity: Identity
@@ -79,7 +81,8 @@ class Session:
     listed: tuple[int, float] = (0, 0.0)
     """The last index in the history, and the monotonic time at which it was listed."""
     base_age_ms: int = 0
-    """The age of the newest base snapshot of this session. It needs a later file to cover any time."""
+    """The age of the newest base snapshot of this session. The snapshot can be restored by time only once a later file
+    exists."""
 
 
 @dataclass
@@ -102,7 +105,7 @@ class Writer:
         self._confirmed: Observation | None = None
         """The newest observation that carries a confirmation."""
         self._ahead = 0, 0.0
-        """Like Session.listed, for a history that was ahead of the leader when it was to be opened."""
+        """Like Session.listed, for a history that was ahead of the leader's log when the writer tried to open it."""
         self._tail: LogTail | None = None
         self._stamper = Stamper(0)
         self._batch = _Batch()
@@ -124,7 +127,7 @@ class Writer:
     def observe(self, seen: Observation) -> None:
         waiting = self._waiting
         if waiting and waiting[-1].last == seen.last:
-            # Only a clock jump matters about an observation without new entries.
+            # An observation without new entries is queued only if it reports a clock jump.
             if seen.clock_jumped:
                 waiting.append(seen)
             else:
@@ -175,7 +178,8 @@ class Writer:
             self._tail.close()
 
     def _is_behind(self, index: int, listed_at: float) -> bool:
-        """Returns whether an index that the archive had at a given time is proven not to come from this cluster."""
+        """Returns whether the entry at `index`, which the archive contained at `listed_at`, is proven not to come from
+        this cluster."""
         seen = self._confirmed
         return (
             seen is not None
@@ -207,7 +211,7 @@ class Writer:
         return True
 
     def _start(self, choice: Choice) -> None:
-        """Starts a session that continues a history, or that writes a new one."""
+        """Starts a session that appends to an existing history, or that writes a new history."""
         continued, parent = choice.continued, choice.parent
         task, environment, newest = self._task, self._environment, self._waiting[-1]
         identity = Identity(

@@ -86,7 +86,7 @@ class Sampler:
         seconds, self._taken_at = now - self._taken_at, now
         if before is None:
             return
-        # A snapshot from another member may bring an earlier revision than this one had applied.
+        # A snapshot from another member may have a lower revision than this member had already applied.
         writes = max(0, counts.revision - before.revision) / seconds
         reads = (counts.reads - before.reads) / seconds
         times = (

@@ -30,7 +30,8 @@ from kvstore.shared.meters import ROUTED_SECONDS, Histogram
 from kvstore.version import VERSION
 
 MARK: Final = b"\1"
-"""The first byte of each peer response. Older members, which do not support the request, respond without it."""
+"""The first byte of each peer response. Members of older versions, which do not support the request, respond without
+this byte."""
 INTERVAL_S: Final = 2.0
 FIRST_ANSWERS_S: Final = 0.1  # delay before the first console receives the other members' metrics
 TIMEOUT_S: Final = 5.0
@@ -75,7 +76,7 @@ class Overview:
         self._own = pb.MemberOverview()
         self._watching: dict[WatchStream, None] = {}
         self._others: dict[int, Other] = {}
-        self._pings: dict[int, tuple[int, float, float]] = {}  # peer -> count and sum of its pings, last mean
+        self._pings: dict[int, tuple[int, float, float]] = {}  # peer -> (pings, total seconds, last mean)
         self._sent_to = 0  # time of this member's last sample that was sent
         self._due = 0.0
         self._routed: dict[tuple[bytes, int], pb.RoutedInstance] = {}  # reported to this member by routers
@@ -133,7 +134,7 @@ class Overview:
         return response
 
     def _response(self, own: pb.Samples, others: dict[int, pb.Samples]) -> pb.OverviewResponse:
-        """The response to send to consoles, with these samples."""
+        """Builds the response for consoles from this member's samples (`own`) and those of the `others`."""
         context, now = self._context, self._now()
         response = pb.OverviewResponse(leader=context.driver.leader_id, alarms=context.machine.alarms)
         response.MergeFromString(context.headers.encode(context.machine.revision))

@@ -29,8 +29,8 @@ class AccessControl:
     def __init__(
         self, *, origins: Sequence[str], hosts: Sequence[str], members: Callable[[], Collection[str]] = tuple
     ) -> None:
-        """`origins` are allowed in addition to the members' own. `members` returns the origins of the members' client
-        URLs, so that a page can fail over to another member when the one that served it is down."""
+        """`origins` are allowed in addition to the members' own origins. `members` returns the origins of the members'
+        client URLs, so that a page can fail over to another member when the one that served it is down."""
         self._origins = frozenset(origins)
         self._hosts = frozenset(hosts) or {ANY}
         self._members = members

@@ -1,7 +1,7 @@
 """The aiohttp application. kvstore/member/http/server.py imports it on first use, together with aiohttp.
 
-One handler looks up paths in two tables, those of the pages and of the gateway. Paths must match exactly, so no router
-is needed. Access is checked first.
+One handler looks up each path in two tables: the pages and the gateway's methods. Paths must match exactly, so no
+router is needed. Access is checked first.
 """
 
 from __future__ import annotations

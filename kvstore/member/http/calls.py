@@ -19,8 +19,9 @@ from kvstore.shared.author import author
 from kvstore.shared.meters import NOBODY
 from kvstore.transport.wire.headers import DEADLINE_TEXT
 
-UNREAD_BYTES_MAX = 4 << 20  # unread replies, above which no further requests are read
-if TYPE_CHECKING:  # After an upgrade, a still-running older member may import this, and has no scheduler.
+UNREAD_BYTES_MAX = 4 << 20  # above this many bytes of unread replies, no further requests are read
+# After an upgrade, a member that still runs an older version may import this module, and has no scheduler.
+if TYPE_CHECKING:
     from kvstore.shared.scheduler import Job, Scheduler
 
 WriteLine = Callable[..., Awaitable[None]]
@@ -157,7 +158,7 @@ class StreamHttpCall(HttpCall):
         write: WriteLine,
         scheduler: Scheduler | None = None,
     ) -> None:
-        """Sends the service's messages until it finishes, or the call is abandoned."""
+        """Sends the service's messages until the service finishes the call, or the call is abandoned."""
         while not self.cancelled:
             has_messages = bool(self._queue)
             while self._queue and not self.cancelled:
@@ -178,8 +179,8 @@ class StreamHttpCall(HttpCall):
 
 
 async def encoded(kind: type[Message], parts: list[bytes], scheduler: Scheduler | None) -> list[bytes]:
-    """Converts a response to JSON parts, and consumes the list. A large response is converted in a job, because a
-    thread would hold the GIL, and the event loop would wait for it after each system call."""
+    """Converts a response to JSON parts, and consumes `parts`. A large response is converted in a job, not in a thread:
+    a thread would hold the GIL, and the event loop would wait for the GIL after each system call."""
     if scheduler is None or sum(map(len, parts)) <= WHOLE_BYTES_MAX:
         return list(reply_json(kind, parts))
     return await scheduler.run(_collected(reply_json(kind, parts)))

@@ -2,7 +2,7 @@
 
     livez    this member can read its state; if not, restart it
     readyz   it also reaches a quorum, is not a learner awaiting promotion, and has no known corruption
-    writez   it would also accept a write: there is space, and log and disk work. Writes nothing to the key space.
+    writez   it would also accept a write: it has space, and its log and disk work. Writes nothing to the key space.
 
 A check returns "" or the reason of its failure. The checks of a probe run concurrently.
 """
@@ -92,7 +92,7 @@ class Checks:
         conf = self._context.driver.node.conf
         learner = self._context.member_id in (*conf.learners, *conf.learners_next)
         record = self._context.machine.cluster.members.get(self._context.member_id)
-        is_read_only = record is not None and record.read_only  # it is never promoted
+        is_read_only = record is not None and record.read_only  # a read-only member is never promoted
         return "not supported for learner" if learner and not is_read_only else ""
 
     async def leader(self) -> str:

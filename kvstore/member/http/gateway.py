@@ -187,8 +187,8 @@ class Gateway:
         body: AsyncIterator[bytes],
         write: WriteLine,
     ) -> None:
-        """Returns when the stream has ended or the client has disconnected. Raises Refused if it fails before it
-        starts."""
+        """Serves a stream, and returns when it has ended or the client has disconnected. Raises Refused if the stream
+        fails before it starts."""
         call = StreamHttpCall(metadata_of(request), _deadline(request), request.transport)
         self._describe(call, request, binding)
         requests = self._requests(binding, body)

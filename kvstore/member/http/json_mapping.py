@@ -116,7 +116,7 @@ def _fields(
     while size > 0:
         if size > WHOLE_BYTES_MAX:
             window = encoded.peek(min(size, max(PIECE_BYTES, _HEAD_BYTES_MAX)))
-            at = end_of_field(window, 0) or size  # protobuf refuses what is malformed
+            at = end_of_field(window, 0) or size  # protobuf will reject malformed data
             number, content_at = head_of_field(window)
             field = kind.DESCRIPTOR.fields_by_number.get(number)
             if at > WHOLE_BYTES_MAX and field is not None and field.type in _DIVISIBLE:

@@ -50,5 +50,5 @@ class PeerPages:
 
     async def leases(self, query: Query) -> Page:
         """Responds with 405. etcd's followers renew leases at their leader, and may still send renewals here after this
-        member has replaced that leader. They would interpret a 404 as an expired lease."""
+        member has replaced that leader. A follower would take a 404 to mean that the lease has expired."""
         return Page("Method Not Allowed\n", 405)

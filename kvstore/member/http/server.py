@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from kvstore.member.http.app import App
 
 BUFFER_BYTES_MAX = 64 << 10
-STOP_GRACE_S = 0.5  # for unfinished replies when the member stops
+STOP_GRACE_S = 0.5  # time allowed for unfinished replies when the member stops
 
 
 class LazyHttp:

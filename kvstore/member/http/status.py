@@ -1,7 +1,8 @@
 """Converts gRPC statuses to HTTP statuses and error bodies.
 
-etcd up to 3.5 sends {"error", "code", "message"}, from 3.6 on {"code", "message", "details"}; in a stream 3.5 sends
-{"error": {"grpc_code", "http_code", "message", "http_status"}}, 3.6 {"error": {"code", "message", "details"}}.
+For a failed call, etcd up to 3.5 sends {"error", "code", "message"}, and 3.6 and later send
+{"code", "message", "details"}. In a stream, 3.5 sends {"error": {"grpc_code", "http_code", "message", "http_status"}},
+and 3.6 sends {"error": {"code", "message", "details"}}.
 The bodies here have the fields of both versions, so that clients of both can read them.
 """
 

@@ -47,15 +47,16 @@ EMPTY = {
     "etcd_disk_backend_defrag_duration_seconds": doubling(0.1, 13),
     "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds": doubling(0.5, 14),
 }
-"""The buckets of histograms that are always empty, for those that do not use DISK_SECONDS."""
+"""The buckets of those always-empty histograms that do not use DISK_SECONDS."""
 WITH_FRACTION = {"kvstore_archive_behind_seconds"}
-"""Metrics whose whole values end in .0, because scripts wait for that exact line. All others are formatted as in
-etcd."""
+"""Metrics whose integer values are printed with ".0", because scripts wait for that exact line. All other metrics are
+formatted as in etcd."""
 Samples = Iterable[tuple[Sequence[str], float]]
 """Pairs of label values and a sample value."""
 Lines = Iterator[str]
-"""Output lines, generated lazily so that the event loop can do other work in between. prometheus-client is not used for
-this, because it renders an entire family in one call and cannot name a counter without _total, as etcd does."""
+"""Output lines, generated lazily so that the event loop can do other work in between. prometheus-client does not render
+the lines, because it renders an entire family in one call and requires counter names to end in _total, which some of
+etcd's do not."""
 _ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
 
 

@@ -18,8 +18,8 @@ REMEMBERED_S = 24 * 3600.0
 
 
 class InstanceCounts:
-    """Counts instances and caches their decoded records, because decoding thousands of them is slow and few change
-    between scrapes. Scrapes may run concurrently in several threads."""
+    """Counts instances and caches their decoded records, because decoding thousands of records is slow and few records
+    change between scrapes. Scrapes may run concurrently in several threads."""
 
     def __init__(self) -> None:
         self._table = InstanceTable()

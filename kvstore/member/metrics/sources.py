@@ -1,4 +1,4 @@
-"""Collects the values of all metrics. Only this module knows both the names of metrics and the objects that count.
+"""Collects the values of all metrics. Only this module knows both the metric names and the objects holding the values.
 
 read() is fast and runs on the event loop, which owns these objects. families.py converts the result to text.
 """
@@ -31,8 +31,8 @@ from kvstore.shared.scheduler import Job
 from kvstore.transport.wire.call_metrics import CallMetrics
 
 SERVICES: Final = b"/kvstore/services/"
-"""Prefix of announced instances, as in kvstore/shared/instance.py, which a member does not import at its
-start."""
+"""The key prefix of announced instances. It is repeated from kvstore/shared/instance.py, because a member does not
+import that module at startup."""
 
 
 @dataclass

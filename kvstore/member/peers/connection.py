@@ -75,7 +75,7 @@ class Connection(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
-        self.hello: PeerHello | None = None  # of the other end; a dialed member of minor version 0 sends none
+        self.hello: PeerHello | None = None  # from the other end; acceptors of minor version 0 send none
         self.meter: PeerMeter | None = None
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._parser = FrameParser()

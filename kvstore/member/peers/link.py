@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 BACKOFF_MIN_S: Final = 0.01
 BACKOFF_MAX_S: Final = 1.0
-BACKOFF_LINKED_MAX_S: Final = 15.0  # while there is an accepted connection
+BACKOFF_LINKED_MAX_S: Final = 15.0  # replaces BACKOFF_MAX_S while there is an accepted connection
 REQUESTS_MAX: Final = 100_000
 
 RequestDone = Callable[[bytes | None, Exception | None], None]
@@ -73,8 +73,8 @@ class PeerLink:
         self._owner = owner
         self._meter = owner.meter(node_id)
         self._dialed: Connection | None = None
-        self._accepted: Connection | None = None  # only if the peer handles messages on it
-        self._active: Connection | None = None  # one of the two, or None
+        self._accepted: Connection | None = None  # set only if the peer handles messages on it
+        self._active: Connection | None = None  # _dialed, _accepted or None
         self._active_since = 0.0
         self._transport: asyncio.Transport | HeldWrites | None = None  # of the active connection
         self._responded_at = 0.0
@@ -181,9 +181,9 @@ class PeerLink:
             self._activate(connection)
 
     def _use_dialed(self, connection: Connection) -> None:
-        """Makes a newly dialed connection the active one. It is preferred because its URL and certificate identify the
-        peer. If the accepted connection was active, writes are held until the peer has read everything sent on it, so
-        that no message overtakes an earlier one."""
+        """Makes a newly dialed connection the active one. A dialed connection is preferred because its URL and
+        certificate identify the peer. If the accepted connection was active, writes are held until the peer has read
+        everything sent on that connection, so that no message overtakes an earlier one."""
         self._dialed = connection
         if self._active is None:
             self._activate(connection)
@@ -230,8 +230,8 @@ class PeerLink:
         self._owner.report_unreachable(self.node_id)
 
     def check(self) -> None:
-        """Aborts the active connection if it is stuck and another one is available. It is stuck if data was in flight
-        but the peer's host has acknowledged nothing since the last call. This is called once per second."""
+        """Aborts the active connection if it is stuck and another is available. A connection is stuck if data was in
+        flight but the peer's host has acknowledged nothing since the last call. This is called once per second."""
         connection, unacknowledged_bytes = self._active, 0
         if self._dialed is not None and self._accepted is not None and connection is not None:
             if connection.transport is not None:

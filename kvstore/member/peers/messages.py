@@ -30,7 +30,7 @@ class PeerMessage(IntEnum):
     CONFIRMED = 26
     PING = 41  # empty -> the sum of the receiver's delays as f32, or empty from older versions
     HASH_KV = 42  # revision u64 -> checksum u32 and compaction revision u64, or empty
-    OVERVIEW = 43  # time of the last known sample u32 -> a mark and an OverviewResponse
+    OVERVIEW = 43  # time of the last known sample u32 -> overview.MARK and an OverviewResponse
     PREPARE_DELETIONS = 44  # PrepareDeletions -> empty, once they are prepared
     INVITE = 0xFF00  # a ticket u64 with which to dial the sender on the channel "fetch"
-    BARRIER = 0xFF01  # empty -> empty, once everything before it on the connection has been read
+    BARRIER = 0xFF01  # empty -> empty, once all earlier data on the connection has been read

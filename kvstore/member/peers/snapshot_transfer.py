@@ -35,10 +35,10 @@ from kvstore.shared.meters import PeerMeter
 from raft.messages import InstallSnapshot
 
 CHUNK_BYTES: Final = 256 << 10
-PROGRESS_TIMEOUT_S: Final = 30.0  # without any progress, or without the result at the end
+PROGRESS_TIMEOUT_S: Final = 30.0  # the longest wait for any progress, or for the final result
 SNAPSHOT_BYTES_MAX: Final = 1 << 40
 ATTEMPTS: Final = 5
-SYNCED_BYTES: Final = 8 << 20  # per sync; one large sync at the end would stall other writers to the disk
+SYNCED_BYTES: Final = 8 << 20  # bytes between syncs; one large final sync would stall other disk writers
 RETRY_S: Final = 0.1  # doubled with each attempt
 PARTIAL_KEPT_S: Final = 60.0
 _UNWRITTEN_BYTES_MAX: Final = 4 << 20  # above this backlog, the receiver stops reading the socket
@@ -80,7 +80,7 @@ class SnapshotTransfers:
     ) -> None:
         """Received snapshots are stored as {index}-{term}.snapshot in `directory`, which must exist.
         `on_snapshot(from_id, message, path)` is called on the event loop when such a file is durable, and is
-        responsible for deleting it.
+        responsible for deleting the file.
 
         `meter` returns the meter for a member ID. `bytes_per_s` limits the rate of each outgoing snapshot, and 0 means
         no limit."""
@@ -149,7 +149,8 @@ class SnapshotTransfers:
             await asyncio.sleep(RETRY_S * 2**attempt)
 
     def begin(self, from_id: int, message: InstallSnapshot, size: int, number: int) -> _File:
-        """Returns the partial file to resume if it matches. Otherwise discards it and returns a new file."""
+        """Returns the kept partial file if it matches `number` and `size`. Otherwise discards that file and returns a
+        new one."""
         if from_id in self._kept:
             file, timer = self._kept[from_id]
             if (file.number, file.size) == (number, size):
@@ -292,7 +293,7 @@ class _Receiver:
         self._transfers = transfers
         self._from_id = from_id
         self._transport = transport
-        self._file: _File | None = None  # until the first frame
+        self._file: _File | None = None  # None until the first frame arrives
         self._received = 0  # bytes
         self._chunks: list[bytes] = []  # received but not yet written
         self._expected_crc: int | None = None

@@ -52,10 +52,11 @@ CONNECTIONS_MAX: Final = 512
 SILENCE_S: Final = 4.5
 """A request timeout closes the connection if the peer has sent no response for this many seconds although its host has
 acknowledged all data. The value is below the timeout of the periodic pings (replication/member_delays.py)."""
-CHECK_S: Final = 1.0  # between two calls of PeerLink.check()
+CHECK_S: Final = 1.0  # the interval between calls of PeerLink.check()
 SNAPSHOT_UNACKNOWLEDGED_MS: Final = 30_000
-"""The TCP timeout for snapshot connections. It is longer because a receiver stops reading while its disk is slow."""
-INVITATION_S: Final = 3.0  # for an invited member to dial
+"""The TCP timeout for snapshot connections. It is longer than for other connections, because a receiver stops reading
+while its disk is slow."""
+INVITATION_S: Final = 3.0  # time allowed for an invited member to dial
 NOT_PROVEN_TEXT: Final = (
     "neither a client certificate nor a data id that the cluster has recorded proves that this is a member: "
     "remove it from the cluster, and add it again with an empty data directory"
@@ -81,8 +82,8 @@ class PeerCallbacks:
     """Returns the data ID that the cluster has recorded for a member, or 0 if none is recorded yet."""
     members: Callable[[], Sequence[Member]] = tuple  # for a new member that wants to join
     level: Callable[[], int] = lambda: 0
-    """Returns the feature version in use. A peer that supports only older ones would misread this member's state, so it
-    stops when it sees this value."""
+    """Returns the feature version in use. A peer that supports only older feature versions would misread this member's
+    state, so the peer stops when it sees this value."""
     snapshot_channel: Callable[[PeerHello, asyncio.Transport], Channel] | None = None
     on_copy: Callable[[int, asyncio.Future[Connection]], None] | None = None
     """Called when a member with a corrupt database requests a snapshot on the given connection."""
@@ -297,7 +298,7 @@ class PeerTransport:
             link.disconnect()
 
     def send(self, messages: list[Message]) -> None:
-        """Sends raft messages to their receivers. Those that cannot be sent now are dropped, and the receiver is
+        """Sends raft messages to their receivers. A message that cannot be sent now is dropped, and its receiver is
         reported as unreachable."""
         outgoing: dict[int, tuple[list[bytes], list[int]]] = {}
         for message in messages:
@@ -357,8 +358,8 @@ class PeerTransport:
         self._unreachable.add(node_id)
 
     def port_refused(self, node_id: int) -> None:
-        """Handles a refused connection attempt. If the member has no open connection to this member either, its process
-        has exited. Otherwise a firewall may be the cause."""
+        """Handles a refused attempt to dial a peer. If the peer has no open connection to this member either, its
+        process has exited. Otherwise a firewall may be the cause."""
         incoming = self._incoming.get(node_id)
         if not self._closed and (incoming is None or incoming.lost.done()):
             self.callbacks.on_process_ended(node_id)
@@ -517,7 +518,7 @@ class PeerTransport:
         raise last_error
 
     async def _invite(self, hello: PeerHello) -> Connection:
-        """Asks a member to dial this one, and returns that connection."""
+        """Asks the member `hello.to_id` to dial this member, and returns that connection."""
         ticket = 1 + int(self.entropy.random() * (1 << 53))
         arrived: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
         self._invitations[ticket] = hello, arrived
@@ -535,7 +536,7 @@ class PeerTransport:
         return PeerWelcome(hello=snapshot_hello), InvitedChannel(connection, arrived)
 
     def invited(self, from_id: int, ticket: int) -> None:
-        """Dials a member that has a snapshot for this one and cannot dial it."""
+        """Dials the member `from_id`, which has a snapshot for this member but cannot dial this member."""
         link = self._links.get(from_id)
         if link is None or not link.reached_at or self._closed:
             return

@@ -157,7 +157,7 @@ class AuthService:
 
     def authenticate(self, call: UnaryCall, request: pb.AuthenticateRequest) -> None:
         """Checks the password and returns a token. Without a leader, the member uses its local state and grants a token
-        that only it accepts, so that root can inspect the cluster after quorum is lost."""
+        that no other member accepts, so that root can inspect the cluster after quorum is lost."""
         name, password = request.name, request.password
         if not self._context.driver.leader_id:
             self._check(call, name, password)

@@ -37,7 +37,7 @@ SEARCHED_PIECES_MAX: Final = 1_000
 VERSIONS_BYTES: Final = 1 << 20
 """No more versions are added to a response once it holds this many bytes."""
 FIRST_REVISION: Final = 1
-"""The revision of an empty store, which no change has."""
+"""The revision of an empty store. No change has this revision."""
 Request = TypeVar("Request", pb.ChangesListRequest, pb.ChangesVersionsRequest)
 
 
@@ -95,7 +95,7 @@ class ChangesService:
         position: bytes,
         response: pb.ChangesListResponse,
     ) -> Job[None]:
-        """Adds the matching changes below a position to the response."""
+        """Adds the matching changes that precede `position` to the response."""
         storage, limit = self._context.machine.storage, _limit(request.limit)
         for _ in range(SEARCHED_PIECES_MAX):
             piece = storage.change_log.below(position)
@@ -124,7 +124,8 @@ class ChangesService:
         response.next = position
 
     def _locate(self, at_ms: int, position: bytes, response: pb.ChangesListResponse) -> Job[None]:
-        """Finds the revision at a time. The changes of all keys count, since only revision numbers are returned."""
+        """Finds the revision that was current at `at_ms`. The changes of all keys are searched, whatever the user may
+        read, since only revision numbers are returned."""
         machine, located = self._context.machine, response.located
         located.last = machine.revision
         for _ in range(SEARCHED_PIECES_MAX):
@@ -179,7 +180,7 @@ def _newest(requested: int, revision: int) -> bytes:
 
 
 def _revision_below(position: bytes) -> int:
-    """Returns the newest revision that has changes below a position."""
+    """Returns the newest revision that has changes before `position`."""
     return main_of(position) - (position == REVISION.pack(main_of(position), 0))
 
 

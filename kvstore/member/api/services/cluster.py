@@ -145,7 +145,7 @@ class ClusterService:
 
     def _request(self, call: UnaryCall, change: MemberChange, done: Callable[[int], None]) -> None:
         """Requests the change after a read index, so that the caller's permission is checked against current state.
-        Unlike for other writes, the check is not repeated when the change is applied."""
+        Unlike the check of other writes, this check is not repeated when the change is applied."""
         context = self._context
 
         def ended(member_id: int, problem: errors.StoreError | None) -> None:

@@ -25,8 +25,8 @@ from kvstore.rpc import StreamCall
 UNREAD_MAX_BYTES: Final = 64 * 1024
 DELAY_S: Final = 0.002
 NOTIFIED_MAX: Final = 200
-"""The number of routers notified, in order of connection. Notifying more would be slower than the log, from which the
-other routers learn of the change."""
+"""The maximum number of routers notified, in order of connection. Notifying more routers would take longer than
+committing the log entry, from which the other routers learn of the change."""
 
 
 class Hints:
@@ -55,9 +55,9 @@ class Hints:
         return lease is not None and lease.session == session and self._notify(Hint.WITHDRAWING, key)
 
     def ending(self, lease_id: int) -> Callable[[], None] | None:
-        """Hints that an instance whose grace period has ended will be withdrawn. Call the returned function once the
-        expiry has been applied: it retracts the hint for an instance that reconnected in time. Returns None if no
-        router was notified."""
+        """Hints that an instance whose grace period has ended will be withdrawn. Returns a function to call once the
+        expiry has been applied, which retracts the hint if the instance reconnected in time. Returns None if no router
+        was notified."""
         keys = self._machine.lessor.keys(lease_id) if self._listeners else []
         notified = [key for key in keys if self._notify(Hint.WITHDRAWING, key)]
         if not notified:

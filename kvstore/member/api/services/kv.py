@@ -122,10 +122,10 @@ class KvService:
         self._writes.submit(call, Kind.TXN, data, done, keys, checks.put_cost(request), prepare)
 
     def _get(self, call: UnaryCall, key: bytes, error: errors.StoreError | None) -> None:
-        """The fast path for a request with a key and nothing else. `error` says why the state is not recent enough."""
+        """The fast path for a request with a key and nothing else. `error` is set if the read index failed."""
         if error is not None:
             fail(call, error)
-        elif call.congested or self._machine.auth.enabled:  # enabled meanwhile
+        elif call.congested or self._machine.auth.enabled:  # auth was enabled during the wait
             self._answer(call, pb.RangeRequest(key=key))
         elif not call.cancelled:
             revision, body = self._machine.get(key)

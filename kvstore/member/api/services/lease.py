@@ -82,7 +82,7 @@ class LeaseService:
         )
 
     def time_to_live(self, call: UnaryCall, request: pb.LeaseTimeToLiveRequest) -> None:
-        # The remaining time comes from the leader, the rest from this member, which must first catch up.
+        # The remaining time comes from the leader. The other fields come from this member, which must first catch up.
         known = partial(self._answer_time_to_live, call, request)
         self._context.read(call, lambda: self._lease_manager.remaining(request.ID, known))
 
@@ -137,8 +137,8 @@ class LeaseService:
 
 
 class KeepAliveStream:
-    """Renews the leases of requests that arrived together in one batch. Sends replies in the order of the requests,
-    even if renewals finish in another order."""
+    """One client's LeaseKeepAlive stream. Requests that arrive together are renewed as one batch. Replies are sent in
+    the order of the requests, even if renewals finish in another order."""
 
     REQUESTS_MAX = 10_000
 
@@ -234,7 +234,7 @@ class Batch:
         """Returns the next encoded responses, up to the first renewal that is still pending."""
         replies: list[bytes] = []
         header, lease_ids, ttls_ms = self.header, self.renewals.lease_ids, self.renewals.ttls_ms
-        body = pb.LeaseKeepAliveResponse()  # reused, because creating it costs more than encoding it
+        body = pb.LeaseKeepAliveResponse()  # reused: creating a message costs more than encoding it
         for index in range(self.answered, len(lease_ids)):
             ttl_ms = ttls_ms[index]
             if ttl_ms == WAITING:

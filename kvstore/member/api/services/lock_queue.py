@@ -8,9 +8,9 @@ so that each deletion wakes one waiter.
                                             ▲         └─ watch the newest of them
                                             └──── it was deleted ◄────┘
 
-All steps between the first and the last read this member's local state, which includes the put by then. That is safe
-because older keys can only disappear. A lock is lost when its lease expires. A caller that must not act after that
-compares the key's create revision in its own transactions.
+All steps between the first and the last read this member's local state, which includes the put by then. Local reads are
+safe because older keys can only disappear. A lock is lost when its lease expires. A caller that must not act after
+losing the lock compares the key's create revision in its own transactions.
 """
 
 from __future__ import annotations
@@ -84,8 +84,8 @@ def grant_session(context: Context, call: UnaryCall, lease_id: int, granted: Cal
 
 
 class KeyObserver:
-    """Base class: reads keys, watches one of them or a range, and reads again on a change. The new read is scheduled
-    for later, because no watch may be created while the watch hub notifies."""
+    """Base class that reads keys, watches one key or a range, and reads again after a change. The new read is deferred,
+    because no watch may be created while the watch hub is notifying watchers."""
 
     def __init__(self, context: Context, call: Call) -> None:
         self._context = context
@@ -138,7 +138,7 @@ class Waiter(KeyObserver):
         self.key = b""
         self.revision = 0
         self.joined_at = 0
-        self.value_before: bytes | None = None  # if the key existed already
+        self.value_before: bytes | None = None  # the key's value, if the key already existed
         self._call = call
         self._value = value
         self._new_lease_id = new_lease_id
@@ -249,7 +249,7 @@ class Waiter(KeyObserver):
 def leave(
     context: Context, call: UnaryCall, key: bytes, revision: int, done: Callable[[Outcome], None]
 ) -> None:
-    """Leaves the queue: deletes the key if it is still the one created at that revision."""
+    """Leaves the queue: deletes the key if its create revision is still `revision`."""
     request = pb.TxnRequest(
         compare=[created_at(key, revision)],
         success=[pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key))],

@@ -1,7 +1,7 @@
 """Scans the ranges of a write before it is proposed, without blocking other requests.
 
-The scan evaluates compares in advance (state/apply/compares.py) and detects large deletions. A
-deletion that does not fit into memory is rejected, because it would crash every member, and again after each restart.
+The scan evaluates compares in advance (state/apply/compares.py) and detects large deletions. A deletion that does not
+fit into memory is rejected, because it would crash every member when applied, and again after each restart.
 """
 
 from __future__ import annotations
@@ -24,10 +24,11 @@ LEFT_REVISIONS: Final = 100
 RESERVED_BYTES: Final = 64 << 20
 """Memory reserved for everything except the deletion."""
 KEY_COST: Final = 550
-"""Bytes of memory for each deleted key, until it is stored."""
+"""Bytes of memory needed for each deleted key, until the deletion is stored."""
 INLINE_BYTES_MAX: Final = 2_000
 PAGES_BYTES_MAX: Final = 512 << 20
-"""The maximum bytes of dirty pages that LMDB keeps in memory. It copies the half-full pages of inline pairs."""
+"""The maximum bytes of dirty pages that LMDB keeps in memory. A deletion makes LMDB copy the half-full pages that hold
+inline key-value pairs."""
 
 
 def has_ranges(request: TxnRequest) -> bool:
@@ -47,7 +48,8 @@ def _with_nested(request: TxnRequest) -> Iterator[TxnRequest]:
 
 
 def prepare(machine: StateMachine, request: TxnRequest, bytes_max: int) -> Job[tuple[bytes, list[Selection]]]:
-    """Returns the transaction with marked compares, if that fits into `bytes_max`, and its large deletions."""
+    """Returns the encoded transaction and its large deletions. The transaction includes the precomputed results of its
+    compares, unless they make it larger than `bytes_max`."""
     keyspace, large = machine.keyspace, list[Selection]()
     for number in range(PASSES_MAX):
         now = keyspace.revision

@@ -47,7 +47,7 @@ class MaintenanceService:
         }
 
     def status(self, call: UnaryCall, data: bytes) -> None:
-        """Reports this member's status. Works without a leader, because operators use it to diagnose that case."""
+        """Reports this member's status. Works without a leader, because operators use it to diagnose leader loss."""
         context, machine, node = self._context, self._context.machine, self._context.driver.node
         reply = pb.StatusResponse(
             version=ETCD_VERSION,
@@ -160,7 +160,7 @@ class MaintenanceService:
 def change_alarm(context: Context, call: UnaryCall, request: pb.AlarmRequest) -> None:
     """Replicates a request that raises or clears an alarm, and responds to it. Raises OlderMembers."""
     if request.alarm not in pb.AlarmType.values():
-        # An unknown alarm would be stored by every member. etcd panics then, at each start.
+        # Every member would store an unknown alarm. In etcd, a stored unknown alarm causes a panic at each start.
         call.fail(Status.INVALID_ARGUMENT, f"kvstore: there is no alarm {request.alarm}")
         return
     if request.action == pb.AlarmRequest.ACTIVATE:

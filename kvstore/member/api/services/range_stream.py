@@ -4,8 +4,9 @@
                                 │ the client has not read the previous chunks
                                 └──► wait for the client
 
-Each small chunk is read in one step, and other calls run in between. The revision is not pinned between
-chunks, because a slow client must not hold up compaction. If it is compacted, the stream ends with that error.
+Each small chunk is read in one scheduler step, and other calls run in between. The revision is not pinned between
+chunks, because a slow client must not hold up compaction. If the revision is compacted, the stream fails as Range
+would.
 
 Chunks are in key order and unfiltered. A request with another order or a filter is read completely, as by Range, and
 sent as one chunk; etcd rejects most such requests.
@@ -47,7 +48,7 @@ class RangeStream(ServerStream[RangeRequest]):
         super().__init__(call)
         self._context = context
         self._request = RangeRequest()
-        self._revision = 0  # at which the range is read; 0 before the first chunk
+        self._revision = 0  # the revision at which the range is read; 0 before the first chunk
         self._header_revision = 0
         self._next = b""  # first key of the next chunk
         self._stop: bytes | None = None

@@ -37,7 +37,7 @@ GRACE_DEFAULT_MS: Final = 500
 RETRY_S: Final = 0.1
 KILLED_BEFORE_S: Final = 0.002
 """The kernel frees a killed process's memory before it closes its sockets, so the process died at least this long
-before the disconnect. The grace period is counted from then."""
+before the disconnect. The grace period is counted from that earlier time."""
 SERVICES_MAX: Final = 10_000
 """The number of most recently announced services that Context.announced keeps."""
 UNANSWERED_MAX: Final = 64
@@ -48,7 +48,7 @@ work."""
 RENEWALS_IN_TTL: Final = 3
 FORESEEN_S: Final = 10.0
 """The current arrival rate is extrapolated for this many seconds, so that early instances get a TTL that suits the
-eventual number."""
+eventual number of instances."""
 MANY_PER_S: Final = 50.0
 STARTING_TTL_S: Final = 10.0
 """The minimum TTL in seconds while more than MANY_PER_S instances arrive per second. Their hosts are still starting,
@@ -56,8 +56,8 @@ and tend to renew late."""
 LATENESS_IN_TTL: Final = 20.0
 """The TTL is at least this multiple of the latency of an announcement."""
 FEW: Final = 500
-"""Up to this many instances, TTLs are not extended. A member that lags with so few has another problem, which a longer
-TTL does not solve."""
+"""Up to this many instances, TTLs are not extended. A member that lags with so few instances has another problem, which
+a longer TTL does not solve."""
 FORGOTTEN_IN_S: Final = 10.0
 """The time constant, in seconds, with which a measured latency decays. After this time about a third remains."""
 
@@ -353,10 +353,11 @@ class AnnounceStream:
 class AnnouncementLoad:
     """Computes how long the TTL of instances must be for the leader to keep up with their renewals.
 
-    Without this, a power failure could overload a cluster permanently: thousands of hosts start at the same time, the
-    members fall behind, leases expire although their hosts renew them, and the repeated announcements add more load.
+    Without longer TTLs, a power failure could overload a cluster permanently. Thousands of hosts start at the same
+    time, the members fall behind, leases expire although their hosts renew them, and the repeated announcements add
+    more load.
 
-    Each member has its own instance. Times are monotonic seconds."""
+    Each member has its own AnnouncementLoad. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._per_s = 0.0  # announcements per second, averaged over about a second

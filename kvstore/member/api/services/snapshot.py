@@ -26,7 +26,7 @@ from kvstore.version import CLUSTER_VERSION
 CHUNK_BYTES = 32 << 10
 STREAMS_MAX = 4
 STALL_S = 300.0
-"""A client that reads nothing for this long is disconnected, and its file deleted."""
+"""A client that reads nothing for this many seconds is disconnected, and its spool file is deleted."""
 POLL_S = 0.01
 _REMAINING, _BLOB = b"\x10", b"\x1a"  # tags of SnapshotResponse
 _VERSION = SnapshotResponse(version=CLUSTER_VERSION).SerializeToString()

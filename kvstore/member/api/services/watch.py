@@ -303,8 +303,8 @@ class WatchStream:
         return None if access.may_read(key, range_end) else errors.PermissionDenied()
 
     def check_permissions(self) -> None:
-        """Cancels the watches that the user is no longer permitted, including those created before authentication was
-        enabled. Does nothing unless permissions have changed since the last call."""
+        """Cancels the watches for which the user no longer has permission, including watches created before
+        authentication was enabled. Does nothing unless permissions have changed since the last call."""
         if self.service.unchecked.pop(self._number, None) is None or not self._context.auth.enabled:
             return
         access = self._access()
@@ -366,7 +366,7 @@ class WatchStream:
 
 
 def _fragments(parts: list[bytes], size_max: int) -> Iterator[list[bytes]]:
-    """Splits events into fragments of at most `size_max` bytes. Only a single larger event exceeds the limit."""
+    """Splits events into fragments of at most `size_max` bytes. An event that is larger gets a fragment to itself."""
     start = size = 0
     for at, part in enumerate(parts):
         if size and size + len(part) > size_max:
