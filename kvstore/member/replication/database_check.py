@@ -25,7 +25,7 @@ async def find_corruption(database: str, *, is_in_use: bool) -> str:
 async def check_copy(path: str) -> str:
     """Returns what is wrong with a copy from another member, or "". Raises OSError.
 
-    An intact copy gets a file checksum, so that opening it does not read every record a second time."""
+    An intact copy gets a file checksum, so that the member need not read every record again when it opens the copy."""
     loop = asyncio.get_running_loop()
     if await loop.run_in_executor(None, os.path.getsize, path) < META_BYTES:
         return "it is truncated"

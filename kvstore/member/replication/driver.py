@@ -1,7 +1,7 @@
 """The driver of the Raft node. It writes, sends and applies what raft/ decides, in passes called turns. Pure.
 
     requests, peers' messages, completed disk writes ─► _turn():
-        1. propose the turn's writes as one entry, here or through the leader, and start one round for its reads
+        1. propose the turn's writes as one entry, here or through the leader, and request one read index for its reads
         2. take a Ready, and send the messages that need not wait for the disk
         3. give its entries to the write-ahead log
         4. apply committed entries, and complete the writes and reads that waited for them
@@ -59,8 +59,9 @@ from raft.membership import members_of
 
 @dataclass(frozen=True)
 class DriverOptions:
-    """The driver's timeouts and limits. The log is trimmed when it holds `trim_commands` (--snapshot-count) more
-    commands than its tail, or twice the tail's bytes (log_trimming.py)."""
+    """The driver's timeouts and limits. Trimming keeps a tail of the log for slow followers. The log is trimmed when it
+    holds `trim_commands` (--snapshot-count) more commands than that tail, or more than twice `tail_bytes_max`
+    (log_trimming.py)."""
 
     request_timeout_s: float = 7.0
     election_timeout_s: float = 1.0
@@ -158,7 +159,7 @@ class Driver:
         self._unapplied: collections.deque[Entry] = collections.deque()
         """Committed entries, oldest first."""
         self._unwritten: list[Ready] | None = None
-        """While a snapshot is installed: the Readys to write afterwards, beginning with the snapshot's own."""
+        """While a snapshot is being installed: the Ready objects to write afterwards, beginning with the snapshot's."""
         self._time = machine.scheduler.time_slice()
         """The state machine's time slice for this iteration of the event loop, which may include several turns."""
         retention = LogRetention(
@@ -179,8 +180,8 @@ class Driver:
         self.leader_changes = 0
         self._config_waiters = ConfigWaiters()
         self.on_config: list[Callable[[ConfState, Sequence[MemberRecord], bool], None]] = []
-        """Called with (configuration, added members, whether it is applied), twice for each change: when it is
-        appended, which puts it in force, and when it is applied."""
+        """Called with (configuration, added members, whether it is applied), twice for each change: when the entry is
+        appended, which makes the configuration take effect in Raft, and when the entry is applied."""
         self.on_role: list[Callable[[Role, int], None]] = []
         """Called with (role, leader's id) when the role, the leader or the term has changed."""
         self.on_turn: list[Callable[[], None]] = []
@@ -305,8 +306,8 @@ class Driver:
         return bool(leader_id) or self._stopped
 
     def forwarded(self, batch: bytes) -> None:
-        """Proposes another member's batch. It is dropped if this member is not the leader: its origin sends it again
-        when it learns of the new leader."""
+        """Proposes another member's batch. If this member is not the leader, the batch is dropped, and the other member
+        resends it after learning of the new leader."""
         try:
             decode_header(batch)
         except MalformedBatch:
@@ -345,8 +346,8 @@ class Driver:
             self.wake()
 
     def report_unreachable(self, node_id: int) -> None:
-        """Reports that the connection to a peer broke, so messages to it may be lost. Lost batches are resent when the
-        leader changes, or when none of them has been applied for an election timeout."""
+        """Reports that the connection to a peer broke, so messages to that peer may be lost. Pending batches are resent
+        when the leader changes, or when no batch of this member has been applied for an election timeout."""
         if self._stopped:
             return
         self.proposals.timeout_causes.connection_broke(node_id, self._now())
@@ -496,8 +497,9 @@ class Driver:
             self._fail(error)
 
     def _install(self, meta: SnapshotMeta) -> None:
-        """Installs a snapshot: first the state, durably, then the log's new base. After a crash between the two,
-        recovery uses the state's index. Meanwhile nothing is applied or written, but heartbeats are answered."""
+        """Installs a snapshot: first durably replaces the state, then restarts the log at the snapshot's index. After a
+        crash between the two steps, recovery uses the state's index. During the installation no entries are applied or
+        written, but heartbeats are answered."""
         self._unapplied.clear()
         self.trimmer.retention.restart()
         self._unwritten = []

@@ -28,7 +28,7 @@ ROUND_TRIP_S: Final = 0.05
 
 
 class LargeDeletions:
-    """Coordinates the preparation of this member's large deletions, and serves the same for other members."""
+    """Coordinates the preparation of this member's large deletions, and prepares those that other members request."""
 
     def __init__(
         self,

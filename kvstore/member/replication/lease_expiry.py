@@ -48,9 +48,8 @@ class LeaseExpiry:
             driver.enqueue(Kind.LEASE_EXPIRE, command, done, expired((lease_id,)))
         )
         """Proposes the removal of a single instance, given (lease ID, command, callback). api/services/readiness.py
-        replaces it in order to notify routers before the entry is committed. It is not used when several instances
-        expire together, because routers may keep routing to those
-        (services/routing/view.py)."""
+        replaces this hook in order to notify routers before the entry is committed. The hook is not used when several
+        instances expire together, because routers may keep routing to such instances (services/routing/view.py)."""
         self.prepare_deletions: Callable[[list[Selection], Callable[[], None]], None] = lambda _, then: then()
         """The hook for LargeDeletions.prepare(). The default continues without preparation."""
 
@@ -111,8 +110,8 @@ class LeaseExpiry:
             self._driver.enqueue(Kind.LEASE_EXPIRE, command, done, expired(expire.IDs))
 
     def _take(self, expired: OrderedDict[int, int], count: int, expire: LeaseExpire) -> bool:
-        """Moves up to count leases to the entry, without those that were granted or claimed again meanwhile. Returns
-        False if the entry is empty."""
+        """Moves up to `count` leases from the queue `expired` to the command `expire`. Skips leases that were granted
+        or claimed again in the meantime. Returns False if the command is empty."""
         now, lessor, keys = self._now(), self._machine.lessor, 0
         while expired and len(expire.IDs) < count and keys < self._machine.scheduler.budget.bulk_items:
             lease_id, session = expired.popitem(last=False)

@@ -128,9 +128,9 @@ class LeaseManager:
         return self._leading and self._driver.is_leader and self._driver.term == self._term
 
     def _begin_term(self) -> None:
-        """Starts the timers of all leases when this member becomes leader, with the remaining TTL of the last
-        checkpoint or else the full TTL. Waits until the entire log is applied, because the last entries may clear the
-        checkpoint of a renewed lease."""
+        """Starts the timers of all leases when this member becomes leader. Each lease gets the remaining TTL from its
+        last checkpoint, or its full TTL if it has no checkpoint. Waits until the entire log is applied, because the
+        last entries may clear the checkpoint of a renewed lease."""
         term = self._driver.term
         if self._machine.applied_term != term:
             return
@@ -379,8 +379,9 @@ class LeaseManager:
         """Clears the leases' checkpoints through the log, and renews the leases once that entry is applied. No read
         index is needed, because an entry of this term that commits after the request also confirms leadership.
 
-        This happens even if a member that is too old for checkpoints has joined since. That member stops at the entry,
-        but no renewal is acknowledged that the next leader would not know about."""
+        The entry is proposed even if a member that is too old for checkpoints has joined since they were written. That
+        member then stops at the entry. This is accepted so that the leader never acknowledges a renewal that the next
+        leader would not know about."""
         lessor, term = self._machine.lessor, self._term
         leases: list[Lease] = []
         for place in places:
@@ -406,7 +407,7 @@ class LeaseManager:
 
     def _propose_clearing(self) -> None:
         """Clears the checkpoints of all leases that were renewed in this turn, or while other checkpoints were being
-        cleared, with one entry for many of them."""
+        cleared. One log entry covers many leases."""
         waiting, self._to_clear = self._to_clear, []
         leases: list[Lease] = []
         dones: list[Done] = []

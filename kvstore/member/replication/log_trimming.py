@@ -1,5 +1,6 @@
-"""Decides how far the log may be truncated: up to what the state machine has stored durably, minus a tail from which
-slightly lagging followers catch up (LogRetention), and minus what others need (FollowerNeeds). Pure."""
+"""Decides how far the log may be truncated. Only entries that the state machine has stored durably are removed. The log
+also keeps a tail from which slightly lagging followers catch up (LogRetention), and the entries that slower followers
+or the archive still need (FollowerNeeds). Pure."""
 
 from __future__ import annotations
 
@@ -120,7 +121,8 @@ class LogRetention:
         tail_bytes_max: int,
         mark_commands: int = MARK_COMMANDS,
     ) -> None:
-        """The log is cut when it holds trim_commands more than the tail, or twice the tail's bytes."""
+        """The log is cut when it holds more than `tail_commands` + `trim_commands` commands, or more than twice
+        `tail_bytes_max`."""
         self.commands = 0  # in all applied entries; only differences between marks matter
         self.bytes = 0
         self._trim_commands = trim_commands
@@ -146,8 +148,8 @@ class LogRetention:
 
     def cut(self, durable_index: int, needed_index: int = NOTHING, needed_bytes_max: int = 0) -> int:
         """Returns the last index that may be removed now, or 0. `durable_index` is the last index that the state
-        machine has stored. Followers still need the entries after `needed_index`, which are kept up to
-        `needed_bytes_max`. Beyond that, a snapshot is faster."""
+        machine has stored. Followers still need the entries after `needed_index`. Those entries are kept as long as the
+        log does not exceed `needed_bytes_max`; with a larger log, sending a snapshot is faster."""
         marks = self._marks
         if not marks:
             return 0
@@ -178,10 +180,10 @@ class FollowerNeeds:
     """Tracks the part of the log that followers still need. No member trims that part, up to a limit in bytes.
 
     Without this, a follower would need one snapshot after another for as long as clients write, because the entries
-    that follow a snapshot would be gone by the time it arrives. The leader knows what each follower has, and notifies
-    the other members once per second, because any of them may become the next leader. While it sends a snapshot it
-    notifies them on every tick, because the first notice still has the follower's old index, and any notice may be
-    lost.
+    that follow a snapshot would be gone by the time the snapshot arrives. The leader knows each follower's last index,
+    and notifies the other members once per second, because any of them may become the next leader. While the leader
+    sends a snapshot, it sends a notice on every tick, because the first notice still contains the follower's old index,
+    and any notice may be lost.
 
     A snapshot is committed state, whoever sends it. A new leader therefore waits for a transfer from the previous
     leader instead of starting its own.
@@ -190,10 +192,10 @@ class FollowerNeeds:
     """
 
     def __init__(self) -> None:
-        self._held: dict[NodeID, tuple[Index, float]] = {}  # what each follower has, and since when
+        self._held: dict[NodeID, tuple[Index, float]] = {}  # by follower: (last index, time it was reached)
         self._sending: dict[NodeID, Index] = {}  # followers to which this member is sending a snapshot
-        self._awaited: dict[NodeID, Index] = {}  # followers that are receiving one from another member
-        self._continuing: set[NodeID] = set()  # followers that received one and are still catching up
+        self._awaited: dict[NodeID, Index] = {}  # followers that are receiving another member's snapshot
+        self._continuing: set[NodeID] = set()  # followers that are still catching up after a snapshot
         self._notices: dict[NodeID, _Notice] = {}  # from other members, by sender
         self._known_index: Index = NOTHING  # the result of first_needed(), ignoring notices
         self.is_catching_up = False
@@ -243,8 +245,9 @@ class FollowerNeeds:
     ) -> Index:
         """Returns the lowest index among the followers that are making progress, or NOTHING if there are none.
 
-        On the leader, `matches` holds each follower with its match index. `archived` is the archive's equivalent, or
-        None if only the leader knows it and this member may be the next to write the archive."""
+        On the leader, `matches` holds each follower with its match index. `archived` is the index after which the
+        archive still needs the log. It is None on a member that is not the leader: such a member learns that index only
+        from notices, but may become the next one to write the archive."""
         before, self._held = self._held, {}
         needed = [*self._sending.values(), *self._awaited.values()]
         if archived is not None:

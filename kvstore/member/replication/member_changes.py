@@ -3,9 +3,9 @@
     api ─► request() ─┬─ on the leader: check the change, propose a CONFIG entry, respond when it is applied
                       └─ elsewhere: forward the request to the leader
 
-Every new member joins as a learner, so that committing its addition never depends on it. The leader promotes it once it
-is running and has caught up, unless it was added as read-only. A member that replaces another takes its place in one
-joint change. DESIGN.md explains why.
+Every new member joins as a learner, so that its addition can be committed without its vote. The leader promotes the
+learner once it is running and has caught up, unless it was added as read-only. When a new member replaces an old one,
+the promotion and the removal are one joint configuration change. DESIGN.md explains why.
 
 A removal is rejected if the remaining connected voters could not commit it. As in etcd, the strict reconfiguration
 check also rejects it if less than a quorum of the remaining voters has started.
@@ -84,7 +84,7 @@ class MemberChanges:
         """Requests a membership change. `done` is called once: when this member or the leader has applied the change,
         or with an error. The change is not proposed after `deadline`, the deadline of the client's RPC."""
         if change.action == MemberChange.ADD and not change.learner:
-            # A leader of an older version does not know `voter`. With `learner` and `promote` it does the same.
+            # A leader that runs an older version ignores `voter`, but `learner` and `promote` have the same effect.
             change.learner = change.promote = change.voter = True
         latest = self._now() + self._timeout_s
         self._request(change, done, latest if deadline is None else min(latest, deadline))
@@ -281,8 +281,8 @@ class MemberChanges:
     # Automatic promotion
 
     def tick(self) -> None:
-        """On the leader: promotes a learner that was added as a voter and has caught up. If it was added to replace a
-        member, that one is removed in the same change."""
+        """On the leader: promotes a learner that was added as a voter and has caught up. If the learner was added to
+        replace a member, the replaced member is removed in the same change."""
         now = self._now()
         if not self._driver.is_leader or now < self._promote_at:
             return
@@ -301,8 +301,8 @@ class MemberChanges:
             return
 
     def _must_wait(self, conf: ConfState, learner: int) -> bool:
-        """Returns whether the promotion has to wait because a voter is down. Adding a voter to an odd number raises the
-        quorum without tolerating any more failures."""
+        """Returns whether the promotion has to wait because a voter is down. If the number of voters is odd, one more
+        voter raises the quorum without letting the cluster tolerate more failures."""
         down = self._disconnected(conf.voters) if len(conf.voters) % 2 else []
         if down and self._promotion_waits_for != frozenset(down):
             log.warn(

@@ -20,7 +20,8 @@ from kvstore.member.replication.driver import Driver
 from kvstore.shared.meters import Histogram
 
 INTERVAL_S: Final = 0.09
-"""Seconds between measurements while there are writes: every 100 ms heartbeat. Only voters ping each other so often."""
+"""Seconds between measurements while there are writes, so that every 100 ms heartbeat takes a measurement. Only voters
+ping each other this often."""
 IDLE_INTERVAL_S: Final = 0.49
 TIMEOUT_S: Final = 5.0
 PINGS: Final = 3  # the shortest of this many recent pings is used
@@ -33,8 +34,8 @@ _UNKNOWN: Final = (math.inf,)
 
 @dataclass(frozen=True, slots=True)
 class Delay:
-    """The delays of a write, in seconds. `disk` is a sync of the log, `processor` is the wait for a CPU, and `network`
-    is the round trip to the nearest members that form a quorum with this one."""
+    """The delays of a write, in seconds. `disk` is the duration of a log sync, `processor` is the wait for a CPU, and
+    `network` is the round-trip time to the nearest members that form a quorum with this member."""
 
     disk: float
     processor: float
@@ -112,9 +113,9 @@ class MemberDelays:
         return max(sync_s, now - self._written[1])
 
     def _processor_s(self) -> float:
-        """Estimates a write's CPU delay. If the thread waits ten times as long as it runs, so does a write. Event loop
-        lag also reveals delays that the kernel does not count, such as swapping. Lag may come from the leader's own
-        work, so it counts only if it persists."""
+        """Estimates a write's CPU delay, assuming that a write has the same ratio of waiting time to running time as
+        the thread. Event loop lag also reveals delays that the kernel does not count, such as swapping. Lag may come
+        from the leader's own work, so it counts only if it persists."""
         before, self._scheduled = self._scheduled, self._scheduled_s()
         ran_s, waited_s = self._scheduled[0] - before[0], self._scheduled[1] - before[1]
         return max(USUAL_S * waited_s / max(ran_s, USUAL_S), sorted(self._late)[LATE_TICKS // 2])

@@ -6,12 +6,12 @@ batches, are resent if they may have been lost, and their outcome is delivered t
 All pending batches are sent again, in order, when the leader has changed, and when none of them was applied for an
 election timeout. Times are monotonic seconds, passed in. Invariants:
   1. A write is in exactly one batch, and a batch completes exactly once: it is applied, fails or times out.
-  2. Sequences only grow. State applies a batch only above the last sequence it applied from this origin
-     (kvstore/member/commands.py), so sending a batch again never applies it twice.
+  2. Sequence numbers only grow. The state machine applies a batch only if its number is higher than the last one
+     applied from the same member (kvstore/member/commands.py), so a resent batch is never applied twice.
   3. A resent batch has the same number of commands in the same order, because the log may contain either copy.
-  4. Once sequence s' of this member was applied from the log, a pending s < s' can no longer be applied. It gets a new
-     number and is sent as a new batch. After a snapshot that includes s', it is unknown whether s was applied: both
-     complete with an unknown outcome.
+  4. Once this member's batch s' has been applied from the log, a pending batch s < s' can no longer be applied. Batch s
+     gets a new number and is sent as a new batch. After a snapshot that includes s', it is unknown whether s was
+     applied, so both batches complete with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -156,9 +156,9 @@ class Proposals:
     # Applied
 
     def check_own(self, incarnation: int, sequence: int) -> bool:
-        """Checks a batch whose origin is this member, and returns whether it was proposed since the last start.
-        Raises OlderDataDirectory if this member has no record of it, because the state machine would then treat the
-        next batches as duplicates and never complete them."""
+        """Checks a batch whose origin is this member, and returns whether the batch was proposed since the last start.
+        Raises OlderDataDirectory if this member has no record of the batch, because the state machine would then treat
+        this member's next batches as duplicates and never complete them."""
         if (incarnation, sequence) >= (self._incarnation, self.outbox.next_sequence):
             raise OlderDataDirectory("the cluster has writes from this member that it does not know of")
         return incarnation == self._incarnation
@@ -177,9 +177,9 @@ class Proposals:
             self._send_later(batch, now)
 
     def snapshot_installed(self, incarnation: int, sequence: int) -> None:
-        """Handles a snapshot whose last batch from this member is the given one. The snapshot may include pending
-        batches, but not their outcomes. Their clients get OutcomeUnknown, because a resent batch could take effect
-        twice."""
+        """Handles a snapshot in which this member's last batch has the given `incarnation` and `sequence`. The snapshot
+        may include pending batches, but not their outcomes. The clients of those batches get OutcomeUnknown, because a
+        resent batch could take effect twice."""
         if self.check_own(incarnation, sequence):
             for pending in self.outbox.settled_to(sequence):
                 self._fail(pending, errors.OutcomeUnknown())
@@ -198,7 +198,8 @@ class Proposals:
                 self._report(problem)
 
     def callback_failed(self, done: Callable[[errors.StoreError], None], problem: Exception) -> None:
-        """Reports a callback's exception and fails its request, so that it does not hang or affect other clients."""
+        """Reports a callback's exception and fails its request, so that the request does not hang and other clients are
+        not affected."""
         self._report(problem)
         try:
             done(errors.Internal())
@@ -323,8 +324,8 @@ class Outbox:
         return pending
 
     def applied(self, sequence: int) -> tuple[Pending | None, list[Pending]]:
-        """Returns the batch whose sequence was just applied, and the older ones that it overtook. Those have new
-        numbers and must be sent again."""
+        """Returns the batch numbered `sequence`, which was just applied, and the older batches that it overtook. The
+        overtaken batches get new numbers and must be sent again."""
         pending = self._take(sequence)
         overtaken: list[Pending] = []
         while self._pending:
@@ -351,8 +352,9 @@ class Outbox:
         return settled
 
     def drop_abandoned(self, pending: Pending) -> None:
-        """Replaces abandoned commands with no-ops, in a batch that is sent later than in its own turn. Their callbacks
-        get OutcomeUnknown when the batch finishes, because the log may have an earlier copy of the batch."""
+        """Replaces abandoned commands with no-ops, in a batch that is sent after the turn that created it. The
+        callbacks of those commands get OutcomeUnknown when the batch finishes, because the log may contain an earlier
+        copy of the batch."""
         abandoned = [
             getattr(done, "is_abandoned", False)
             and not (pending.sent and getattr(done, "needs_outcome", False))
@@ -437,8 +439,8 @@ class TimeoutCauses:
 
 @dataclass(slots=True)
 class _Waiter:
-    """Waits for the entry at index. If that is a joint configuration, index becomes 0 when it is applied, and the
-    waiter waits for the next configuration, which leaves the joint one."""
+    """Waits for the entry at `index`. If that entry is a joint configuration, `index` becomes 0 when the entry is
+    applied. The waiter then waits for the next configuration, which ends the joint configuration."""
 
     index: int
     term: int

@@ -1,4 +1,5 @@
-"""Linearizable reads that wait for a read index. All reads of a turn share one round (Raft thesis 6.4). Pure.
+"""Linearizable reads that wait for a read index. All reads of a turn share one round, which is one request for a read
+index (Raft thesis 6.4). Pure.
 
 A read that arrives after a round has started waits for the next one, because the index of the running round may be
 older than a write acknowledged since. A round that failed or got no response is retried with a new context. A context

@@ -3,7 +3,8 @@ writes the first entry of a new cluster.
 
 The state's applied index usually lies within the log. It may also be ahead of the log, because the state applies
 entries that a quorum has on disk before this member does, and because a snapshot replaces the state before the log.
-Applied entries are committed, so if the two disagree, the log is discarded and restarts at the state's index.
+Applied entries are committed, so if the state and the log disagree, the log is discarded and restarts at the state's
+index.
 """
 
 from __future__ import annotations
@@ -62,9 +63,9 @@ class Start:
 def combine_log_and_state(
     recovered: Recovered, *, applied: int, term: int, conf: ConfState
 ) -> tuple[Start, bool]:
-    """Combines a recovered log with a state that has applied entries up to `applied`, whose entry had `term`; conf is
-    the configuration as of there. Returns where to start, and whether the log has to begin anew at the state's index.
-    Raises StateBehindLog."""
+    """Combines a recovered log with a state that has applied entries up to index `applied`. `term` and `conf` are the
+    term and the configuration at that index. Returns the starting point, and whether the log has to restart at the
+    state's index. Raises StateBehindLog."""
     if applied < recovered.base_index:
         raise StateBehindLog(
             f"state ends at index {applied} and the log begins after {recovered.base_index}: "
@@ -127,7 +128,7 @@ def write_first_entry(wal: Wal, start: Start, members: Sequence[MemberRecord]) -
     """Writes a new cluster's first entry: its configuration and its members. Every founding member writes the same
     entry, so it counts as committed. Members that join later receive it like any other."""
     by_id = {record.member.ID: record for record in members}
-    from kvstore.pb.internal_pb2 import ConfigContext  # the simulator of consensus has no protobuf
+    from kvstore.pb.internal_pb2 import ConfigContext  # late: the consensus simulator runs without protobuf
 
     context = ConfigContext(added=[by_id[each] for each in sorted(by_id)])
     conf = membership.initial(start.founders)

@@ -1,8 +1,8 @@
 """Transfers leadership if the leader's host is significantly slower than another member's. Pure.
 
-The leader compares the delays that all members measure (member_delays.py), up to ten times per second. After a
-transfer, the former leader keeps reporting its delay from that time for an hour, because it may seem faster only
-because following is less work. Members that are all too slow to lead therefore do not pass leadership around.
+The leader compares the delays that all members measure (member_delays.py), up to ten times per second. For an hour
+after a transfer, the former leader reports at least the delay that it had as the leader. Otherwise it could seem faster
+merely because a follower has less work. Members that are all too slow to lead therefore do not pass leadership around.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ class SlowLeader:
         self._driver.transfer_leadership(to)
 
     def successor(self, own: float, others: Mapping[int, float]) -> int | None:
-        """Returns the member that should take over if this one has been significantly slower for SLOW_INTERVALS, or
-        None. `own` and `others` are the members' total delays in seconds."""
+        """Returns the member that should take over if this member has been significantly slower for SLOW_INTERVALS
+        measurements, or None. `own` and `others` are the members' total delays in seconds."""
         best = min(others, key=others.__getitem__)
         if not own + USUAL_S > TIMES_SLOWER * (others[best] + USUAL_S) or own == math.inf:
             self._slow_intervals = max(0, self._slow_intervals - 1)

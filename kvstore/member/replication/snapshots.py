@@ -62,7 +62,7 @@ class SnapshotExchange:
         self._sending.add(self._start(self._send(message)))
 
     def copy(self, to: int, connection: asyncio.Future[Connection]) -> None:
-        """Sends a snapshot, on this connection, to a member that has lost its state."""
+        """Sends a snapshot over `connection` to the member `to`, which has lost its state."""
         log.warn("a member requested a copy of the state because its own is corrupt", peer=f"{to:x}")
         driver = self.driver
         assert driver is not None, "members connect after this one is built"
@@ -73,7 +73,7 @@ class SnapshotExchange:
 
         async def deliver() -> None:
             if not await self._deliver(message, connect):
-                (await connection).abort()  # so that it asks another member
+                (await connection).abort()  # so that the peer asks another member
 
         self._sending.add(self._start(deliver()))
 

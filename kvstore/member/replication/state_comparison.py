@@ -5,14 +5,14 @@
     leader ─ DIFFERENT(index, quorum) ─► one member that differs; it replaces its database with a copy from that quorum
     leader ─ REPLACING(index, member) ─► the others, so that a new leader does not replace a second member meanwhile
 
-Only voters count as witnesses, because learners may all have been copied from one leader with wrong data. For the same
-reason, a voter whose database is a copy is not a witness until a comparison has confirmed it: it responds with
-COPY_STATE instead of STATE until the leader sends CONFIRMED.
+A witness is a member whose checksums count toward the quorum. Only voters are witnesses, because learners may all have
+been copied from one leader with wrong data. For the same reason, a voter whose database is a copy is not a witness
+until a comparison has confirmed the copy. Such a voter sends COPY_STATE instead of STATE until it receives CONFIRMED.
 
 A member is replaced only if a quorum of witnesses agrees without it, so the replacement cannot cost the quorum. If
 voters disagree and there is no such quorum, the leader raises the CORRUPT alarm and changes nothing.
 
-Nothing is compared while nothing changes. Members that do not respond, such as older versions, are left out.
+No comparison runs while nothing is written. Members that do not respond, such as those of older versions, are left out.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ class Verdict(NamedTuple):
 
 
 def judge(states: Mapping[int, object], voters: Collection[int], copies: Collection[int] = ()) -> Verdict:
-    """Evaluates the states that some of the members have reported. `copies` are the unconfirmed copies among them."""
+    """Evaluates the states that some of the members have reported. `copies` are the members whose state is an
+    unconfirmed copy."""
     camps: dict[object, list[int]] = {}
     for member_id in sorted(states.keys() & set(voters)):
         camps.setdefault(states[member_id], []).append(member_id)
@@ -65,7 +66,8 @@ def judge(states: Mapping[int, object], voters: Collection[int], copies: Collect
 
 
 def raise_corrupt_alarm(driver: Driver, member_id: int) -> None:
-    """Proposes the CORRUPT alarm for a member, unless it is active. If that fails, the next check does it again."""
+    """Proposes the CORRUPT alarm for a member, unless the alarm is already active. If the proposal fails, the next
+    check retries."""
     if not any(
         each.alarm == AlarmType.CORRUPT and each.memberID == member_id for each in driver.machine.alarms
     ):
@@ -97,7 +99,7 @@ class StateComparison:
         self._due = now() + self.every_s
         self._states: dict[int, bytes] | None = None  # by member, while they are collected
         self._copies = set[int]()  # the members among them whose state is an unconfirmed copy
-        self._replacing = 0, 0.0  # the member being replaced, and the deadline for waiting for it
+        self._replacing = 0, 0.0  # the member being replaced, and the deadline for its response
         machine.on_compared = self._stored
 
     def tick(self) -> None:
@@ -148,7 +150,7 @@ class StateComparison:
             members = [member_id for (member_id,) in _NUMBER.iter_unpack(rest)]
             if kind == PeerMessage.REPLACING and members:
                 self._replacing = members[0], self._now() + REPLACEMENT_S
-            # A late message must not replace the database that has replaced the wrong one.
+            # A late message must not cause a second replacement of a database that was already replaced.
             elif (
                 kind == PeerMessage.DIFFERENT
                 and from_id == self._driver.leader_id
@@ -215,7 +217,7 @@ class StateComparison:
         own, conf = self._driver.member_id, self._driver.node.conf
         if 2 * sum(each == own or self._peers.connected(each) for each in verdict.quorum) <= len(conf.voters):
             return  # One of the witnesses has gone down since it responded.
-        # The leader goes first, because it passes its state on in snapshots.
+        # The leader is replaced first, because its snapshots would spread its wrong state.
         chosen = min(verdict.outliers, key=lambda each: (each != own, each not in conf.voters))
         self._replacing = chosen, self._now() + REPLACEMENT_S
         for peer in membership.peers(conf, own):

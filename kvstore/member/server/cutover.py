@@ -1,7 +1,7 @@
 """A member's part in `kvctl migrate --cutover`: once the CUTOVER alarm is raised, it forwards its clients permanently.
 
-Clients go to the addresses in the file `successor` (successor.py): those with TLS to the https addresses, and the
-others to the http addresses. docs/how-to/from-etcd.md lists the states of a cutover.
+Connections are forwarded to the addresses in the `successor` file (successor.py): TLS connections to the https
+addresses, and the others to the http addresses. docs/how-to/from-etcd.md lists the states of a cutover.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvstore.rpc import Methods, Status, StreamMethod, UnaryCall
 from kvstore.transport.wire.server import Server
 
 GRACE_S = 0.02
-"""The time in seconds that responses in flight get before their connections are closed."""
+"""The time in seconds that responses in flight have to finish before their connections are closed."""
 
 
 class Cutover:

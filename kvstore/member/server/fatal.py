@@ -137,7 +137,8 @@ def fail(reason: str) -> None:
 
 
 def start_again(reason: str) -> None:
-    """Replaces the process immediately, so that it serves nothing more. The new one checks and repairs the database."""
+    """Restarts the process immediately, so that it serves nothing more. The new process checks and repairs the
+    database."""
     log.error("the database is corrupt: restarting to replace it", error=reason)
     log.close()
     os.execve(sys.executable, sys.orig_argv, {**os.environ, RESTARTED: "1"})
@@ -151,7 +152,8 @@ def storage_failed(database: str, problem: Exception) -> None:
 
 
 def take_a_copy(database: str, quorum: Collection[int]) -> None:
-    """Restarts a member whose state differs from that of these voters, to replace it with one of theirs."""
+    """Restarts a member whose state differs from that of the voters in `quorum`, so that the member replaces its
+    database with a copy from one of those voters."""
     repair.mark(database, repair.DIFFERENT, quorum)
     start_again(f"{database}: it differs from the databases of a quorum of voters")
 

@@ -80,9 +80,11 @@ if TYPE_CHECKING:
     from kvstore.transport.tls.dialing import Dialing
 
 SWITCH_INTERVAL_S = 0.0005
-"""The write-ahead log's thread needs the GIL only for microseconds. With Python's default it could wait 5 ms for it."""
+"""The write-ahead log's thread needs the GIL only for microseconds. With Python's default switch interval, the thread
+could wait 5 ms for the GIL."""
 GARBAGE_THRESHOLDS = (2_000, 2, 0)
-"""Triggers a full collection after about 12,000 new objects. It takes 1 ms, because older objects are frozen."""
+"""Triggers a full collection after about 12,000 new objects. The collection takes 1 ms, because older objects are
+frozen."""
 THAW_EVERY_S = 86_400.0
 STOP_GRACE_S = 0.5  # for RPCs in progress when the member stops
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
@@ -241,7 +243,8 @@ class MemberServer:
         self._sockets = None
 
     async def _bind_after_etcd(self) -> Sockets:
-        """Binds the ports, with retries because etcd may release them after its database. Raises OSError."""
+        """Binds the ports. Retries, because a stopping etcd may release its ports later than its database. Raises
+        OSError."""
         deadline = self._loop.time() + PORTS_TIMEOUT_S
         while True:
             try:
@@ -298,8 +301,8 @@ class MemberServer:
         """Handles a missing member/snap, which operators delete to purge a corrupt etcd member.
 
         If the log is complete from its first entry, the state is set aside and rebuilt from the log. Otherwise the
-        state is kept, because the directory may have been deleted by accident. A state that is known to be corrupt is
-        replaced with another member's copy."""
+        state is kept, because the directory may have been deleted by accident. In that case, a state that is known to
+        be corrupt is replaced with another member's copy."""
         try:
             wal, start = recovery.recover(directory.wal, disk, None)
         except StateBehindLog:
@@ -488,7 +491,7 @@ class MemberServer:
         replica, driver = self._replica, self._replica.driver
         replica.member.tick(self._loop.time() - due)
         # The collector counts allocations minus deallocations, and counts a long list as one object. Without an
-        # explicit collection, a later one could have to visit very many objects in a single pause.
+        # explicit collection, a later collection could have to visit very many objects in a single pause.
         makes_lists = self.machine.storage.write_buffer.is_partial or not self.machine.deletions.is_idle
         if makes_lists or len(gc.get_objects(0)) > 2 * GARBAGE_THRESHOLDS[0]:
             gc.collect()

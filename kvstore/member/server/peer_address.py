@@ -53,7 +53,7 @@ class PeerAddress:
         driver.enqueue(Kind.MEMBER_UPDATE, member.SerializeToString(), self._answered)
 
     def _answered(self, outcome: Outcome) -> None:
-        # It can fail for a while if several members have moved, and another one is still listed under these URLs.
+        # The update can fail for a while if several members have moved, and another member still has these URLs.
         if isinstance(outcome, Exception):
             log.warn(
                 "cannot update this member's peer URLs in the cluster yet",

@@ -42,8 +42,8 @@ class PeerHandshake:
         return PeerWelcome()
 
     def mismatched(self) -> list[int]:
-        """Returns the connected members whose data directory is not the one published for their id. They passed check()
-        right after this member's start, when the end of the log was not applied yet."""
+        """Returns the connected members whose data directory is not the one published for their ID. Such members can
+        pass check() right after this member's start, before the end of the log has been applied."""
         records = self._machine.cluster.members
         return [
             member_id

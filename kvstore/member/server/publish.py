@@ -30,7 +30,7 @@ class MemberPublisher:
     config: Config
     machine: StateMachine
     own: WalMetadata
-    _published: bool = False  # or proposed
+    _published: bool = False  # also true while the proposal is pending
     is_ready: bool = False
 
     def publish_again(self) -> None:

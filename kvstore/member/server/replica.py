@@ -1,4 +1,4 @@
-"""Gives a member (assembly.py) its log and its connections to the other members, and keeps these up to date.
+"""Creates the log writer and the peer connections of a member (assembly.py), and keeps the connections up to date.
 
 other members ─► transport ─► driver (raft) ─► log writer ─► driver ─► state
 """
@@ -50,7 +50,8 @@ if TYPE_CHECKING:
 
 LEADERSHIP_TRANSFER_TIMEOUT_S = 0.5
 UNARCHIVED_BYTES_MAX = 256 << 20
-"""The most log data that is retained while the archive is unavailable. A starting member reads this much in seconds."""
+"""The maximum log bytes that are retained while the archive is unavailable. A starting member can read a log of this
+size within seconds."""
 LAST_MESSAGES_S = 0.01
 REMOVED_GRACE_S = 2.0  # to notify a removed member before its connection is closed
 
@@ -193,7 +194,8 @@ class Replica:
     # Messages from other members
 
     def _check_hello(self, hello: PeerHello) -> PeerWelcome:
-        """Checks a peer's hello, and stops this member if the hello shows that its own data directory is outdated.
+        """Checks a peer's hello, and stops this member if the hello shows that this member's data directory is
+        outdated.
 
         No member can join a single-member cluster without its leader's knowledge. An unknown peer that claims to be a
         member therefore proves that the cluster has grown since this data directory was copied."""
@@ -231,7 +233,7 @@ class Replica:
                 if member_id in self._machine.cluster.removed:
                     self.transport.notify(
                         member_id, PeerMessage.REMOVED, b""
-                    )  # it no longer receives the entries that would tell it
+                    )  # a removed member no longer receives log entries, so it needs this notice
             write = log.info if self._publisher.is_ready else log.routine
             write(
                 "applied a configuration change",

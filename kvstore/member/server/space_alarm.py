@@ -1,9 +1,9 @@
 """Raises this member's NOSPACE alarm when its quota is reached, and disarms it when there is space again.
 
-The alarm is replicated: while it is active, every member rejects writes that need space. In etcd it stays active until
-an operator disarms it, even after compaction or deletes have freed space (etcd issue 9992). With `auto_disarm`, it is
-disarmed once usage has stayed below 90% of the quota for a second. Each member disarms its own alarm, and the leader
-disarms the alarms of removed members.
+The alarm is replicated: while it is active, every member rejects writes that need space. In etcd the alarm stays active
+until an operator disarms it, even after compaction or deletes have freed space (etcd issue 9992). With `auto_disarm`,
+the alarm is disarmed once usage has stayed below 90% of the quota for a second. Each member disarms its own alarm, and
+the leader disarms the alarms of removed members.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, AlarmType
 
-DISARM_AFTER_S = 1.0  # with enough free space
+DISARM_AFTER_S = 1.0  # how long there must be enough free space
 
 
 @dataclass(eq=False, repr=False)
@@ -79,7 +79,7 @@ class SpaceAlarm:
         self._set(AlarmRequest.ACTIVATE, own)
 
     def _set(self, action: AlarmRequest.AlarmAction, member_id: int) -> None:
-        """Proposes an alarm change. If the proposal fails, a later tick retries it if it is still needed."""
+        """Proposes an alarm change. If the proposal fails and the change is still needed, a later tick retries."""
         self._proposing = True
         request = AlarmRequest(action=action, memberID=member_id, alarm=AlarmType.NOSPACE)
 

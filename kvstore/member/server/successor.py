@@ -1,10 +1,12 @@
 """The file `successor` in a member's data directory, and the RPC with which `kvctl migrate` verifies it.
 
-The file has the address to which the member forwards its clients after a cutover, such as 10.0.0.1:12379, or several
-separated by commas. Because it is a file, only a user with access to the host decides where clients are sent.
+The file contains the address to which the member forwards its clients after a cutover, such as 10.0.0.1:12379, or
+several addresses separated by commas. A file is used so that only a user with access to the host can decide where
+clients are sent.
 
-An address may be meaningful on this host only, and the member has no credentials for the cluster behind it. So the
-member does not verify the address itself: it relays a connection of kvctl, as it will relay those of its clients.
+An address may be meaningful on this host only, and the member has no credentials for the cluster at that address. The
+member therefore does not verify the address itself. Instead it relays a connection from kvctl, in the same way as it
+will later relay client connections.
 """
 
 from __future__ import annotations
@@ -59,9 +61,10 @@ def gateway_to(endpoints: Sequence[Endpoint]) -> Gateway:
 class SuccessorStream:
     """The handler of /kvstore.Cluster/Successor, whose messages are BytesValue in both directions.
 
-    If the first request is empty, the only response lists the addresses in the file. Otherwise the first request is one
-    of those addresses: the member connects to it, sends an empty response, and then relays bytes both ways. The RPC
-    fails with NOT_FOUND without the file, and with ABORTED if the connection fails."""
+    If the first request is empty, the only response lists the addresses in the `successor` file. Otherwise the first
+    request is one of those addresses: the member connects to that address, sends an empty response, and then relays
+    bytes both ways. The RPC fails with NOT_FOUND if the file does not exist, and with ABORTED if the connection
+    fails."""
 
     def __init__(self, file: SuccessorFile, call: StreamCall) -> None:
         self._file = file

@@ -102,7 +102,7 @@ class Tracer:
             self._file.write("\n".join(lines) + "\n")
             self._file.flush()
 
-    # The steps of a put, in order. Each method is called before or after one of the member's, with its arguments.
+    # The steps of a put, in order. Each method runs before or after a wrapped method, and gets that method's arguments.
 
     def receives(self, protocol: WireProtocol, connection: Connection, data: bytes) -> None:
         self.received_at = monotonic_ns()

@@ -1,7 +1,7 @@
 """Checks the whole database ten minutes after the start, once per week, and whenever it is suspected of corruption.
 
-A child process of low priority does the work. Its read transaction keeps LMDB from reusing pages, for a few seconds
-per GiB.
+A low-priority child process does the work. Its read transaction keeps LMDB from reusing pages during the check, which
+takes a few seconds per GiB.
 """
 
 from __future__ import annotations
@@ -55,7 +55,8 @@ class WeeklyCheck:
 
 
 def main() -> None:
-    """The entry point for the check of a member that was started before an upgrade. argv[1] is the database's path."""
+    """Runs the check for a member that was started before an upgrade, and so still uses this entry point. argv[1] is
+    the database's path."""
     from kvstore.member.state.storage import check_process
 
     sys.argv.append("1")

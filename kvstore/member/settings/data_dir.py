@@ -79,8 +79,8 @@ class DataDir:
 
     @property
     def is_purged(self) -> bool:
-        """Whether member/snap is missing. etcd's guide says to move it away when a member's data are corrupt, because
-        etcd keeps its state there."""
+        """Whether member/snap is missing. etcd keeps its state in that directory, so etcd's guide tells operators to
+        move the directory away when a member's data is corrupt."""
         return os.path.isdir(self.db) and not os.path.lexists(self.snap)
 
     def set_state_aside(self) -> str:

@@ -1,9 +1,9 @@
-"""--initial-cluster: the members of a new cluster. The flag is used only at a member's first start. Later its identity
-is in its data directory, and the other members' addresses are in the replicated list.
+"""--initial-cluster: the members of a new cluster. The flag is used only at a member's first start. Later the member's
+identity is in its data directory, and the other members' addresses are in the replicated list.
 
-IDs are computed as in etcd, so that both produce the same ones. A member ID is the first eight bytes of the SHA-1 of
-its sorted peer URLs and the cluster token. A cluster ID is computed in the same way from the sorted member IDs. As in
-etcd 3.5.1, the default member is 8e9e05c52164694d in cluster cdf818194e3a8c32."""
+IDs are computed as in etcd, so that kvstore and etcd produce the same IDs. A member ID is the first eight bytes of the
+SHA-1 of the member's sorted peer URLs and the cluster token. A cluster ID is computed in the same way from the sorted
+member IDs. As in etcd 3.5.1, the default member is 8e9e05c52164694d in cluster cdf818194e3a8c32."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ except ImportError:
 
 
 def parse(text: str) -> dict[str, tuple[str, ...]]:
-    """Returns the peer URLs by name. The name "" is for members that have not started: `member add` prints them so.
+    """Returns the peer URLs by name. Members that have not started have the name "", as in the output of `member add`.
     Raises ConfigError."""
     cluster: dict[str, list[str]] = {}
     for part in filter(None, map(str.strip, text.split(","))):

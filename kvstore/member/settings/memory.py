@@ -1,5 +1,5 @@
-"""Determines how much memory this process may use: the host's memory, or a lower cgroup limit such as containers and
-systemd's MemoryMax set."""
+"""Determines how much memory this process may use: the host's memory, or the cgroup limit if that is lower. Containers
+and systemd's MemoryMax set such limits."""
 
 from __future__ import annotations
 

@@ -141,7 +141,7 @@ def _meant(word: str, known: Iterable[str], prefix: str = "") -> str:
 
 def read_file(path: str) -> tuple[dict[str, str], list[str]]:
     """Returns the settings by flag name, and unknown keys. Raises ValueError with one line that says what is wrong."""
-    import yaml  # takes a tenth of the time of a start, and is rarely needed
+    import yaml  # late: this import takes a tenth of the startup time, and is rarely needed
 
     from kvstore.shared.text_files import InvalidText, decode_text
     from kvstore.shared.yaml_loader import TextLoader

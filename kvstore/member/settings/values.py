@@ -140,7 +140,7 @@ def integer(text: str) -> int:
 
 
 def in_units(unit: str, parse: Callable[[str], int]) -> Callable[[str], int]:
-    """Returns a parser for a flag that etcd defines as a number of this unit. It also accepts a duration."""
+    """Returns a parser for a flag that etcd defines as a plain number in `unit`. The parser also accepts a duration."""
     return lambda text: parse(in_whole_units(text, unit))
 
 

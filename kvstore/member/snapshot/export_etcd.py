@@ -90,13 +90,14 @@ def _others(reader: Reader, applied: tables.Applied) -> Iterator[Bucket]:
 
 
 class History:
-    """The contents of the key bucket: all versions that are readable after the last compaction, divided into runs.
+    """The contents of the key bucket: all versions that are readable after the last compaction. They are divided into
+    runs: groups of consecutive versions that are each written as one leaf.
 
     The run boundaries depend only on those versions, so members write the same file regardless of how far their
     compaction has progressed."""
 
     def __init__(self, reader: Reader) -> None:
-        """Reads the sizes of all versions, which takes a fraction of the time of reading them."""
+        """Reads only the sizes of all versions, which is much faster than reading the versions themselves."""
         reader.see_one_commit()
         self._reader = reader
         self.applied = applied = tables.load_applied(reader)

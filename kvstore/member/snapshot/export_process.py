@@ -1,8 +1,9 @@
 """The child process that makes a snapshot or a hash of a member's state.
 
-A separate process is used because a Python thread would slow down the member's event loop. Its read transaction keeps
-LMDB from reusing pages, so the database grows during the export. To keep the transaction short, the process writes to a
-spool file rather than to the client, and gives up after TIMEOUT_S. It exits when the member exits.
+A separate process is used because a Python thread would slow down the member's event loop. The process's read
+transaction keeps LMDB from reusing pages, so the database grows during the export. To keep the transaction short, the
+process writes to a spool file rather than to the client, and gives up after TIMEOUT_S. The process exits when the
+member exits.
 
     argv: snapshot DATABASE MAP_BYTES  ->  its size as NUMBER; the PLACE of each block in the spool file (stdin);
                                            the SHA-256 digest of all blocks
@@ -37,8 +38,8 @@ class Aborted(Exception):
 
 def run(arguments: Sequence[str], spool: int, answer: Callable[[bytes], object]) -> None:
     """Runs the command that the module docstring describes, and passes its output to `answer`. `spool` is the
-    descriptor of the spool file. If no process reads that file during the run, it ends up as the snapshot without its
-    digest."""
+    descriptor of the spool file. If no process reads that file during the run, the file ends up containing the entire
+    snapshot except the digest."""
     kind, database, map_bytes = arguments
     with (
         closing(open_environment(database, map_bytes=int(map_bytes), sync=False, read_only=True)) as env,

@@ -113,7 +113,8 @@ class Exporter:
 
     @contextlib.asynccontextmanager
     async def process(self, kind: str, *, stdin: int) -> AsyncIterator[asyncio.StreamReader]:
-        """Runs the child process and yields its output. Raises ExportFailed if it fails or the output ends early."""
+        """Runs the child process and yields its output. Raises ExportFailed if the process fails or its output ends
+        early."""
         arguments = kind, os.path.join(self.database_dir, DATABASE), str(self.map_bytes)
         try:
             async with ChildProcess(_MODULE, *arguments, stdin=stdin, environment=_KEEP_MEMORY) as child:

@@ -33,7 +33,7 @@ class SpoolWriter:
         self._descriptor = descriptor
         self._announce = announce
         self._digest = hashlib.sha256()
-        self._unhashed: queue.Queue[bytes | None] = queue.Queue(1)  # besides the one that is being hashed
+        self._unhashed: queue.Queue[bytes | None] = queue.Queue(1)  # the next block to hash
         self._hashing = threading.Thread(target=self._hash, daemon=True)
         self._hashing.start()
         self._parts: list[Buffer] = []
@@ -100,7 +100,8 @@ class SpoolReader:
         self._read = 0
 
     def read(self, place: int, parts: Sequence[memoryview]) -> None:
-        """Reads the next block into these buffers, one after another. Raises OSError if it is not there."""
+        """Reads the next block into the buffers `parts`, in order. Raises OSError if the block cannot be read
+        completely."""
         size = sum(map(len, parts))
         count = os.preadv(self._descriptor, parts, place * BLOCK_BYTES)
         if count != size:

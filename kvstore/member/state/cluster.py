@@ -27,7 +27,7 @@ class Cluster:
     def reconfigure(
         self, conf: bytes, members: Collection[int], added: Sequence[MemberRecord], into: MemTable
     ) -> None:
-        """Adds the new members, and permanently removes all that are not in `members`."""
+        """Adds the members in `added`, and permanently removes every member that is not in `members`."""
         for record in added:
             member_id = record.member.ID
             if member_id not in self.removed:

@@ -6,8 +6,8 @@ import contextlib
 import os
 
 REUSED_BLOCK_BYTES = 3 << 20
-"""Once a block of this size was freed, glibc keeps twice as much for the next ones (M_MMAP_THRESHOLD). Otherwise each
-copy of a large value gets new pages, and a page fault for each."""
+"""Once a block of this size has been freed, glibc keeps up to twice as much freed memory for later allocations
+(M_MMAP_THRESHOLD). Otherwise each copy of a large value gets new pages, and each new page causes a page fault."""
 AMPLE_BYTES = 512 << 20
 """Below this memory limit, freed blocks are not kept. Every thread has a heap of its own, and under load these heaps
 retain about 50 MiB."""
@@ -23,6 +23,6 @@ def tune_allocator(memory_bytes: int) -> None:
         return
     os.environ["MALLOC_MMAP_THRESHOLD_"] = str(MAPPED_BLOCK_BYTES)
     with contextlib.suppress(ImportError, AttributeError, OSError):
-        import ctypes  # late, because other members do not need it
+        import ctypes  # late, because members with ample memory do not need it
 
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, MAPPED_BLOCK_BYTES)

@@ -59,7 +59,8 @@ def _imported(name: str) -> ModuleType:
 
 
 class _NodeVisitor:
-    """A stand-in for ast.NodeVisitor, the base of a class in inspect. Using that class to find source imports ast."""
+    """A stand-in for ast.NodeVisitor, which a class in `inspect` derives from. `ast` is imported only when that class
+    is used to find source code."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(_imported("ast").NodeVisitor, name).__get__(self)

@@ -32,8 +32,8 @@ from raft.membership import EMPTY_CONF, decode, initial
 if TYPE_CHECKING:
     from kvstore.transport.tls.dialing import Dialing
 
-JOIN_TIMEOUT_S = 10.0  # for any member of the cluster to respond to a new member
-LAG_TIMEOUT_S = 5.0  # for a response from a member that has applied the new member's addition
+JOIN_TIMEOUT_S = 10.0  # how long a new member waits for any member of the cluster to respond
+LAG_TIMEOUT_S = 5.0  # how long a new member waits until a response shows that it has been added
 
 
 async def find_members(config: Config) -> Config:
@@ -78,8 +78,8 @@ def founding_ids(config: Config) -> dict[str, int]:
 
 
 async def join_cluster(config: Config, security: Dialing | None) -> WalMetadata:
-    """Returns the identity of a member that joins a running cluster. The cluster lists it by its peer URLs, without a
-    name until it has started. Its log begins empty; the leader fills it."""
+    """Returns the identity of a member that joins a running cluster. The cluster lists the new member by its peer URLs,
+    and without a name until the member has started. The member's log begins empty, and the leader fills it."""
     config.check_initial_cluster(is_new=False)
     own_urls = sorted(str(url) for url in config.initial_advertise_peer_urls)
     loop = asyncio.get_running_loop()
@@ -191,8 +191,8 @@ def flag_peer_urls(config: Config) -> Mapping[str, Sequence[str]]:
 
 
 def peer_urls(machine: StateMachine, start: Start, seeds: Sequence[Member]) -> dict[int, list[str]]:
-    """Returns the peer URLs of every other member by id, also of members whose addition is logged but not applied.
-    `seeds` are the members from ask_cluster(), which a member with an empty state and log needs."""
+    """Returns the peer URLs of every other member by ID, including members whose addition is logged but not applied.
+    `seeds` are the members from ask_cluster(). They are needed if this member's state and log are empty."""
     records = list(machine.cluster.members.values())
     for entry in start.entries:
         if entry.kind == EntryKind.CONFIG and entry.index > start.applied:

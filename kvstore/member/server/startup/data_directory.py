@@ -22,7 +22,7 @@ class Predecessor(Protocol):
         """Copies etcd's log, and returns when etcd has stopped."""
 
     def settle(self) -> None:
-        """Called when the kvstore cluster has a leader. From then on, its history diverges from etcd's."""
+        """Called when the kvstore cluster has a leader. From then on, the cluster's history diverges from etcd's."""
 
 
 TakeOver = Callable[[Config], tuple[DataDir, Predecessor | None]]

@@ -1,7 +1,7 @@
 """--discovery and --discovery-endpoints: the members of a new cluster find one another at a discovery service.
 
 The operator stores the cluster's size under a unique token. Each member registers under that token and waits until that
-many members have registered. Those members found the cluster, in order of registration. Later ones are rejected.
+many members have registered. Those members form the cluster, in order of registration. Later members are rejected.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from kvstore.transport.tls.dialing import Dialing
 
 COPY_TIMEOUT_S: Final = 600.0
-"""The other member may take this long to copy its database before it starts to send it."""
+"""The seconds that the other member may spend on copying its database before it starts to send the copy."""
 
 
 class RepairHost:
@@ -100,7 +100,7 @@ class RepairHost:
 
     async def other_members(self) -> Sequence[Member]:
         if self._config.force_new_cluster:
-            return ()  # The operator has declared them lost.
+            return ()  # The operator has declared the other members lost.
         # The membership may have changed, so the list of any member that responds takes precedence.
         for url in [url for member in self._members for url in member.peerURLs]:
             welcome = await probe(url, PeerHello(channel="members"), self._security)
@@ -115,7 +115,8 @@ class RepairHost:
         return self._members
 
     async def _known_members(self) -> Sequence[Member]:
-        """Returns the members from the data directory, or else from those in --initial-cluster."""
+        """Returns the members recorded in the data directory. If there are none, requests the list from the members in
+        --initial-cluster."""
         with contextlib.suppress(OSError, DecodeError), open(self._directory.members_file, "rb") as file:  # noqa: ASYNC230
             if members := MemberListResponse.FromString(file.read()).members:
                 return members

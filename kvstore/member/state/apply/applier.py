@@ -6,8 +6,8 @@
     auth_commands.py    users, roles, enabling and disabling authentication
     quota_commands.py   quotas on prefixes
 
-A command that touches many keys is a job. Reads between its steps see the state before the command
-(Keyspace.suspend). An entry with many commands also takes several steps.
+A command that touches many keys runs as a job, which is a generator that works in short steps. Reads between those
+steps see the state before the command (Keyspace.suspend). An entry with many commands also takes several steps.
 
 Deterministic: the result depends only on the command, the entry's term and the state. A command either raises a
 StoreError before it changes anything, or takes effect completely. Any other exception is a bug and stops the member,
@@ -105,7 +105,7 @@ class Applier:
         """The commands of the current entry."""
         self._refused_kinds: list[int] = []
         self._signed_kinds: list[int] = []
-        """The inner kinds of the current entry's commands that carry a user's identity."""
+        """The kinds of the commands in the current entry that are wrapped with a user's identity."""
         self._outcomes: list[Outcome] = []
         self._revision_before = 0
         self._authors = b""
@@ -169,7 +169,7 @@ class Applier:
         return self._apply(self._commands[done : done + budget.items])
 
     def _apply(self, commands: Sequence[tuple[int, bytes]]) -> list[Outcome] | None:
-        """Applies the commands in one loop, because a method call per command would cost a third as much as a put.
+        """Applies the commands in one loop, because a method call per command would add a third to the cost of a put.
 
         An unknown kind raises UnknownCommand before any other check: members that support the kind may reject the
         command, but this member cannot tell whether they do."""
@@ -254,8 +254,8 @@ class Applier:
         return effect(command.payload)
 
     def _logged_by_etcd(self, payload: bytes) -> bytes | Job[Body]:
-        """Applies a command from etcd's log. A lease that it grants gets no grant index, because members that imported
-        the lease from etcd's database do not know one."""
+        """Applies a command from etcd's log. A lease that the command grants gets no grant index, because members that
+        imported the same lease from etcd's database cannot know that index."""
         index, self._lease_commands.index = self._lease_commands.index, 0
         try:
             return self._authorized(authorize_as_etcd, payload)
@@ -279,7 +279,8 @@ class Applier:
             memtable.add_authors(before, revision, payload)
 
     def _count_revisions(self, payload: bytes) -> bytes:
-        """Replaces the number of commands that each author sent with the number of revisions that they created."""
+        """Replaces the number of commands that each author sent with the number of revisions that those commands
+        created."""
         authors, at, before = Authors.FromString(payload), 0, self._revision_before
         counts: list[int] = []
         for count in authors.counts:

@@ -169,8 +169,8 @@ def _writes_of(ops: Iterable[pb.RequestOp]) -> _Writes:
     order and at any depth. The two branches of a nested transaction may write the same keys, because only one of them
     runs.
 
-    Stricter than etcd in one case: a delete in a nested transaction after a put in an earlier one. etcd allows that
-    and writes the key twice in one revision.
+    This is stricter than etcd in one case: a nested transaction deletes a key that an earlier nested transaction puts.
+    etcd allows that case, and writes the key twice in one revision.
     """
     put_by: dict[bytes, int] = {}  # key -> index of the operation
     deletes: list[tuple[int, bytes, bytes | None]] = []

@@ -1,9 +1,9 @@
 """Evaluates the comparisons of transactions.
 
-Other writes wait while a transaction is applied. The member that receives the request therefore compares a long range
-before it proposes, and marks in the Compare up to which key it was true, and at which revision (ComparedRange in
-internal.proto). When the transaction is applied, members check only the keys that have changed since. The result is the
-same with and without a mark.
+Other writes wait while a transaction is applied. The member that receives the request therefore evaluates a comparison
+over a long range before it proposes the transaction. It then adds a mark to the Compare (ComparedRange in
+internal.proto): the key up to which the comparison was true, and the revision at which it was evaluated. When the
+transaction is applied, members recheck only the keys that have changed since. The result is the same without a mark.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ _VERSION, _CREATE, _MOD, _VALUE = 0, 1, 2, 3
 
 
 def all_true(keyspace: Keyspace, compares: Iterable[Compare], now: int, *, marks: bool = False) -> Job[bool]:
-    """Whether all compares are true at a revision. With `marks`, records in each long range how far it was true."""
+    """Returns whether all `compares` are true at revision `now`. If `marks` is true, each comparison over a long range
+    is marked with the key up to which it was true."""
     with ReadView(keyspace, now) as view:
         for compare in compares:
             if compare.range_end:
@@ -136,8 +137,8 @@ def _comparison(compare: Compare) -> tuple[Callable[[KeyValue], Any], Callable[[
 
 
 def _is_true_of(compare: Compare, kv: KeyValue | None) -> bool:
-    """Whether the compare is true of a pair. As in etcd, a missing key counts as all zeroes, except that every compare
-    of its value is false, even NOT_EQUAL."""
+    """Returns whether `compare` is true for `kv`. As in etcd, all fields of a missing key count as zero, except that
+    every comparison of its value is false, even NOT_EQUAL."""
     if kv is None and compare.target == Compare.VALUE:
         return False
     field_of, holds, operand = _comparison(compare)
@@ -145,12 +146,12 @@ def _is_true_of(compare: Compare, kv: KeyValue | None) -> bool:
 
 
 def _holds(result: int, actual: Any, operand: Any) -> bool:
-    """The result of a compare for two values of one type."""
+    """Applies the comparison operator `result` to two values of the same type."""
     return _OPERATORS.get(result, _always)(actual, operand)
 
 
 def _always(actual: Any, operand: Any) -> bool:
-    """As in etcd, an unknown result is always true."""
+    """Returns True: as in etcd, a comparison with an unknown operator is always true."""
     return True
 
 

@@ -2,8 +2,8 @@
 
     prepare() ─► turn(): reads keys in steps, and rereads those that change ─► apply(): assigns the revision
 
-A member prepares a deletion before it is in the log (replication/large_deletions.py). Preparation affects neither the
-state nor the result: apply() does any remaining work in steps, while other writes wait. Pure.
+A member prepares a deletion before the deletion is in the log (replication/large_deletions.py). Preparation affects
+neither the state nor the result: apply() does any remaining work in steps, while other writes wait. Pure.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class Preparation:
                 return
 
     def shares_keys_with(self, placed: Tombstones) -> bool:
-        """Returns whether the selection may overlap the given tombstones. False positives are possible."""
+        """Returns whether the selection may overlap the tombstones in `placed`. False positives are possible."""
         start, end, lease = self.selection
         return lease in placed.lease_counts if lease else overlap((start, end), placed.key_range)
 
@@ -140,7 +140,8 @@ class Deletions:
     # Before the log entry
 
     def prepare(self, selection: Selection, now: float) -> None:
-        """Expects one more log entry that deletes these keys. turn() does the work."""
+        """Registers that one more log entry is expected to delete the keys of `selection`. turn() does the
+        preparation."""
         if selection not in self._prepared:
             if len(self._prepared) >= PREPARED_MAX:
                 self._drop(next(iter(self._prepared)))
@@ -214,7 +215,8 @@ class Deletions:
         return deleted
 
     def _detach(self, tombstones: Tombstones) -> Job[None]:
-        """Detaches the deleted keys from their leases. A lease that loses all keys is emptied without visiting them."""
+        """Detaches the deleted keys from their leases. If a lease loses all of its keys, they are dropped together, not
+        one by one."""
         some_stay = False
         emptied: list[Container] = []
         for lease_id, count in tombstones.lease_counts.items():

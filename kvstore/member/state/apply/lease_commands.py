@@ -73,8 +73,8 @@ class LeaseCommands:
         return self._end_lease(pb.LeaseRevokeRequest.FromString(payload).ID)
 
     def _expire(self, payload: bytes) -> Job[bytes]:
-        """Revokes expired leases, the keys of each in one revision, as in etcd. Does nothing if the proposing leader's
-        term has ended: its successor gave all leases more time."""
+        """Revokes expired leases. As in etcd, the keys of each lease are deleted in one revision. Does nothing if the
+        proposing leader's term has ended, because the next leader has extended all leases."""
         request = LeaseExpire.FromString(payload)
         if request.term == self.term:
             sessions = request.sessions or [0] * len(request.IDs)
@@ -104,7 +104,7 @@ class LeaseCommands:
         return b""
 
     def _end_lease(self, lease_id: int, reply: bytes = b"") -> Job[bytes]:
-        """Deletes the keys of the lease, removes it, and returns `reply`. Raises LeaseNotFound."""
+        """Deletes the lease and its keys, and returns `reply`. Raises LeaseNotFound."""
         lease = self._lessor.get(lease_id)
         if lease is None:
             raise errors.LeaseNotFound
@@ -132,7 +132,7 @@ class LeaseCommands:
         old_lease_id = before.lease if before is not None else 0
         old_lease = lessor.get(old_lease_id) if old_lease_id != request.lease_id else None
         if old_lease is not None and old_lease.session and not old_lease.grace_ms and not request.take_over:
-            raise errors.InstanceTaken  # the stream of another process holds it
+            raise errors.InstanceTaken  # the stream of another process holds the instance's lease
         lease = lessor.get(request.lease_id)
         if lease is not None and (not lease.session or not self._belongs_to(lease, request)):
             raise errors.LeaseExists  # the lease belongs to a client or to another instance
@@ -153,7 +153,8 @@ class LeaseCommands:
         return reply
 
     def _belongs_to(self, lease: Lease, request: Announce) -> bool:
-        """Whether the lease is that of the announced instance. It may have other keys, but no other instance."""
+        """Returns whether the lease belongs to the announced instance. The lease may have other keys attached, but not
+        the key of another instance."""
         return not lease.keys or request.key in lease.keys or lease.session == request.session
 
     def _announce_end(self, payload: bytes) -> bytes | Job[bytes]:

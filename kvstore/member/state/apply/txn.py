@@ -5,7 +5,7 @@ write, so a failing operation aborts the whole transaction without any effect. R
 revision + 1. (etcd server/etcdserver/txn/txn.go)
 
 There are two executors. The fast path runs a transaction on a few single keys in one step, without protobuf. The
-general one is a job.
+general executor is a job, and may take several steps.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ _SUCCEEDED, _RESPONSES = b"\x10\x01", b"\x1a"
 _RANGE, _PUT, _DELETE, _TXN = b"\x0a", b"\x12", b"\x1a", b"\x22"
 _DELETED, _PREV_KVS = b"\x10", b"\x1a"
 JOINED_BYTES_MAX: Final = 2 << 20
-"""A larger response stays in parts, because only the member that responds to the client needs a contiguous copy."""
+"""A response above this size is not concatenated, because only the member that responds to the client needs a
+contiguous copy."""
 FEW: Final = 4
 """The number of operations that may each read a large value within one step."""
 
@@ -268,8 +269,9 @@ def _check(writer: KeyCommands, steps: Sequence[tuple[str, Any]]) -> None:
 
 
 def _check_ranges(keyspace: Keyspace, revisions: Iterable[int]) -> None:
-    """Checks the revisions of ranges against the one before the transaction. Negative revisions count as compacted,
-    except -1 before the first compaction, which is etcd's initial compaction point and means the newest."""
+    """Checks the revisions that ranges request against the store's revision before the transaction. Negative revisions
+    count as compacted. The exception is -1 before the first compaction: it is etcd's initial compaction revision, and
+    selects the newest revision."""
     lowest = keyspace.compact_revision or -1
     for revision in revisions:
         if revision > keyspace.revision:
@@ -279,7 +281,8 @@ def _check_ranges(keyspace: Keyspace, revisions: Iterable[int]) -> None:
 
 
 class _PathRunner:
-    """Runs the operations of a path. Ranges are deferred, unless they see some of the writes but not all."""
+    """Runs the operations of a path. A range is read after the transaction (LateRange), unless writes to its keys come
+    both before and after it."""
 
     def __init__(self, writer: KeyCommands, path: Path) -> None:
         self._writer = writer

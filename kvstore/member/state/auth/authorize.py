@@ -96,8 +96,8 @@ def authorize_as_etcd(auth: AuthStore, lessor: Lessor, command: AuthorizedComman
 
 
 def _writes_keys_of(access: Access, lessor: Lessor, lease_id: int) -> bool:
-    """Whether the user may write all keys of the lease: revoking it deletes them, and attaching a key ties it to
-    them."""
+    """Returns whether the user may write all keys of the lease. This is required because revoking a lease deletes its
+    keys, and a newly attached key shares their lifetime."""
     lease = lessor.get(lease_id)
     return lease is None or _covers(access.writes, lease)
 
@@ -149,7 +149,8 @@ def _lease_time(access: Access, lessor: Lessor, request: pb.LeaseTimeToLiveReque
 
 
 def _join_queue(access: Access, lessor: Lessor, request: LockRequest | CampaignRequest) -> bool:
-    """Locks and campaigns write one key under the name, and read all other keys under it."""
+    """Checks a lock or campaign request, which writes one key under the prefix `name`/ and reads all other keys
+    there."""
     queue = prefix_range(request.name + b"/")
     return (
         access.reads.cover(*queue)
@@ -164,7 +165,8 @@ def _use_leader_key(access: Access, lessor: Lessor, request: ProclaimRequest | R
 
 
 def _list_changes(access: Access, lessor: Lessor, request: ChangesListRequest) -> bool:
-    """With only_readable, part of the range is enough, because the service searches only that part."""
+    """With `only_readable`, permission to read part of the range is enough, because the service searches only that
+    part."""
     if request.only_readable:
         return bool(access.reads.within(*key_range(request.key, request.range_end)))
     return access.may_read(request.key, request.range_end)

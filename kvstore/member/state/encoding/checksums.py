@@ -56,7 +56,7 @@ _MASK = (1 << 64) - 1
 _CHECK = struct.Struct("<BI")
 _TAG = b"\x7d"
 _TO_ZERO = 0x6DD90A9D
-"""The CRC-32 of any bytes, followed by that CRC xor this number in little-endian order, is 0."""
+"""If any bytes are followed by (their CRC-32 XOR this number) in little-endian order, the CRC-32 of the whole is 0."""
 _BATCHES_PER_COMMIT = 400
 _COMMIT_BYTES_MAX = 8 << 20
 PROGRESS_EVERY_S = 1.0
@@ -90,8 +90,8 @@ def sum_of(items: Iterable[tuple[Buffer, Buffer]]) -> int:
 
 
 def sum_of_newest(items: Iterable[tuple[Buffer, Buffer]], end: int | None = -CHECK_SIZE) -> int:
-    """Returns the checksum sum of what clients see of non-bucket entries in the table `keys`. Pass None as `end` if the
-    records have no checks."""
+    """Returns the checksum sum of entries in the table `keys` that are not buckets. Only the fields that clients can
+    see are included. Pass None as `end` if the records have no checks."""
     return sum(
         [adler32(record[KV_AT:end], adler32(db_key)) for db_key, record in items if not record[FLAGS_AT]]
     )
@@ -181,7 +181,8 @@ def check_database(env: Any, tables: list[Any], progress: Progress) -> None:
 
 
 def _different(computed: list[int], expected: list[int]) -> list[int]:
-    """The numbers of the tables whose sums differ. An earlier version knows fewer tables."""
+    """Returns the numbers of the tables whose sums differ. `expected` is shorter if an earlier version with fewer
+    tables wrote it."""
     return [number for number, (one, other) in enumerate(zip(computed, expected)) if (one - other) & _MASK]
 
 

@@ -14,15 +14,15 @@ KeyRange = tuple[bytes, bytes | None]
 
 
 class Bounds(NamedTuple):
-    """Limits of one read: visited keys, including deleted ones, and bytes."""
+    """The limits of one read: the number of keys visited, including deleted keys, and the number of bytes read."""
 
     keys_max: int
     bytes_max: int
 
 
 def key_range(key: bytes, range_end: bytes) -> KeyRange:
-    """The range of a request or permission. Without range_end it is the single key; a range_end of one zero byte means
-    no end."""
+    """Returns the range of a request or permission. An empty `range_end` selects only `key`, and a `range_end` of one
+    zero byte makes the range unbounded."""
     if not range_end:
         return key, key + b"\0"
     return key, None if range_end == b"\0" else range_end

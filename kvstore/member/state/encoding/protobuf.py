@@ -1,5 +1,5 @@
-"""Handwritten protobuf encoding and decoding, for cases where creating protobuf's Python objects would dominate a
-request. Common requests are decoded here, and responses and events are assembled from stored bytes.
+"""Handwritten protobuf encoding and decoding, for cases where creating protobuf's Python objects would dominate the
+cost of a request. Common requests are decoded here, and responses and events are assembled from stored bytes.
 
 The decoders return None, or raise NotPlain, for any request that is unusual, malformed or not canonically encoded. The
 caller then falls back to the protobuf library. A request is decoded by the member that receives it, and again by each
@@ -17,8 +17,8 @@ _SMALL: Final[list[bytes | None]] = [None] * _SMALL_END
 _KEY, _VALUE, _LEASE = 0x0A, 0x12, 0x18
 _SERIALIZABLE: Final = b"\x38\x01"  # of a RangeRequest
 PLAIN_BYTES_MAX: Final = 0x3FFF
-"""The largest request that the fast path decodes. A length then has at most two bytes, because a longer varint would
-exceed the size of the request."""
+"""The size in bytes of the largest request that the fast path decodes. Every length prefix in such a request has at
+most two bytes, because a longer varint would encode a length greater than the request itself."""
 COMPARE: Final = 0x0A
 SUCCESS: Final = 0x12
 FAILURE: Final = 0x1A
