@@ -48,8 +48,8 @@ class Status(IntEnum):
 
 
 class UnaryCall(Protocol):
-    """A unary call. The service ends it with either reply() or fail(). If the client has cancelled it, both do
-    nothing."""
+    """A unary call. The service ends it with either reply() or fail(). If the client has canceled the call, both
+    methods do nothing."""
 
     @property
     def metadata(self) -> Mapping[str, str]:
@@ -80,7 +80,8 @@ class UnaryCall(Protocol):
         produces a large reply, so that memory stays bounded."""
 
     def when_room(self, go_on: Callable[[], None]) -> None:
-        """Calls `go_on` when the client has read enough replies. It is never called if the client disconnects first."""
+        """Calls `go_on` when the client has read enough replies. `go_on` is never called if the client disconnects
+        first."""
 
     @property
     def client(self) -> Hashable:

@@ -53,7 +53,7 @@ class EventLog:
             self.compact_revision = revision + 1
 
     def history(self, revision: int, sub: int = 0) -> Iterator[bytes]:
-        """Returns the records from this revision and sub-revision on."""
+        """Returns the records, starting at `revision` and `sub`."""
         start = REVISION.pack(revision, sub)
         return dropwhile(lambda record: record < start, list(self._records))
 

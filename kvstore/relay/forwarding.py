@@ -129,8 +129,8 @@ class Forwarder:
 
 
 class ForwardedStream:
-    """One forwarded stream. If the member's side breaks, the client's side fails too, because only the client knows how
-    to resume it."""
+    """One forwarded stream. If the stream to the member breaks, the client's stream fails too, because only the client
+    knows how to resume."""
 
     def __init__(self, client: Client, path: str, call: StreamCall, namespace: Namespace) -> None:
         self._client = client

@@ -1,7 +1,7 @@
 """kvstore.v1.Readiness/Hints for the gRPC proxy's clients. Requests for the same keys share one upstream stream.
 
-Hints are useful only if they arrive immediately (kvstore/member/api/services/hints.py), so none are buffered. While no
-member is connected, clients miss them.
+Hints are useful only if they arrive immediately (kvstore/member/api/services/hints.py), so none are buffered. Clients
+miss hints while the proxy is not connected to a member.
 """
 
 from __future__ import annotations

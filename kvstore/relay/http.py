@@ -41,8 +41,8 @@ class RelayHttp(LazyHttp):
         return App(pages, AccessControl(origins=(), hosts=("*",)), gateway)
 
     async def _health(self, query: Query) -> Page:
-        """Reports whether the cluster serves a linearizable read, in etcd's JSON format. If it does not, the reason
-        says how stale the cached data is."""
+        """Reports, in etcd's JSON format, whether the cluster serves a linearizable read. If the read fails, the
+        `reason` field says how stale the cached data is."""
         try:
             await self._relay.upstream.default.get(b"health")
         except (NoUserName, PermissionDenied):

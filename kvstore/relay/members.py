@@ -26,8 +26,8 @@ class RelayList:
     """Serves the member list, and maintains the list of registered proxies."""
 
     def __init__(self, client: Client, advertised: str, prefix: str, ttl_s: int) -> None:
-        """`advertised` is this proxy's address; if it is empty, the cluster's own list is forwarded. If `prefix` is
-        empty, only this proxy is listed."""
+        """`advertised` is this proxy's address. If `advertised` is empty, the cluster's own member list is forwarded.
+        If `prefix` is empty, only this proxy is listed."""
         self._client = client
         self._advertised = advertised
         self._prefix = prefix

@@ -1,8 +1,8 @@
 """KV.Range for the gRPC proxy's clients.
 
-A range that is often read with `serializable` is cached, and a watch keeps the cache up to date. It answers such reads
-even while no member can be reached. While it is being loaded, further reads wait for it, so that thousands of clients
-that start together cost the cluster a few reads. Linearizable reads always go to the cluster.
+A range that is often read with `serializable` is cached, and a watch keeps the cache up to date. The cache serves such
+reads even while no member can be reached. While the cache is being loaded, further reads wait for it, so that thousands
+of clients that start together cost the cluster only a few reads. Linearizable reads always go to the cluster.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ COUNTED_RANGES_MAX: Final = 1000  # all counts are reset when this many ranges a
 CACHE_BYTES_MAX: Final = 64 << 20  # larger ranges are not cached
 TOO_LARGE_RETRY_S: Final = 600.0  # delay before trying again to cache a range that was too large
 PAGE_KEYS: Final = 5000  # keys per request while loading a cache
-# Protobuf tags of RangeResponse; _MORE with its value, true.
+# Protobuf tags of RangeResponse. _MORE also includes the field's value, true.
 _KVS, _MORE, _COUNT = b"\x12", b"\x18\x01", b"\x20"
 
 Range = tuple[str, bytes, bytes]  # token, key, range_end
@@ -38,7 +38,7 @@ Range = tuple[str, bytes, bytes]  # token, key, range_end
 class RangeCache:
     """The current keys and values of a watched range.
 
-    Events may arrive before the range has been read. They are kept until load(), which ignores those that the read
+    Events may arrive before the range has been read. They are kept until load(), which ignores the events that the read
     already includes."""
 
     def __init__(self, source: WatchSource) -> None:
@@ -119,7 +119,8 @@ class RangeCache:
 
 
 def can_answer(request: RangeRequest) -> bool:
-    """Whether a cache can answer this request. It has only the current values, in key order, and does not filter."""
+    """Whether a cache can serve this request. A cache has only the current values, in key order, and does not
+    filter."""
     return (
         request.serializable
         and bool(request.key)
@@ -198,7 +199,7 @@ class RangeReads:
         task.add_done_callback(self._loading.discard)
 
     async def _load(self, source: WatchSource, cache: RangeCache) -> None:
-        source.users += 1  # keeps it open
+        source.users += 1  # keeps the source open
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 await source.ready()

@@ -55,7 +55,7 @@ class Relay:
         self.relays = RelayList(
             self.upstream.own, settings.advertised, settings.resolver_prefix, settings.resolver_ttl_s
         )
-        self.methods: Methods = {  # later ones replace the forwarded ones
+        self.methods: Methods = {  # later entries override the forwarding handlers
             **{path: forwarder.method(path) for path in METHODS},
             **self.watches.methods(),
             **self.reads.methods(),

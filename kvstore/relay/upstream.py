@@ -13,7 +13,7 @@ from kvstore.client.rpc.methods import Method, Request, Response
 from kvstore.client.transport.stream import Stream
 from kvstore.rpc import Status
 
-REQUIRE_LEADER: Final = "hasleader"  # etcd's name for it in request metadata
+REQUIRE_LEADER: Final = "hasleader"  # etcd's metadata key for requests that require a leader
 _NOT_FORWARDED: Final = frozenset(("content-type", "te", "user-agent", "host", "connection", REQUIRE_LEADER))
 IDLE_S: Final = 60.0
 """Seconds for which the proxy keeps an unused upstream stream open, in case its client is only reconnecting."""
@@ -87,9 +87,9 @@ class Upstream:
     use the client `own`."""
 
     def __init__(self, make_client: Callable[[str | None], Client]) -> None:
-        """`make_client(token)` creates a client that forwards requests with this token, or without one if it is "". The
-        token is None for the proxy's own requests. Only for those do members take the user name from the proxy's
-        certificate."""
+        """`make_client(token)` creates a client that forwards requests with this token, or without a token if `token`
+        is "". For the proxy's own requests, `token` is None. Members take the user name from the proxy's certificate
+        only for those requests."""
         self._make_client = make_client
         self.own = make_client(None)
         self.default = make_client("")

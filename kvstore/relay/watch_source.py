@@ -5,7 +5,7 @@
                                                   └─► cache of the range, if there is one (range_reads.py)
 
 The Watch reconnects automatically and delivers each event once, so clients do not notice when a member fails. The
-WatchHub is the one that members use (kvstore/member/state/watch/hub.py).
+WatchHub is the same class that members use (kvstore/member/state/watch/hub.py).
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Cache(Protocol):
 
 class WatchSource:
     """An upstream watch with its event log and subscribers. `users` counts the client watches and other users that need
-    it to stay open. WatchRelay closes it when it is idle."""
+    the source to stay open. WatchRelay closes an idle source."""
 
     def __init__(
         self,
@@ -111,7 +111,7 @@ class WatchSource:
         return self._ready.done() and self.failure is None
 
     async def ready(self) -> None:
-        """Waits until the cluster has confirmed the watch. Raises ClientError if it has ended."""
+        """Waits until the cluster has confirmed the watch. Raises ClientError if the watch has failed."""
         await asyncio.shield(self._ready)
         if self.failure is not None:
             raise self.failure
@@ -147,8 +147,9 @@ class WatchSource:
 
     @property
     def store_revision(self) -> int:
-        """The store's revision, for the headers of responses with events. It may be ahead of the received events, so a
-        client that resumed from it would miss some. It must not be used for ranges or progress notifications."""
+        """The store's revision, for the headers of responses with events. This revision may be ahead of the received
+        events, so a client that resumed from it would miss events. It must therefore not be used for ranges or progress
+        notifications."""
         return self.header.revision
 
     def encoded_header(self, revision: int) -> bytes:
@@ -166,8 +167,8 @@ class WatchSource:
 
     async def read_range(self, page_keys: int, bytes_max: int) -> tuple[list[KeyValue], int]:
         """Returns all keys of the range and the revision at which they were read. The read is linearizable, so that
-        revision is at least that of any event received before. Raises ClientError, or OverflowError above
-        `bytes_max`."""
+        revision is at least the revision of any event received before. Raises ClientError, or OverflowError if the
+        range is larger than `bytes_max`."""
         (first, end), size = self._namespace.range(self.key, self.range_end), 0
         kvs: list[KeyValue] = []
         revision = 0
@@ -216,7 +217,8 @@ class WatchSource:
                 async for batch in watch:
                     self._receive(batch)
                 return
-        # The start is in the future. Other clients may share this watch and need earlier events, so it starts now.
+        # The start revision is in the future. Other clients may share this watch and need earlier events, so the watch
+        # starts now instead.
         await self._follow(0)
 
     def _receive(self, batch: WatchBatch) -> None:

@@ -36,7 +36,7 @@ class Housekeeping:
         self._is_timer_set = False
 
     def step(self, keyspace: Keyspace, compaction: Compaction, applied_index: int) -> bool:
-        """Compacts one slice and starts a flush, if they are due. Returns whether to call it again immediately."""
+        """Compacts one slice and starts a flush, if they are due. Returns whether to call step() again immediately."""
         storage, write_buffer = self._storage, self._storage.write_buffer
         is_compacting = not (compaction.done or write_buffer.is_partial)
         if is_compacting and compaction.ready(keyspace.removable_revision, write_buffer.filling):

@@ -1,9 +1,9 @@
-"""Leases and their keys (replicated), and on the leader their expiry (not replicated).
+"""Tracks leases and their keys, which are replicated. The leader also tracks their expiry, which is not replicated.
 
 Pure: `now` in seconds is passed in. Only the methods that apply/ calls change the replicated part. These methods have
 no clock, so the timer of a lease granted on the leader starts at the next schedule() or tick(). Invariants:
   1. Leases have deadlines only on the leader. promote() gives each lease the remaining time of its checkpoint
-     (LeaseCheckpoints), or its full TTL if it has none, because the old leader may have renewed it.
+     (LeaseCheckpoints). A lease without a checkpoint gets its full TTL, because the old leader may have renewed it.
   2. Each lease with a deadline has exactly one valid heap entry, `queued`, at or before the deadline. A renewal moves
      only the deadline. If the entry becomes due before the deadline, it is queued again.
   3. A lease whose deadline has passed is never renewed: it waits to be revoked, or for the next leader.
@@ -32,7 +32,7 @@ EXPIRED: Final = -1
 HAS_CHECKPOINT: Final = -2
 """renew() returns this for a lease whose checkpoint must be cleared first."""
 EXPIRE_AGAIN_S: Final = 3.0
-"""A lease that tick() has returned and that still exists after this long is returned again."""
+"""If a lease still exists this many seconds after tick() returned it, tick() returns it again."""
 STEP_SHARE: Final = 0.1
 STEP_MIN_S: Final = 2.0
 RENEWED_SHARE: Final = 0.5
@@ -40,7 +40,8 @@ CHECKPOINTS_MAX: Final = 200
 """The maximum number of checkpoints in one log entry. The remaining ones follow CHECKPOINTS_PAUSE_S later."""
 CHECKPOINTS_PAUSE_S: Final = 0.02
 CHECKPOINTS_BESIDE_RENEWALS: Final = CHECKPOINTS_MAX // 10
-"""The lower maximum that applies while renewals are clearing checkpoints, because new ones may soon be cleared too."""
+"""Replaces CHECKPOINTS_MAX while renewals are clearing checkpoints. It is lower, because new checkpoints may soon be
+cleared too."""
 
 
 @dataclass(slots=True)
@@ -165,7 +166,7 @@ class Lessor:
         return sorted(self._leases)
 
     def by_expiry(self, now: float) -> Job[Iterator[Lease]]:
-        """Returns every lease, the first to expire first. A follower has no deadlines, and orders them by id."""
+        """Returns all leases in order of expiry. A follower has no deadlines, so it orders the leases by ID."""
         if self.leading:
             self.schedule(now)
         ordered, leading = Sorted(self._budget.bulk_items), self.leading
@@ -230,7 +231,7 @@ class Lessor:
 
     def grace_since(self, lease_id: int, session: int, since: float, now: float) -> None:
         """Counts the grace period from `since`, when the stream broke, and not from when the log entry was applied. At
-        least half of it is left, so that the instance has time to reconnect."""
+        least half of the grace period remains, so that the instance has time to reconnect."""
         self.schedule(now)
         lease = self._leases.get(lease_id)
         if lease is None or lease.session != session or not lease.grace_ms or lease.deadline is None:
@@ -272,7 +273,8 @@ class Lessor:
         return lease is not None and lease.deadline is not None and lease.deadline <= now
 
     def renew(self, lease_ids: Sequence[int], now: float) -> list[int]:
-        """Renews leases. Returns for each its TTL in ms, NO_LEASE, EXPIRED or HAS_CHECKPOINT. Raises NotLeader."""
+        """Renews leases. The result for each lease is its TTL in ms, NO_LEASE, EXPIRED or HAS_CHECKPOINT. Raises
+        NotLeader."""
         if not self.leading:
             raise errors.NotLeader
         self.schedule(now)
@@ -304,8 +306,8 @@ class Lessor:
         lease.renewed = True
 
     def checkpoint_cleared(self, lease: Lease, *, done: bool) -> None:
-        """Records the outcome of that proposal: `done` is whether the checkpoint was cleared. Does nothing if the
-        proposal was made before this member's current leadership."""
+        """Records the outcome of a proposal to clear the checkpoint: `done` is whether the checkpoint was cleared. Does
+        nothing if the proposal was made before this member last became leader."""
         if not lease.clearing or self._leases.get(lease.id) is not lease:
             return
         lease.clearing -= 1
@@ -342,8 +344,8 @@ class LeaseCheckpoints:
         self.heap: list[tuple[float, int]] = []  # (time of the next check, lease id)
 
     def schedule(self, lease: Lease) -> None:
-        """Schedules the lease's next checkpoint. Call it after each new deadline; due() reschedules premature
-        entries."""
+        """Schedules the lease's next checkpoint. Call this whenever the lease gets a new deadline. due() reschedules
+        heap entries that turn out to be too early."""
         due = _due(lease)
         if due is not None and (lease.checkpoint_at is None or due < lease.checkpoint_at):
             lease.checkpoint_at = due

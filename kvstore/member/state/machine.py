@@ -2,7 +2,7 @@
 
     apply(entry) ─► Applier ─► Keyspace, Lessor, … ─► the write buffer
     turn()       ─► events to watchers · one slice of a compaction · a part of the write buffer is sent to LMDB
-    committed    ─► reads of that part go to LMDB from now on · durable_index increases
+    committed    ─► that part is read from LMDB from now on · durable_index increases
 
 storage/ describes how the write buffer is flushed to LMDB.
 
@@ -66,7 +66,7 @@ MAP_BYTES: Final = 64 << 30
 REPLACED: Final = ".damaged"
 """The filename suffix of a corrupt database that is kept after a repair."""
 CEILING_SHARE: Final = 0.9
-"""Above this fraction of the map, writes are rejected even without a quota, because a full map would stop the
+"""Above this fraction of LMDB's memory map, writes are rejected even without a quota, because a full map would stop the
 member."""
 SEAL_RECORDS: Final = 20_000
 """A memtable is sealed when it has this many records or exceeds MemoryBudget.commit, because storing and freeing a
@@ -101,8 +101,8 @@ def _nothing() -> None:
 
 
 def _never_soon(call: Callable[[], None]) -> None:
-    """The default of call_soon_threadsafe: does nothing, because turn() polls the storage. The call must not run here,
-    on the storage thread."""
+    """The default of call_soon_threadsafe: does nothing, because turn() polls the storage. `call` must not run here,
+    because this is the storage thread."""
 
 
 def _no_jitter(low: float, high: float) -> float:
@@ -268,8 +268,8 @@ class StateMachine:
     def apply_config(
         self, index: int, term: int, conf: bytes, *, members: Collection[int], added: Sequence[MemberRecord]
     ) -> None:
-        """Applies one committed configuration. `conf` is its encoding, which is stored unchanged, and `added` has the
-        records of new members. Any member that is not in `members` is removed permanently."""
+        """Applies one committed configuration. `conf` is the encoded configuration, which is stored unchanged, and
+        `added` contains the records of new members. Any member that is not in `members` is removed permanently."""
         if index <= self.applied_index:
             return
         if self._broken:
@@ -346,14 +346,14 @@ class StateMachine:
         return answer
 
     def read(self, request: RangeRequest | TxnRequest) -> Job[tuple[int, ranges.Parts]]:
-        """Answers a range or a read-only transaction. Returns the revision at its start, and the response."""
+        """Serves a range or a read-only transaction. Returns the revision at which the read began, and the response."""
         keyspace, revision = self.keyspace, self.revision
         if isinstance(request, RangeRequest):
             return revision, (yield from ranges.read(keyspace, request))
         return revision, (yield from txn.read_only(keyspace, request))
 
     def hash_for_client(self, revision: int = 0) -> Job[KvHash]:
-        """Like hash_versions(), but the result stays the same after a compaction to this revision."""
+        """Like hash_versions(), but the result stays the same after a compaction to `revision`."""
         return hash_versions(self.keyspace, revision, self._compaction.hashes.get(revision or self.revision))
 
     @property
@@ -508,7 +508,7 @@ class StateMachine:
             self.space,
             level,
         )
-        self._record_version_of(self.cluster.members.values())  # added by a version that did not record it
+        self._record_version_of(self.cluster.members.values())  # an older release may not have recorded it
         self.space.db_size = 0
         self.space.file_measured(*self.storage.reader.sizes())
 
@@ -570,7 +570,8 @@ class StateMachine:
         return os.path.exists(self.path + snapshot.UNCONFIRMED)
 
     def confirm_copy(self, index: int) -> None:
-        """Records that the state at this index matched a quorum's, unless a snapshot has replaced that state since."""
+        """Records that the state at `index` matched the state of a quorum. Does nothing if a snapshot has replaced that
+        state since."""
         if index >= self._loaded_index and not self._is_being_replaced and self.is_unconfirmed_copy:
             os.unlink(self.path + snapshot.UNCONFIRMED)
 

@@ -59,7 +59,7 @@ class StateMeter:
         )
 
     def times_read(self, single: bool) -> bool:
-        """Counts a read. Returns whether to time it: every scan, and one in sixteen reads of a single key."""
+        """Counts a read, and returns whether to time it. Every scan is timed, and one in sixteen single-key reads."""
         self.ranges += 1
         return not (single and self.ranges % SINGLE_READS_PER_SAMPLE)
 

@@ -67,8 +67,8 @@ class RealDisk:
         _write_all(handle, buffers, offset, 0)
 
     def write_durably(self, handle: int, buffers: Sequence[bytes], *, offset: int) -> None:
-        """Uses one system call if the kernel supports RWF_DSYNC (write and fdatasync in one). Every system call
-        has to take the GIL again afterwards, which can last a switch interval while the event loop is busy."""
+        """Uses one system call if the kernel supports RWF_DSYNC, which combines write and fdatasync. After every system
+        call, the thread must reacquire the GIL, which can take a switch interval while the event loop is busy."""
         _write_all(handle, buffers, offset, _DSYNC)
         if not _DSYNC:
             os.fdatasync(handle)
@@ -104,7 +104,7 @@ class Disk(Protocol):
     """The file operations of the write-ahead log and of snapshots, and what survives a power cut.
 
     Every failure is an OSError with errno and path. The content of a file is durable after fdatasync, fsync or
-    write_durably; its name (after create, rename or unlink) after fsync_directory.
+    write_durably. Creating, renaming or unlinking a file is durable after fsync_directory.
     """
 
     def make_directory(self, path: str) -> None:
@@ -127,7 +127,7 @@ class Disk(Protocol):
     def close(self, handle: int) -> None: ...
 
     def read(self, handle: int, *, offset: int, size: int) -> bytes:
-        """Returns fewer bytes than size only at the end of the file."""
+        """Returns fewer than `size` bytes only at the end of the file."""
 
     def write(self, handle: int, buffers: Sequence[bytes], *, offset: int) -> None:
         """Writes all buffers, one after another. After an error, any part of them may have been written."""
@@ -136,7 +136,7 @@ class Disk(Protocol):
         """Does write() and fdatasync()."""
 
     def preallocate(self, handle: int, size: int) -> None:
-        """Makes the file size bytes long and allocates its blocks. Unwritten parts read as zeros."""
+        """Makes the file `size` bytes long and allocates its blocks. Unwritten parts read as zeros."""
 
     def truncate(self, handle: int, size: int) -> None: ...
 

@@ -57,7 +57,7 @@ HARD_STATE: Final = 4
 CONF_STATE: Final = 5
 SNAPSHOT: Final = 6
 ENTRY: Final = 7
-MARK_BYTES: Final = 256 << 10  # between two marks in a file
+MARK_BYTES: Final = 256 << 10  # the distance between two marks in a file
 
 
 class DecodeError(Exception):
@@ -202,7 +202,8 @@ def _decode_header(data: bytes, offset: int, salt: int) -> tuple[int, int, int] 
 
 
 def decode_frame(data: bytes, offset: int, *, number: int | None, chain: int, salt: int) -> Frame:
-    """Decodes the frame at offset. It must have this number (None: any) and continue this chain. Raises DecodeError."""
+    """Decodes the frame at `offset`. The frame's number must equal `number`, unless that is None. `chain` is the chain
+    value of the previous frame. Raises DecodeError."""
     header = _decode_header(data, offset, salt)
     if header is None:
         raise DecodeError("no valid frame header")
@@ -240,8 +241,8 @@ def find_later_frame(data: bytes, offset: int, *, number: int, salt: int) -> int
 
 
 def decode_records(payload: bytes) -> list[Record]:
-    """Returns the records of a frame. Raises DecodeError, which after a valid CRC means that another program wrote
-    them."""
+    """Returns the records of a frame. Raises DecodeError. If the frame's CRC was valid, that error means that another
+    program wrote the records."""
     return [_decode_record(kind, payload, start, end) for kind, start, end in split_records(payload)]
 
 
@@ -293,15 +294,15 @@ class Mark:
     path: str
     offset: int
     number: int
-    chain: int  # of the frame before
+    chain: int  # the chain value of the previous frame
 
 
 class Marks:
     """A sparse index from entry indexes to positions in the log.
 
     An entry may be replaced by one with the same index later in the log, and the marks of replaced entries are dropped.
-    So the marks are sorted by index, and an entry lies in the same file after the last mark whose `first` is not above
-    its index."""
+    The marks are therefore sorted by index. To find an entry, take the last mark whose `first` is not above the entry's
+    index: the entry follows that mark in the same file."""
 
     def __init__(self, every_bytes: int = MARK_BYTES) -> None:
         self._every_bytes = every_bytes

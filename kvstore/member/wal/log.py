@@ -2,8 +2,8 @@
 
 Invariants
 1. Frame k+1 is written only after frame k was synced. So if frame k is corrupt and a later frame is valid,
-   acknowledged data was lost: WalCorrupt, and nothing is truncated. If no later frame is valid, a crash
-   interrupted the last flush, which was never acknowledged: it is overwritten with zeros.
+   acknowledged data was lost: WalCorrupt is raised, and nothing is truncated. If no later frame is valid, a crash
+   interrupted the last flush, which was never acknowledged. That torn frame is overwritten with zeros.
 2. A segment is created atomically: temporary name, fsync, rename, fsync of the directory. So only the last
    segment can hold a torn frame, and a segment's first frame is never torn.
 3. The first frame of a segment repeats the member's state (metadata, incarnation, hard state, snapshot, first
@@ -11,7 +11,7 @@ Invariants
 4. After a failed write or sync nothing is written again, because a later fsync would succeed without the lost
    data: every further call raises WalFailed.
 
-One thread at a time may use a Wal. It does not know which entries are committed or applied.
+One thread at a time may use a Wal. A Wal does not know which entries are committed or applied.
 """
 
 from __future__ import annotations
@@ -72,7 +72,8 @@ class Batch:
         self.hard_state: HardState | None = None
         self.parts: list[bytes] = []  # encoded records
         self.size = 0  # of parts, in bytes
-        # For each submission: its snapshot, the first and last index of its entries (0: none), the last one's term.
+        # For each submission: its snapshot, the first and last index of its entries (0 if it has none), and the term of
+        # its last entry.
         self.spans: list[tuple[SnapshotMeta | None, int, int, int]] = []
 
     def add(
@@ -104,7 +105,7 @@ class Batch:
 class _SegmentFile:
     path: str
     sequence: int
-    highest_index: int = 0  # of any entry ever written to it
+    highest_index: int = 0  # the highest index of any entry ever written to this file
 
 
 class Wal:
@@ -123,7 +124,7 @@ class Wal:
         )
         self._salt = salt_of(state.metadata)
         self._files: list[_SegmentFile] = []  # oldest first; the last one is written to
-        self._released: list[str] = []  # paths of files that left the log and still take space
+        self._released: list[str] = []  # paths of released segments that still take disk space
         self._handle = -1  # of the last segment
         self._lock = -1
         self._offset = 0  # of the next frame in the last segment

@@ -3,9 +3,9 @@
     message := kind u8 | term u64 | fields of that kind                                   (big-endian)
     AppendEntries ends with: (term u64 | entry kind u8 | length u32 | data) * count
 
-Sender and receiver are not encoded. The connection's handshake names both, so a member cannot send for another one.
-Entries have no index, because they follow prev_index without a gap. Any change of the layout needs a new PROTOCOL
-number, which the handshake compares.
+Sender and receiver are not encoded. The connection's handshake names both, so a member cannot send on behalf of another
+member. Entries have no index, because they follow prev_index without a gap. Any change of the layout needs a new
+PROTOCOL number, which the handshake compares.
 
 Input is not trusted: every length is checked against the bytes received before anything is allocated. Invalid
 input raises PeerProtocolError, and the connection is closed.
@@ -43,7 +43,7 @@ class PeerProtocolError(Exception):
 
 
 def encode_conf_state(conf: ConfState) -> bytes:
-    """Encodes as JSON: it is rare and small, and a person can read it in a log."""
+    """Encodes a configuration as JSON, because configurations are rare and small, and JSON is readable in a log."""
     return json.dumps(asdict(conf), separators=(",", ":")).encode()
 
 
@@ -127,7 +127,7 @@ _ENCODERS: Final[dict[type, Callable[..., bytes]]] = {
 
 
 def decode_message(data: bytes, start: int, end: int, *, sender: int, to: int) -> messages.Message:
-    """Decodes the message in data[start:end], which sender sent to `to`. Raises PeerProtocolError."""
+    """Decodes the message in data[start:end], which member `sender` sent to member `to`. Raises PeerProtocolError."""
     if start >= end:
         raise PeerProtocolError("empty message")
     decoder = _DECODERS.get(data[start])

@@ -38,11 +38,11 @@ class Recovered:
     metadata: WalMetadata
     incarnation: int
     hard_state: HardState
-    conf_state: ConfState  # at bootstrap; later changes are entries
-    snapshot: SnapshotMeta | None  # the last one installed
-    base_index: int  # the entry before the first
+    conf_state: ConfState  # the configuration at bootstrap; later changes are log entries
+    snapshot: SnapshotMeta | None  # the last installed snapshot
+    base_index: int  # the index that precedes the log's first entry
     base_term: int
-    entries: list[Entry]  # without a gap
+    entries: list[Entry]  # consecutive entries
     stored: Terms = field(default_factory=Terms)  # the terms of earlier entries that are only on disk
 
     @property
@@ -81,9 +81,9 @@ class Replay:
     """Rebuilds the state from the segments, which are read oldest first.
 
     Frame k+1 is written only after frame k was synced. So if frame k is corrupt and any later frame is valid,
-    acknowledged data was lost: WalCorrupt. If no later frame is valid, a crash interrupted the last flush, which
-    was never acknowledged. The caller zeroes these `torn_bytes`, from `end` on, before it writes anything.
-    A segment gets its name only when its first frame is on disk, so a first frame is never torn.
+    acknowledged data was lost, and WalCorrupt is raised. If no later frame is valid, a crash interrupted the last
+    flush, which was never acknowledged. Before it writes anything, the caller then zeroes `torn_bytes` bytes at offset
+    `end`. A segment gets its name only when its first frame is on disk, so a first frame is never torn.
     """
 
     def __init__(self, applied: int = 0, marks: Marks | None = None) -> None:
@@ -95,7 +95,7 @@ class Replay:
         self.chain = 0  # of the last frame
         self.end = 0  # offset after the last frame, in the last segment read
         self.torn_bytes = 0
-        self.highest_index = 0  # of any entry in the last segment read, also of replaced ones
+        self.highest_index = 0  # the highest index in the last segment read, including replaced entries
         self._sequence = 0
         self._salt = 0
         self._damage: WalCorrupt | None = None  # found at the end of the last segment read
@@ -133,7 +133,7 @@ class Replay:
         return self.state
 
     def _read_first_frame(self, path: str, sequence: int, data: bytes) -> None:
-        """Reads a segment's first frame, and checks that the segment continues the previous one."""
+        """Reads a segment's first frame, and checks that the segment is the successor of the previous segment."""
         if self.state is not None and sequence != self._sequence + 1:
             raise WalCorrupt(path, 0, f"segment {sequence} follows segment {self._sequence}")
         offset = 0
@@ -146,7 +146,8 @@ class Replay:
             frame = decode_frame(data, offset, number=number, chain=0, salt=salt)
             self._apply_header(frame.records, sequence, len(data))
         except DecodeError as damage:
-            # If the previous segment ended in an invalid frame, report that: it was synced before this segment began.
+            # If the previous segment ended in an invalid frame, report that frame, which was synced before this segment
+            # began.
             raise (self._damage or WalCorrupt(path, offset, str(damage))) from None
         self._sequence, self._salt, self._damage, self.torn_bytes = sequence, salt, None, 0
         self.number, self.chain, self.end = frame.number + 1, frame.chain, frame.end
@@ -210,8 +211,8 @@ class Replay:
                 raise DecodeError(f"a {type(record).__name__} record outside a segment's first frame")
 
     def _apply_entry(self, state: Recovered, entry: Entry) -> None:
-        """Appends an entry. Existing entries from its index on are dropped: they came from another leader and were
-        never committed."""
+        """Appends an entry. Existing entries with the same or a higher index are dropped, because they came from
+        another leader and were never committed."""
         index, entries, stored = entry.index, state.entries, state.stored
         self.highest_index = max(self.highest_index, index)
         last = state.last_index
@@ -241,8 +242,8 @@ class FrameReader:
     def __init__(
         self, read: Callable[[int, int], bytes], offset: int, number: int, chain: int, salt: int
     ) -> None:
-        """`read(offset, size)` reads from the file, and returns fewer bytes at its end. The first frame is at `offset`,
-        has the number `number`, and continues the chain value `chain`."""
+        """`read(offset, size)` reads from the file, and returns fewer bytes at the end of the file. The first frame is
+        at `offset` and has the number `number`. `chain` is the chain value of the frame before it."""
         self._read = read
         self._offset = offset
         self._number = number
@@ -266,8 +267,8 @@ class FrameReader:
 
 
 def read_entries(disk: Disk, mark: Mark, salt: int, wanted: StoredEntries) -> list[Entry]:
-    """Returns the first entries of `wanted`, about READ_BYTES of them, from the file of `mark`. The result is empty if
-    they are not there. Raises OSError."""
+    """Returns the first entries of `wanted`, about READ_BYTES in total, from the file of `mark`. The result is empty if
+    the file does not contain them. Raises OSError."""
     entries, size = list[Entry](), 0
     handle = disk.open(mark.path)
     try:

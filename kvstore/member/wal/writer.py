@@ -3,12 +3,13 @@
     loop:    submit(1) submit(2) ─►┐              submit(3) submit(4) ─►┐
     thread:                        └ frame of 1,2 ─► persisted(2)       └ frame of 3,4 ─► persisted(4)
 
-A small frame is written by the event loop itself if nothing is queued and the disk is fast: waking the thread and
-being woken by it takes longer than the sync of a single put (kvstore/member/replication/DESIGN.md, decision 4).
+The event loop writes a small frame itself if nothing is queued and the disk is fast. Waking the thread and being woken
+by it would take longer than the sync of a single put (kvstore/member/replication/DESIGN.md, decision 4).
 
-Submissions are reported in order, and only the last one of each frame. A hard state in which only the commit index
-changed needs no sync. It is reported as soon as everything before it is durable, and written with the next frame:
-if it is lost, the member learns the commit index again. After idle_s without work the thread seals the log.
+Submissions are reported as durable in order. For each frame, only the last submission is reported. A hard state in
+which only the commit index changed needs no sync, because the member learns a lost commit index again. Such a hard
+state is reported as soon as everything before it is durable, and is written with the next frame. After `idle_s` without
+work, the thread seals the log.
 
 After a failed write the thread calls on_failure once and exits. Nothing is written or reported after that.
 The queue itself is unbounded, because Raft rejects proposals above its limit of uncommitted bytes.
@@ -85,7 +86,7 @@ class WalWriter:
         self._queue: queue.SimpleQueue[_Item] = queue.SimpleQueue()
         self._deferred: collections.deque[tuple[int, int, HardState]] = collections.deque(maxlen=64)
         """The hard states that need no sync of their own, as (submission number, after, hard state). The commit index
-        may refer to entries of submission `after`, so the hard state must not be written before them."""
+        may refer to entries of submission `after`, so the hard state must not be written before those entries."""
         self._synced_number = 0  # last submission that needed a sync; only the event loop uses it
         self._persisted_number = 0  # last submission that was reported as durable
         self._write_lock = threading.Lock()  # guards the Wal and the fields from here to sync_seconds
@@ -106,9 +107,9 @@ class WalWriter:
     # Called on the event loop
 
     def submit(self, ready: Ready) -> bool:
-        """Queues a Ready; its number must be higher than the last one's. Returns True if it is durable already.
-        Otherwise on_persisted is called later, with this number or a higher one. Entries and snapshots are synced
-        before that; a hard state that needs no sync may still be unwritten."""
+        """Queues a Ready, whose number must be higher than that of the previous Ready. Returns True if the Ready is
+        already durable. Otherwise on_persisted is called later, with this number or a higher one. Entries and snapshots
+        are synced before that call, but a hard state that needs no sync may still be unwritten."""
         if self._closed or self._failed:
             return False
         number, hard_state = ready.number, ready.hard_state
@@ -135,8 +136,8 @@ class WalWriter:
         return False
 
     def _write_directly(self, number: int, batch: Batch) -> bool:
-        """Writes the batch in this call if that will be fast. Returns False if it was not written, or if the log has
-        failed."""
+        """Writes the batch in this call if the write is expected to be fast. Returns False if the batch was not
+        written, or if the log has failed."""
         if (
             not self._direct
             or self._slow_writes >= SLOW_WRITES_MAX
@@ -161,8 +162,8 @@ class WalWriter:
         return True
 
     def defer_hard_state(self, number: int, hard_state: HardState) -> None:
-        """Defers a hard state in which only the commit index changed until the next frame. Its write is not reported,
-        because that would needlessly wake the thread and the event loop."""
+        """Postpones writing `hard_state` until the next frame. Only its commit index may have changed. The write is not
+        reported, because that would needlessly wake the thread and the event loop."""
         self._deferred.append((number, self._synced_number, hard_state))
 
     def release(self, index: int) -> None:
@@ -293,8 +294,8 @@ class WalWriter:
         self.sync_seconds.observe(now - began)
 
     def _release_step(self) -> None:
-        """Removes one old segment from the log, or frees a part of a removed one. Does nothing while submissions wait,
-        except once in RELEASE_EVERY_FRAMES."""
+        """Removes one old segment from the log, or frees part of a removed segment. While submissions are waiting, this
+        happens only once every RELEASE_EVERY_FRAMES frames."""
         self._frames_since_release += 1
         has_space_to_free = self._wal.has_space_to_free
         if not (self._release_index or has_space_to_free) or (
@@ -308,8 +309,8 @@ class WalWriter:
             self._release_index = 0
 
     def _take_deferred(self, reached: int) -> HardState | None:
-        """Returns the newest deferred hard state that is safe to write: its commit index points only at entries up to
-        submission `reached`. None if there is none, or if a newer hard state is already written."""
+        """Returns the newest deferred hard state that is safe to write: its commit index refers only to entries up to
+        submission `reached`. Returns None if there is no such hard state, or if a newer one is already written."""
         newest: HardState | None = None
         while self._deferred and self._deferred[0][1] <= reached:
             number, _, hard_state = self._deferred.popleft()

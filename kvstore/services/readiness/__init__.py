@@ -1,4 +1,4 @@
-"""Announces instances: checks whether they are ready, and registers them in the store while they are.
+"""Announces instances: checks whether they are ready, and keeps them registered in the store while they are ready.
 
 kvstore/shared/instance.py describes an instance, its key and its value.
 
@@ -18,7 +18,7 @@ Registration
   registration.py      keeps an instance up to date in the store
   streamed.py          registers with kvstore, over a stream
   leased.py            registers with etcd, under a lease
-  terms.py             the settings and callbacks that both share
+  terms.py             the settings and callbacks that streamed.py and leased.py share
   own_address.py       detects the address of this host
   taken_names.py       resolves conflicts with another announcer that uses the same name
   retry_backoff.py     delays between retries
@@ -28,6 +28,6 @@ Registration
 The child process
   process.py           starts and reaps the process
   shutdown.py          decides which signals request a shutdown
-  terminal.py          hands the terminal to the process when it needs it
+  terminal.py          hands the terminal to the process when the process needs it
   service_manager.py   notifies systemd of readiness
 """

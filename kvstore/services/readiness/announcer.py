@@ -49,9 +49,9 @@ class Plan:
     verify_check: bool = True  # an https check needs a trusted certificate
     watchdog_s: float = 0.0  # for the check "notify"; 0: no watchdog
     policy: CheckPolicy = field(default_factory=CheckPolicy)
-    ttl_ms: int = 2000  # of the lease
+    ttl_ms: int = 2000  # the TTL of the lease
     grace_ms: int = 500  # how long the store keeps the instance after its stream broke
-    drain_s: float = 0.05  # between withdrawing the instance and stopping the command
+    drain_s: float = 0.05  # the delay between withdrawing the instance and stopping the command
     # The signal that stops the command. If None, the signal that this process received is forwarded.
     stop_signal: signal.Signals | None = None
     stop_timeout_s: float = 10.0  # the command is killed after this time
@@ -59,7 +59,7 @@ class Plan:
     take_over: bool = False  # take the name from another announcer
     command: Sequence[str] = ()
     traefik: Route | None = None  # None: write no keys for Traefik
-    # This host's address, which completes :PORT, as far as it can be determined without the store.
+    # This host's address, as far as it can be determined without the store. It completes an address of the form :PORT.
     host: str = field(default=LOOPBACK, compare=False)
 
 
@@ -263,16 +263,16 @@ class Announcer:
             self._checking = None
 
     def _changed(self, state: State, answer: str = "", held_s: float = 0.0) -> None:
-        """Called with each result that changes something: see keep_checking()."""
+        """Called when the state changes, or the reason for not being ready: see keep_checking()."""
         if self._shutdown.reason.done() or self._registration is None:
-            return  # it is being withdrawn
+            return  # the instance is being withdrawn
         self._state = state
         if state is State.READY or self._plan.show_unready:
             self._show(state, answer, held_s)
         else:
             self._shown = None
             self._registration.want(None)
-        if state is State.READY and self._plan.check != "notify":  # which forwards the command's READY=1
+        if state is State.READY and self._plan.check != "notify":  # "notify" forwards the command's READY=1
             self._manager.notify(b"READY=1")
 
     def _show(self, state: State, answer: str = "", held_s: float = 0.0) -> None:
@@ -292,8 +292,8 @@ class Announcer:
         self._registration.want(self._shown)
 
     async def _stop(self, child: Child) -> int | None:
-        """Waits for drain_s, then stops the command. Returns its exit status, or None if it survives a signal other
-        than SIGTERM or SIGINT."""
+        """Waits for `drain_s`, then stops the command. Returns the command's exit status, or None if the command
+        survives a signal other than SIGTERM or SIGINT."""
         plan, shutdown = self._plan, self._shutdown
         if not child.exited.done() and plan.drain_s > 0:
             await asyncio.wait([child.exited], timeout=plan.drain_s)
@@ -303,7 +303,7 @@ class Announcer:
             await asyncio.wait([child.exited], timeout=plan.stop_timeout_s)
             if child.exited.done():
                 break
-            # After a second, different signal the command gets the full time again.
+            # After a second, different signal, the command gets the full `stop_timeout_s` again.
             if shutdown.signal not in (None, received):
                 received = shutdown.signal
             elif plan.stop_signal is None and received not in (signal.SIGTERM, signal.SIGINT):

@@ -28,8 +28,8 @@ log = logging.getLogger(__name__)
 
 @contextlib.asynccontextmanager
 async def announcing_many(make_client: Callable[[], Client]) -> AsyncIterator[tuple[AnnouncerPool, Shutdown]]:
-    """Yields a pool and a Shutdown that signals trigger. The block should run until `shutdown.reason` is set. On exit,
-    all instances are withdrawn and their commands are stopped."""
+    """Yields a pool, and a Shutdown that is triggered by signals. The `async with` block should run until
+    `shutdown.reason` is set. On exit, all instances are withdrawn and their commands are stopped."""
     manager = ServiceManager()
     with contextlib.closing(Terminal()) as terminal:
         shutdown = Shutdown(None, has_terminal=terminal.exists)
@@ -80,7 +80,7 @@ class AnnouncerPool:
             self._services[key] = service, task
 
     def linger(self, linger_ms: int) -> None:
-        """Keeps serving instances registered for `linger_ms` after the pool exits."""
+        """Keeps the instances that are serving registered for `linger_ms` after the pool exits."""
         self.is_lingering = True
         for service, _ in self._services.values():
             service.linger(linger_ms)

@@ -6,15 +6,15 @@
 `previous` is the position of the key's previous version, twelve zero bytes for the first. `depth` counts versions
 modulo ANCHOR_EVERY, and `anchor` is the position of the nearest earlier version with depth 0. To find the newest
 version at or below a revision, readers go back from anchor to anchor and then along `previous`: at most n/64 + 64
-steps for n versions. Both may point to versions that compaction has removed, but readers never follow them below the
-compaction point.
+steps for n versions. `previous` and `anchor` may point to versions that compaction has removed, but readers never
+follow these links below the compaction point.
 
 A tombstone's KeyValue has only the key and the revision, as in etcd's delete events.
 
-LMDB's keys have at most 511 bytes. A key of up to 500 is used as it is. All longer keys with the same first 500 bytes
-share a bucket, whose LMDB key is those 500 bytes and a zero byte. This preserves the order of keys: the key of
-exactly these 500 bytes sorts before the bucket, and any other short key differs within them. An LMDB key of 501 bytes
-is always a bucket.
+An LMDB key has at most 511 bytes. A key of up to 500 bytes is used as it is. All longer keys with the same first 500
+bytes share a bucket, whose LMDB key is those 500 bytes and a zero byte. This preserves the order of keys: the key that
+consists of exactly these 500 bytes sorts before the bucket, and any other short key differs within the 500 bytes. An
+LMDB key of 501 bytes is always a bucket.
 
     bucket := (length u32 | record) *
 """
@@ -100,8 +100,9 @@ def place_of(key: bytes) -> bytes:
 
 
 def place_of_name(kind: bytes, name: bytes, short_max: int) -> bytes:
-    """Returns the LMDB key for a named object. The end of a long name is replaced by the name's hash. That key is
-    longer than the key of any short name, so the two cannot collide. The stored value must contain the full name."""
+    """Returns the LMDB key for a named object. If `name` is longer than `short_max`, its end is replaced by its hash.
+    The resulting key is longer than the key of any short name, so the two cannot collide. The stored value must contain
+    the full name."""
     if len(name) <= short_max:
         return kind + name
     import hashlib  # imported lazily, because it loads OpenSSL
@@ -131,7 +132,7 @@ def find(bucket: Buffer, key: bytes) -> Buffer | None:
 
 
 def changed(bucket: Buffer, changes: Mapping[bytes, Buffer | None]) -> bytes:
-    """The bucket with records replaced, added, or removed (None)."""
+    """Returns the bucket with the records in `changes` replaced or added. A value of None removes the key's record."""
     records = {key_of(record): record for record in records_in(bucket)}
     keys = list(records)
     for key in sorted(changes):

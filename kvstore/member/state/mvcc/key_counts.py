@@ -1,9 +1,10 @@
 """Counts the keys in a range without visiting each key, because every page of a listing includes the total count.
 
-The key space is divided by fence keys into segments. The count of a segment is either known or not. count() visits keys
-only in segments that are unknown or partly covered, and adds fences so that the next count need not. Writes update
-known counts. learn() only visits keys, a limited number at a time: after it has gone through a range, count() is fast.
-Only ranges that are counted take memory. Nothing is stored, so a restart clears everything. Pure.
+The key space is divided by fence keys into segments. The count of a segment is either known or unknown. count() visits
+keys only in segments that are unknown or partly covered, and adds fences so that the next count can skip those keys.
+Writes update known counts. learn() prepares the counts by visiting a limited number of keys at a time: after learn()
+has covered a range, count() is fast. Only ranges that are counted take memory. Nothing is stored, so a restart clears
+everything. Pure.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ class KeyCounts:
         return clone
 
     def learn(self, start: bytes, end: bytes | None, look: Look, keys_max: int) -> bytes | None:
-        """Visits the next keys_max keys outside of known segments. Returns where to continue, None at the end."""
+        """Visits the next `keys_max` keys outside of known segments. Returns the key at which to continue, or None at
+        the end of the range."""
         at, left = start, keys_max
         number = bisect_right(self._fences, at) - 1
         while left > 0:
@@ -99,8 +101,8 @@ class KeyCounts:
             at = upto
 
     def _count_unknown(self, start: bytes, end: bytes | None, keys: Iterable[bytes], known_above: int) -> int:
-        """Counts the keys from `start` to `end` within one unknown segment. If there are more than `known_above`, they
-        become known segments. Smaller ranges are not cached, because recounting them is fast."""
+        """Counts the keys from `start` to `end` within one unknown segment. If there are more than `known_above` keys,
+        the range is divided into known segments. Smaller ranges are not cached, because recounting them is fast."""
         fences, count = [start], 0
         for key in keys:
             if count and count % self._segment_keys == 0:
@@ -123,7 +125,7 @@ class KeyCounts:
 
 
 class PastCounts:
-    """Caches the counts of a few past revisions, because all pages of a listing use the revision of the first."""
+    """Caches the counts of a few past revisions, because all pages of a listing use the revision of the first page."""
 
     def __init__(self) -> None:
         self._by_revision: OrderedDict[int, KeyCounts] = OrderedDict()
@@ -134,7 +136,7 @@ class PastCounts:
         return self._by_revision.get(revision)
 
     def derive(self, revision: int, current: KeyCounts, later: list[bytes]) -> KeyCounts:
-        """Caches a copy of the current counts with the records after a revision undone."""
+        """Derives and caches the counts at `revision`, by copying `current` and undoing the records in `later`."""
         counts = self._by_revision[revision] = current.copy()
         if len(self._by_revision) > PAST_COUNTS_MAX:
             self._by_revision.popitem(last=False)

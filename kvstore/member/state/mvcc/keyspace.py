@@ -5,9 +5,9 @@ Committed versions are read through a Reader, newer ones are in the WriteBuffer.
      changes of one command share a revision and have sub-revisions in their order.
   2. A key has at most one version per revision (apply/checks.py rejects requests that would create two).
   3. compact_revision <= revision. Revisions below compact_revision cannot be read.
-  4. Only these two values decide which revisions can be read, never the progress of physical compaction, which
-     differs between members. A ReadView pins its revision, which then outlasts a compaction.
-  5. While a command is suspended, reads see nothing of its changes: they are above `revision`.
+  4. Only `revision` and `compact_revision` decide which revisions can be read, never the progress of physical
+     compaction, which differs between members. A ReadView pins its revision, which stays readable after a compaction.
+  5. While a command is suspended, reads see none of its changes, because those changes are above `revision`.
 """
 
 from __future__ import annotations
@@ -116,8 +116,8 @@ class Keyspace:
             self.listener(main, key, latest.record[KV_AT:], previous, False)
 
     def delete(self, keys: list[bytes], records: Sequence[bytes]) -> None:
-        """Writes a tombstone for each of the sorted `keys`. `records` has the newest record of each key, which must not
-        be a tombstone."""
+        """Writes a tombstone for each of the sorted `keys`. `records` contains the newest record of each key. None of
+        these records may be a tombstone."""
         main = self.revision + 1
         tombstones = tombstones_of(keys, [links_after(old) for old in records], main, self._sub)
         self.write_buffer.filling.add_tombstones(keys, tombstones)
@@ -148,7 +148,7 @@ class Keyspace:
 
     @property
     def changing(self) -> bool:
-        """Whether the current command has changed something. Its reads are then at revision + 1."""
+        """Whether the current command has changed something. If so, the command reads at revision + 1."""
         return self._sub > 0
 
     @property
@@ -156,7 +156,8 @@ class Keyspace:
         return self.revision + 1 if self._sub and not self._hides else self.revision
 
     def suspend(self) -> None:
-        """Hides the current command's changes until resume(), so that other readers see the state before it."""
+        """Hides the current command's changes until resume(), so that other readers see the state before the
+        command."""
         self._hides = self._sub > 0
 
     def resume(self) -> None:
@@ -253,8 +254,8 @@ class Keyspace:
             raise errors.Compacted(self.compact_revision)
 
     def existing(self, start: bytes, end: bytes | None) -> tuple[list[bytes], list[bytes], bytes | None]:
-        """Visits one step's worth of keys. Returns those that exist, their newest records, and the key at which to
-        continue, which is None at the end."""
+        """Visits as many keys as one scheduler step allows. Returns the keys that exist, their newest records, and the
+        key at which to continue, which is None at the end of the range."""
         keys: list[bytes] = []
         records: list[bytes] = []
         size = 0
@@ -280,8 +281,8 @@ class Keyspace:
         return self.store.version(position)
 
     def history(self, revision: int, sub: int = 0) -> Iterator[bytes]:
-        """All records from a revision and sub-revision on, in order. May include versions that compaction will remove,
-        and the changes of a suspended command."""
+        """Yields all records in order, starting at `revision` and `sub`. The records may include versions that
+        compaction will remove, and the changes of a suspended command."""
         position = _pack(revision, sub)
         if revision <= self.committed_revision:
             for own, rest in self.store.history(position):
@@ -337,8 +338,8 @@ class Keyspace:
 
 
 def take(records: Iterable[bytes], count_max: int, bytes_max: int) -> tuple[list[bytes], bool]:
-    """Returns the leading records, up to and including the one that reaches a limit, and whether a limit was
-    reached."""
+    """Returns the leading records, and whether `count_max` or `bytes_max` was reached. The record that reaches the
+    limit is included."""
     taken: list[bytes] = []
     for record in records:
         taken.append(record)
@@ -353,8 +354,8 @@ def _merged(
     upper: Iterator[tuple[bytes, Buffer]],
     stored: Iterator[tuple[bytes, Buffer]],
 ) -> Iterator[tuple[bytes, Buffer]]:
-    """Merges write buffer items over stored items. `above` is the first buffered item, and `upper` yields the
-    others."""
+    """Merges write buffer items with stored items. For equal keys, the buffered item wins. `above` is the first
+    buffered item, and `upper` yields the others."""
     for key, record in stored:
         while above is not None and above[0] < key:
             yield above

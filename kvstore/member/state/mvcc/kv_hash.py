@@ -1,7 +1,7 @@
 """HashKV: a checksum of all versions, equal on all members with the same revision and compaction point.
 
-It covers the versions, not how they are stored, and none that physical compaction may have removed. A million versions
-take a second, so they are read a slice at a time. Pure.
+The checksum covers the versions, not how they are stored. It excludes versions that physical compaction may have
+removed. Hashing a million versions takes a second, so they are read a slice at a time. Pure.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ class CompactedHashes:
         self._begun = [*self._begun[1 - KEPT_MAX :], Begun(since, to, bound(to), bound(since))]
 
     def visited(self, versions: list[tuple[bytes, bytes]]) -> None:
-        """Hashes the versions that compaction has visited. They arrive in order, and some may be repeated. Each is
-        given as its position and the remainder of its record."""
+        """Hashes the versions that compaction has visited. The versions arrive in order, and some may be repeated. Each
+        item of `versions` is a position and the remainder of the record."""
         for running in self._begun:
             first, end = (bisect_right(versions, at, key=itemgetter(0)) for at in (running.last, running.end))
             new = versions[first:end]
@@ -67,8 +67,8 @@ class CompactedHashes:
 
 
 def hash_versions(keyspace: Keyspace, revision: int = 0, begun: Begun | None = None) -> Job[KvHash]:
-    """Hashes the versions up to `revision`, or up to the current revision if that is 0 or less. Continues from `begun`
-    if it is given. Raises FutureRevision or Compacted."""
+    """Hashes the versions up to `revision`, or up to the current revision if `revision` is 0 or less. If `begun` is
+    given, hashing resumes from that partial hash. Raises FutureRevision or Compacted."""
     revision = max(0, revision)
     if revision > keyspace.revision:
         raise errors.FutureRevision

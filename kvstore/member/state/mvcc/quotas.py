@@ -46,7 +46,7 @@ class Quota:
     qps_max: int = 0
     used_bytes: int = 0
     used_keys: int = 0
-    outer: Quota | None = None  # the quota with the longest other prefix that this one begins with
+    outer: Quota | None = None  # the nearest enclosing quota, whose prefix is a prefix of this one's
     refused: dict[str, int] = field(default_factory=lambda: dict.fromkeys(LIMITS, 0))
 
     def exceeded(self, keys: int, size: int) -> tuple[str, str] | None:
@@ -113,8 +113,8 @@ class Quotas:
     def innermost(self, key: bytes) -> Quota | None:
         """The quota with the longest prefix that the key begins with. Follow `outer` for the others.
 
-        It is enough to look at the last prefix at or before the key and its outer ones, because every string between a
-        prefix of the key and the key begins with that prefix too."""
+        It is enough to check the last prefix that sorts at or before the key, and the quotas that enclose it. The
+        reason is that if P is a prefix of the key, every string that sorts between P and the key also begins with P."""
         at = bisect_right(self._order, key)
         quota = self._by_prefix[self._order[at - 1]] if at else None
         while quota is not None and not key.startswith(quota.prefix):
@@ -191,9 +191,9 @@ class Quotas:
             quota = quota.outer
 
     def admit_txn(self, keyspace: Keyspace, steps: Sequence[tuple[str, Any]]) -> Job[None]:
-        """Raises PrefixQuotaExceeded if the transaction would exceed a quota. `steps` has the name and request of each
-        operation. Only the net result counts, so a transaction may free space for its own puts. No two operations write
-        the same key, except deletes (apply/checks.py)."""
+        """Raises PrefixQuotaExceeded if the transaction would exceed a quota. `steps` contains the name and request of
+        each operation. Only the net result counts, so a transaction may free space for its own puts. No two operations
+        write the same key, except deletes (apply/checks.py)."""
         grown: dict[bytes, tuple[int, int]] = {}
         for kind, put in steps:
             if kind == "request_put" and not put.ignore_value and self.innermost(put.key):

@@ -4,7 +4,8 @@ Visible quirks of etcd are kept (server/etcdserver/txn/range.go):
   - count includes all keys in the range, regardless of limit and revision filters;
   - a sort target other than KEY without an order sorts ascending, but only the first limit+1 keys in key order;
   - with a sort order or a filter all keys are read, then filtered, sorted and limited. `more` refers to the result.
-A negative revision means the newest one. In a transaction it counts as compacted, with one exception (txn.py).
+A negative revision means the newest revision. In a transaction, it is treated as compacted, with one exception
+(txn.py).
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from kvstore.shared.sorting import Sorted
 
 _MORE, _COUNT = b"\x18\x01", b"\x20"
 SORTED_PAIR_BYTES: Final = 200
-"""The memory of the Python objects around each pair that is being sorted."""
+"""The bytes of memory that Python objects add to each pair that is being sorted."""
 _SORT_BY: Final[dict[int, Callable[[KeyValue], Any]]] = {
     RangeRequest.KEY: lambda kv: kv.key,
     RangeRequest.VERSION: lambda kv: kv.version,
@@ -159,7 +160,8 @@ class Collector:
         return 0
 
     def _sorted_growth(self, read_bytes: int) -> int:
-        """Estimates the growth of the sorted pairs from their number and the mean size of all pairs read."""
+        """Estimates how many bytes the sorted pairs have grown by, from their number and the mean size of all pairs
+        read."""
         self._read_bytes += read_bytes
         copies = 2 if self._request.sort_target == RangeRequest.VALUE else 1
         pair_bytes = SORTED_PAIR_BYTES + copies * self._read_bytes // max(1, self.seen)

@@ -1,4 +1,4 @@
-"""Reads the key space at one revision, over any number of steps. Pure."""
+"""Reads the key space at one revision, over any number of scheduler steps. Pure."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.shared.scheduler import Job
 
 _SHORT_RANGE_SHARE: Final = 8
-"""Any page costs one eighth of a step, because even an empty one may have visited many deleted keys."""
+"""Every page is charged one eighth of a step's budget, because even an empty page may have visited many deleted
+keys."""
 
 
 class Page:
@@ -84,7 +85,8 @@ class ReadView:
         return None if encoded is None else KeyValue.FromString(bytes(encoded))
 
     def pages(self, start: bytes, end: bytes | None, limit: int = 0, *, bulk: bool = False) -> Iterator[Page]:
-        """Yields one page per step, with `limit` pairs in total unless that is 0. See page() for `bulk`."""
+        """Yields one page per step, up to `limit` pairs in total. A `limit` of 0 means no limit. See page() for
+        `bulk`."""
         next_key: bytes | None = start
         count = 0
         while next_key is not None and not 0 < limit <= count:
@@ -93,7 +95,8 @@ class ReadView:
             yield page
 
     def page(self, start: bytes, end: bytes | None, limit: int = 0, *, bulk: bool = False) -> Page:
-        """Reads one step's worth of pairs, or `limit` if that is fewer. A `bulk` page is too large to parse."""
+        """Reads as many pairs as one step allows, but at most `limit` unless `limit` is 0. With `bulk`, the page is
+        larger: it can be copied within a step, but not parsed."""
         budget = self._keyspace.budget
         bounds = Bounds(budget.bulk_items if bulk else budget.items, budget.bytes_max)
         budget.charge(budget.items // _SHORT_RANGE_SHARE)
@@ -107,7 +110,8 @@ class ReadView:
         return self._merged_page(start, end, limit, bounds)
 
     def _stored_page(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Page | None:
-        """The fast path: copies a page from LMDB and patches it. Returns None if too many keys are not flushed."""
+        """The fast path: copies a page from LMDB and merges in the unflushed changes. Returns None if the range has too
+        many unflushed changes."""
         keyspace, highest = self._keyspace, self._highest(self.revision)
         unflushed_max = keyspace.budget.bulk_items // 4
         unflushed: list[tuple[bytes, Buffer]] = list(
@@ -117,7 +121,7 @@ class ReadView:
             len(unflushed) > unflushed_max
             or sum([len(record) for _, record in unflushed]) > bounds.bytes_max // 2
         ):
-            keyspace.write_buffer.is_urgent = True  # so that the next reader has the fast path
+            keyspace.write_buffer.is_urgent = True  # so that the next reader can use the fast path
             return None
         if highest is not None:
             unflushed = [(key, keyspace.as_of(record, highest)) for key, record in unflushed]

@@ -76,8 +76,8 @@ class VersionEncoder:
 
 
 def lease_of(record: bytes) -> int:
-    """Returns the lease that a version is attached to, or 0. First checks whether the record can end with a lease
-    field, because parsing takes three times as long."""
+    """Returns the lease that a version is attached to, or 0. The record is parsed only if its last bytes could be a
+    lease field, because parsing takes three times as long as that check."""
     if _LEASE_AT_END(record, len(record) - _LEASE_BYTES_MAX) is None:
         return 0
     return KeyValue.FromString(record[KV_AT:]).lease

@@ -47,7 +47,7 @@ Encode = Callable[[], bytes]
 
 class StorageFailed(Exception):
     """The storage process could not commit, or has died. Later changes are only in the write-ahead log, so the member
-    must stop, and replays the log after a restart."""
+    must stop. The member replays the log after a restart."""
 
 
 class DatabaseDamaged(StorageFailed):
@@ -153,9 +153,9 @@ class ProcessBackend:
         self._frames.put(encode)
 
     def poll(self) -> None:
-        """Reports finished commits. Runs in every turn, so it checks empty() first to avoid the cost of an
+        """Reports finished commits. This runs in every turn(), so it checks empty() first to avoid the cost of an
         exception."""
-        while not self._closed and not self._replies.empty():  # it may be called after close()
+        while not self._closed and not self._replies.empty():  # poll() may be called after close()
             self._report(self._replies.get_nowait())
 
     def drain(self) -> None:

@@ -1,13 +1,13 @@
-"""The change log, which records the keys that each revision changed and its author. It outlives compactions. Pure.
+"""The change log, which records the author and the changed keys of each revision, and survives compaction. Pure.
 
     commands of a batch, then Kind.AUTHORS ─► memtable: keys and authors ─► pack() ─► table `changes`, in segments
 
 A put costs only a reference to its key. The remaining work is done when a memtable is stored, outside the event loop.
 Changes that are applied but not stored yet are packed on demand.
 
-The limits are measured from the newest change: by its timestamp, and by the total bytes logged so far. They therefore
-depend only on the log entries, never on a member's clock. Only entire segments (class Piece) are removed, so members
-may differ in what they retain beyond the limits.
+The retention limits are measured from the newest change: age from its timestamp, and size from the total bytes logged
+so far. The limits therefore depend only on the log entries, never on a member's clock. Only entire segments (class
+Piece) are removed, so members may differ in what they retain beyond the limits.
 """
 
 from __future__ import annotations
@@ -68,7 +68,8 @@ class ChangeLog:
         """Written by pack(), which runs on another thread."""
 
     def pack(self, memtable: MemTable) -> None:
-        """Adds a memtable's changes to the data that it stores. Must be called once per memtable, in order."""
+        """Adds the segments for a memtable's changes to `memtable.operations`. Must be called once per memtable, in
+        order."""
         if not self._limits.bytes_max:
             return
         for start, end in _logged_runs(memtable.changed, self._limits.excluded):
@@ -113,7 +114,7 @@ class ChangeLog:
         return change.at_ms, change.author
 
     def below(self, position: bytes) -> Piece | None:
-        """The newest changes below a position, at most PIECE_KEYS."""
+        """Returns up to PIECE_KEYS of the newest changes below `position`."""
         if not self._limits.bytes_max:
             return None
         for memtable in reversed(self._write_buffer.memtables):
@@ -129,8 +130,8 @@ class ChangeLog:
 
 
 class Piece:
-    """A segment of the change log: consecutive changes and their authors, excluding those from position `end` on.
-    internal.proto describes the stored format."""
+    """A segment of the change log: consecutive changes and their authors. Changes at or after position `end` are
+    excluded. internal.proto describes the stored format."""
 
     def __init__(self, stored: ChangedKeys, end: bytes) -> None:
         self._stored = stored
@@ -203,7 +204,8 @@ class Piece:
 
 
 def _logged_runs(keys: list[bytes], excluded: tuple[bytes, ...]) -> list[tuple[int, int]]:
-    """Returns the slices [start, end) of the keys that are stored. They begin and end with a key that is logged."""
+    """Returns the slices [start, end) of `keys` to store. Each slice begins and ends with a key that is not
+    excluded."""
     if not excluded:
         return [(0, len(keys))]
     runs: list[tuple[int, int]] = []
@@ -224,7 +226,7 @@ def _without_excluded(
         for index, key in enumerate(piece.keys)
         if key
     }
-    # One entry without authors replaces each run, so that the previous author does not extend over it.
+    # Each omitted run becomes one entry without authors, so that the run is not attributed to the previous author.
     kept = [entry for entry in range(len(revisions)) if entry in needed or entry - 1 in needed]
     return [revisions[at] for at in kept], [authors[at] if at in needed else NO_AUTHORS for at in kept]
 

@@ -18,7 +18,8 @@ BACKGROUND_NICENESS: Final = 19
 
 
 def main() -> None:
-    """argv: the database, and "1" if a member is using it or "" if it is a copy."""
+    """Runs the check. The arguments are the database's path, and "1" if a member is using the database or "" for a
+    copy."""
     path, is_in_use = sys.argv[1], bool(sys.argv[2])
     if is_in_use:
         os.nice(BACKGROUND_NICENESS)

@@ -32,7 +32,7 @@ def is_full(folder: str) -> int:
 
 @contextlib.contextmanager
 def lmdb_errors(folder: str) -> Iterator[None]:
-    """Converts LMDB errors to OSError, and reports a full disk in this directory as their real cause."""
+    """Converts LMDB errors to OSError. If the disk that holds `folder` is full, reports that as the cause."""
     try:
         yield
     except lmdb.Error as error:

@@ -1,11 +1,13 @@
 """A checksum of the entire database file, which covers the time from a member's clean shutdown to its next start.
 
-At startup, a member verifies every record unless this checksum shows that the file is unchanged, which takes a tenth as
-long. The checksum is valid for one start. There is none after a crash, or after a member has found corruption.
+At startup, a member verifies every record unless this checksum shows that the file is unchanged. Verifying the checksum
+takes a tenth as long as verifying the records. The checksum is valid for one start. There is no checksum after a crash,
+or after a member has found corruption.
 
 LMDB's first two pages change with each commit. If they are unchanged but other pages differ, nothing was committed and
-the file is corrupt, even if every record is readable: the corruption may be in the list of free pages, which determines
-what the next commits overwrite. If the first two pages have changed, another version may have written to the file.
+the file is corrupt. That holds even if every record is readable: the corruption may be in the list of free pages, which
+determines what the next commits overwrite. If the first two pages have changed, another release of kvstore may have
+written to the file.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ _DIGITS: Final = 8
 BUFFER_BYTES: Final = 256 << 10
 PART_BYTES: Final = 16 << 20
 STOP_MAX_S: Final = 5.0
-"""If computing the checksum takes longer than this many seconds, the member stops without one."""
+"""If computing the checksum takes longer than this many seconds, the member stops without writing a checksum."""
 
 
 def store(path: str) -> None:

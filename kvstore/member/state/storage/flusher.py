@@ -33,7 +33,7 @@ from kvstore.shared.scheduler import Scheduler
 
 @dataclass(frozen=True, slots=True)
 class Replacement:
-    """A database that Storage.replace() has opened. `former` is a descriptor of the file that it replaced."""
+    """A database that Storage.replace() has opened. `former` is a file descriptor of the replaced database."""
 
     backend: Backend
     former: int
@@ -57,8 +57,8 @@ class Storage:
         flush_bytes: int,
         change_log: ChangeLogLimits,
     ) -> None:
-        """`on_seal` adds the memtable's position and counters before it is sealed. `on_committed` is called once a
-        memtable's records are read from LMDB."""
+        """`on_seal` adds the position and counters to a memtable before the memtable is sealed. `on_committed` is
+        called after a commit, as soon as reads of the memtable's records go to LMDB."""
         self._directory = directory
         self._options = options
         self._opener = opener

@@ -1,19 +1,20 @@
 """The storage process: the only writer of LMDB. Receives batches of packed bytes, and commits each in one transaction.
 
 It is a process and not a thread, because py-lmdb releases and reacquires the GIL for every put, so a busy event loop
-would starve a thread (docs/explanation/decisions/0003). It imports very little (no typing, socket or signal), which
-saves 2 MiB per member. Its signals are blocked, so only SIGKILL terminates it. Normally it exits when its socket is
-closed, after the current batch. It keeps the inherited descriptors open, including the data directory's lock, so no
-second member can open the directory before it has exited.
+would starve a thread (docs/explanation/decisions/0003). The process imports very little (no typing, socket or signal),
+which saves 2 MiB per member. Its signals are blocked, so only SIGKILL terminates it. Normally it exits when its socket
+is closed, after the current batch. It keeps the inherited descriptors open, including the data directory's lock, so no
+second member can open the directory before the process has exited.
 
     frame := number u64 | counts 4 x u32 | lengths u32 * | records | drops 12 * | forgets | operations
     forget    := key length u32 | own 12 | key                     removes the key if its record is still at `own`
     operation := table u8 | key length u32 | value length u32 (ABSENT: delete) | key | value
     reply := status u8 | number u64 | text length u32 | text
-             OK: frame `number` is committed, 0: the database is open; WORKING: it is being checked, `number` percent
+             OK: frame `number` is committed, or the database is open if `number` is 0
+             WORKING: the database is being checked, and `number` is the progress in percent
 
-On the socket the frames of a batch, usually one, are preceded by their length, u64. Tests and simulations call commit()
-in their own process (backend.py), so they write the same bytes.
+A batch usually consists of one frame. On the socket, each batch is preceded by its length as a u64. Tests and
+simulations call commit() in their own process (backend.py), so they write the same bytes.
 """
 
 from __future__ import annotations
@@ -91,8 +92,8 @@ def open_environment(path: str, *, map_bytes: int, sync: bool, read_only: bool =
 
 def lock_folder(path: str, *, exclusive: bool) -> int:
     """Locks a directory, and returns a descriptor that holds the lock until it is closed. LMDB opens a database and its
-    lock file in two steps, and a snapshot must not replace them in between, or the writer would continue from the old
-    file's last commit."""
+    lock file in two steps. A snapshot must not replace these files between the steps, or the writer would continue from
+    the old file's last commit."""
     import fcntl  # imported lazily, because the storage process does not need it
 
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -134,8 +135,8 @@ def encode_frame(
     forgets: list[tuple[bytes, bytes]],
     operations: dict[tuple[int, bytes], bytes | None],
 ) -> bytes:
-    """Encodes one frame. `forgets` has (key, position) pairs. `operations` maps (table, key) to a value, or to None for
-    a deletion."""
+    """Encodes one frame. `forgets` contains (key, position) pairs. `operations` maps (table, key) to a value, or to
+    None for a deletion."""
     parts = [HEAD.pack(number, len(records), len(drops), len(forgets), len(operations))]
     parts.append(struct.pack(f">{len(records)}I", *map(len, records)))
     parts += records
@@ -149,7 +150,7 @@ def encode_frame(
 
 
 def commit(env: Any, tables: list[Any], frames: memoryview) -> int:
-    """Stores frames in one transaction, and returns the frame number that they share. An error stores nothing."""
+    """Stores frames in one transaction, and returns the frame number that they share. On error, nothing is stored."""
     number = HEAD.unpack_from(frames)[0]
     with env.begin(write=True) as txn:
         sums = load_sums(txn, tables)
@@ -162,7 +163,7 @@ def commit(env: Any, tables: list[Any], frames: memoryview) -> int:
 
 
 def _store(txn: Any, tables: list[Any], frame: memoryview, sums: list[int]) -> int:
-    """Stores the first frame, adds to the sums of the tables, and returns where it ends."""
+    """Stores the first frame, updates the table checksums in `sums`, and returns the offset at which the frame ends."""
     _, records, drops, forgets, operations = HEAD.unpack_from(frame)
     at, latest, added = _store_history(txn, tables, frame, records)
     sums[HISTORY] += added
@@ -273,7 +274,7 @@ def _store_history(
     txn: Any, tables: list[Any], frame: memoryview, count: int
 ) -> tuple[int, dict[bytes, bytes], int]:
     """Appends the records, which are in ascending order. Returns their end offset in the frame, the last record of each
-    key with its check, and the increase of the table's checksum sum. Raises BadFrame."""
+    key with its checksum, and the amount to add to the table's checksum. Raises BadFrame."""
     latest: dict[bytes, bytes] = {}
     at, total = HEAD.size + 4 * count, 0
     history, checks = txn.cursor(tables[HISTORY]), txn.cursor(tables[CHECKS])
@@ -298,8 +299,8 @@ def _store_history(
 
 
 def store_latest(txn: Any, table: Any, latest: dict[bytes, bytes], gone: dict[bytes, bytes]) -> int:
-    """Stores the newest records, which include their checks, and removes the compacted tombstones in `gone`. Returns
-    the increase of the table's checksum sum."""
+    """Stores the newest records, which include their checksums, and removes the compacted tombstones in `gone`. Returns
+    the amount to add to the table's checksum."""
     buckets: dict[bytes, dict[bytes, Buffer | None]] = {}
     short: list[bytes] = []
     total = 0
@@ -342,7 +343,7 @@ def store_latest(txn: Any, table: Any, latest: dict[bytes, bytes], gone: dict[by
 
 
 def _receive(channel: int, size: int) -> bytearray | None:
-    """Receives exactly size bytes; None if the socket was closed before."""
+    """Receives exactly `size` bytes. Returns None if the socket is closed first."""
     buffer = bytearray(size)
     view, got = memoryview(buffer), 0
     while got < size:

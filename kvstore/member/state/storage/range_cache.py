@@ -18,7 +18,7 @@ from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT, Buffer
 CACHE_BYTES: Final = 4 << 20
 RANGES_MAX: Final = 16
 RANGE_KEYS_MIN: Final = 50
-"""Shorter ranges are read from LMDB almost as fast."""
+"""Ranges with fewer keys are not cached, because reading them from LMDB is almost as fast."""
 RECENT_MAX: Final = 64
 PAIR_OVERHEAD_BYTES: Final = 160  # memory for one pair, besides the bytes of its KeyValue
 
@@ -74,7 +74,8 @@ class RangeCache:
         return None
 
     def offer(self, start: bytes, end: bytes | None, pairs: Pairs) -> None:
-        """Offers a range that was read from LMDB for caching. `pairs` covers the entire range, or up to pairs.rest."""
+        """Offers a range that was read from LMDB for caching. `pairs` covers the entire range, or the part before
+        `pairs.rest` if that is set."""
         if len(pairs.keys) < RANGE_KEYS_MIN:
             return
         if start not in self._recent:
@@ -113,8 +114,8 @@ class Pairs:
         self.fields += fields
 
     def update(self, newer: list[tuple[bytes, Buffer]], limit: int) -> None:
-        """Merges in newer versions of keys in this range, given as sorted (key, record) pairs. They may be tombstones,
-        so fewer than `limit` pairs may remain although the range continues."""
+        """Merges in newer versions of keys in this range. `newer` contains sorted (key, record) pairs. The records may
+        be tombstones, so fewer than `limit` pairs may remain although the range continues."""
         for key, record in newer:
             if self.rest is not None and key >= self.rest:
                 break
@@ -132,6 +133,6 @@ class Pairs:
             self.cut(limit)
 
     def cut(self, count: int) -> None:
-        """Keeps the first `count` pairs, which must be at least one. The range continues after them."""
+        """Keeps the first `count` pairs, and sets `rest` to continue after them. `count` must be at least 1."""
         self.rest = self.keys[count - 1] + b"\0"
         del self.keys[count:], self.fields[2 * count :]

@@ -52,8 +52,8 @@ Item = TypeVar("Item", bound=tuple[Buffer, Buffer])
 
 
 class Sizes(NamedTuple):
-    """The size of the database in bytes. `used` is what the data would take in etcd, which keeps its key index in
-    memory. `stored` is what it takes in the file."""
+    """The size of the database in bytes. `used` is the space that the data would take in etcd, which keeps its key
+    index in memory. `stored` is the space that the data takes in the file."""
 
     used: int
     stored: int
@@ -66,8 +66,9 @@ class Reader:
         self.env = env
         self._tables = tables
         self._txn = env.begin(buffers=True)
-        # A second transaction that returns bytes, which are cheaper than views for small records. It may see another
-        # commit than the first one. That is harmless: the write buffer still has the same data and takes precedence.
+        # A second transaction that returns bytes, which are cheaper than views for small records. It may see a
+        # different commit than `_txn` does. That is harmless: the write buffer still has the same data and takes
+        # precedence.
         self._copying = env.begin()
         self._keys = tables[KEYS]
         self._history, self._checks = tables[HISTORY], tables[CHECKS]
@@ -129,7 +130,8 @@ class Reader:
         return records
 
     def _check_gap(self, key: bytes) -> None:
-        """Verifies that a key is really absent. If a corrupt page hides it, the neighboring keys are rarely correct."""
+        """Verifies that a key is really absent, by checking the neighboring keys. If a corrupt page hides the key, its
+        neighbors are usually corrupt too."""
         cursor = self._copying.cursor(self._keys)
         before, after = b"", b"\xff" * SHORT_MAX
         has_next = cursor.set_range(key)
@@ -142,15 +144,15 @@ class Reader:
         self._gap = before, after
 
     def _whole(self, stored: Buffer) -> Buffer:
-        """Verifies a stored record, and returns it without its check. Raises Damaged."""
+        """Verifies a stored record, and returns it without its checksum. Raises Damaged."""
         if stored and not _crc32_of(stored):
             return stored[:-CHECK_SIZE]
         if is_vouched_for(self._txn, self._tables):
             raise Damaged(f"the newest version of {_name(stored)} does not match its checksum")
-        return stored  # written by a version without checks
+        return stored  # written by a release that stored no checksums
 
     def _records(self, bucket: Buffer) -> dict[bytes, Buffer]:
-        """The records by key, without their checks. Raises Damaged."""
+        """Returns the bucket's records by key, without their checksums. Raises Damaged."""
         try:
             records = {key_of(record): self._whole(record) for record in records_in(bucket)}
         except (IndexError, ValueError, struct.error):
@@ -196,7 +198,7 @@ class Reader:
     def _whole_items(
         self, items: list[tuple[Buffer, Buffer]], size: int, to_count: bool
     ) -> list[tuple[bytes, Buffer]]:
-        """Verifies stored entries, and returns (key, record without its check) for each. `size` is the total size of
+        """Verifies stored entries, and returns (key, record without its checksum) for each. `size` is the total size of
         the records in bytes."""
         records = list(map(_RECORD_OF, items))
         is_small = size < _CHECKED_TOGETHER_BYTES and max(map(len, map(_KEY_OF, items))) <= SHORT_MAX
@@ -283,7 +285,7 @@ class Reader:
             if is_last:
                 return pairs
             bytes_left -= len(concatenated)
-            # Read as many more as would fit at this record size. Start small, because most ranges are short.
+            # Next, read as many records of this size as would fit. Start small, because most ranges are short.
             batch = max(1, min(4 * batch, _BATCH_MAX, 1 + bytes_left * len(items) // (len(concatenated) + 1)))
         if limit and len(pairs.keys) == limit:
             pairs.cut(limit)
@@ -293,7 +295,7 @@ class Reader:
         return pairs
 
     def history(self, position: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """(position, rest of the record) from this position on, ascending. Raises Damaged."""
+        """Yields (position, rest of the record) in ascending order, starting at `position`. Raises Damaged."""
         versions, checks = self._from(self._history, position), self._from(self._checks, position)
         batch = _FIRST_BATCH
         while entries := self._versions(versions, checks, batch, _CHECKED_TOGETHER_BYTES):
@@ -318,7 +320,7 @@ class Reader:
         return entries
 
     def _from(self, table: Any, start: bytes) -> Entries:
-        """The entries of a table from a key on."""
+        """Returns the entries of a table, starting at the key `start`."""
         cursor = self._copying.cursor(table)
         entries: Entries = cursor.iternext() if cursor.set_range(start) else iter(())
         return entries
@@ -335,11 +337,11 @@ class Reader:
         return records
 
     def history_sizes(self) -> Iterator[int]:
-        """The sizes of what history_records() yields, without their positions. Does not read large records."""
+        """Yields the size of each record of history_records(), excluding its position. Does not read large records."""
         return map(len, self._txn.cursor(self._history).iternext(keys=False))
 
     def see_one_commit(self) -> None:
-        """Renews until both transactions see the same commit, while another process writes."""
+        """Renews both transactions until they see the same commit. They can differ while another process writes."""
         while self._txn.id() != self._copying.id():
             self.renew()
 
@@ -383,10 +385,12 @@ class Reader:
         return sum(not record[FLAGS_AT] for _, record in self.keys(b"", None, to_count=True))
 
     def sizes(self) -> Sizes:
-        """Returns the database's sizes. The change log and the checks do not count as used, because etcd has neither.
+        """Returns the database's sizes. The change log and the checksums do not count as used, because etcd has
+        neither.
 
-        LMDB stores each value above 2 KiB in dedicated pages and wastes half a page on average, whereas bbolt stores
-        two or more values together. Half a page per value is therefore subtracted, up to a quarter of these pages."""
+        LMDB stores each value above 2 KiB in dedicated overflow pages and wastes half a page on average, whereas bbolt
+        stores two or more values together. Half a page per value is therefore subtracted, up to a quarter of the
+        overflow pages."""
         page = self.env.stat()["psize"]
         used, stored = 2.0, 2  # the meta pages
         for number, table in enumerate(self._tables):

@@ -99,7 +99,7 @@ def _opened(source: Any, name: bytes) -> Any:
 
 
 def _copied(reading: Any, table: Any, new: Any, tables: list[Any], number: int) -> int:
-    """Copies what can be read of a table. Returns its sum, or -1 after an error."""
+    """Copies the readable part of a table. Returns the table's checksum, or -1 after an error."""
     total = 0
     if table is None:
         return -1
@@ -133,7 +133,7 @@ def _add_newest(txn: Any, tables: list[Any]) -> None:
 
 
 def _compact(txn: Any, tables: list[Any]) -> tuple[int, int]:
-    """Keeps only the newest versions in the history. Returns the sums of the history and of the meta table."""
+    """Keeps only the newest versions in the history. Returns the checksums of the history and of the meta table."""
     txn.drop(tables[HISTORY], delete=False)
     _add_newest(txn, tables)
     applied = Applied(*APPLIED.unpack(txn.get(APPLIED_KEY, db=tables[META])))

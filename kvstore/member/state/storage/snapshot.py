@@ -1,7 +1,7 @@
 """Snapshots: creates complete copies of the database while it is in use, and installs them.
 
-A snapshot is a single compacted LMDB file. Its meta table has its index, term and revision. It is created with a
-separate read transaction, so LMDB cannot reuse the pages it needs until it is finished.
+A snapshot is a single compacted LMDB file, whose meta table records the index, term and revision. The copy is made in a
+separate read transaction, so LMDB cannot reuse the pages being copied until the snapshot is finished.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from kvstore.member.state.storage.tables import (
 )
 
 UNCONFIRMED = ".unconfirmed"
-"""The suffix of a marker file for a database that was copied from another member and has not been compared since."""
+"""The suffix of a marker file. It marks a database that was copied from another member and has not been compared with a
+quorum since."""
 
 
 class BadSnapshot(Exception):

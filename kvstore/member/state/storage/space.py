@@ -35,7 +35,7 @@ class Space:
         self.used = 0
         self.alarmed = False  # some member has raised NOSPACE: replicated, so it is the same everywhere
         self._left = self.quota
-        self._refused = False  # since forget_refusal()
+        self._refused = False  # a write was rejected since the last forget_refusal()
 
     def file_measured(self, in_use: int, stored: int) -> None:
         """Records the result of Reader.sizes() after a commit."""
@@ -46,7 +46,7 @@ class Space:
         self.db_size = self.db_size_in_use
 
     def measure(self) -> None:
-        """Replaces the estimates of admit() by what has been applied."""
+        """Recomputes the usage from the applied writes, and discards the estimates of admit()."""
         unflushed = self._unflushed_bytes()
         self._left = min(
             self.quota - self.db_size_in_use - unflushed, self._ceiling - self.stored_bytes - 2 * unflushed

@@ -5,8 +5,8 @@ commit, the last is the active one, and those in between are sealed and waiting.
 transaction is renewed, a memtable is dropped as a unit, at no cost per key.
 
 A log entry that changes very many keys fills several memtables, because resizing a large list or dictionary would block
-for too long. These memtables have the same number, and are stored in one transaction. A large deletion also starts such
-a memtable.
+for too long. These memtables have the same number, and are stored in one transaction. A large deletion also starts a
+new memtable with the same number.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ FLUSH_AFTER_S: Final = 5.0
 Flushing ten times per second would make LMDB's sync delay the log's sync of the next write."""
 URGENT_FLUSH_AFTER_S: Final = 0.1
 """The shorter delay that applies when changes are needed in LMDB: for a compaction, a snapshot, a range that is slowed
-by hundreds of unflushed keys, or a membership change. After a restart, the member table is consulted before the log is
-replayed, to reject a peer that has lost its data directory."""
+by hundreds of unflushed keys, or a membership change. A membership change is urgent because a restarted member consults
+the member table before it replays the log, to reject a peer that has lost its data directory."""
 JITTER_MIN: Final = 0.6
 
 
@@ -215,7 +215,8 @@ class WriteBuffer:
         self.memtables.append(self.filling)
 
     def split(self, records_max: int) -> None:
-        """Continues a long log entry in another memtable, if the current one has this many records."""
+        """Continues a long log entry in another memtable, if the current memtable has at least `records_max`
+        records."""
         full = self.filling
         if len(full.records) >= records_max:
             full.keys(b"", b"")  # sorts them

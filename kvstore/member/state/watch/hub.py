@@ -13,7 +13,7 @@ Pure. Sinks are called only from turn(), never from watch(), cancel() or resume(
      in the meantime and starts at that revision reads it from history.
   5. The memory for a slow watcher does not grow: its undelivered live events are dropped, and read again from history.
   6. The events of a large deletion are collected in later turns. Until then, groups that overlap it receive nothing.
-There is no timer: a watcher that starts in the past, or has room again, requests a turn through `wake`.
+There is no timer: a watcher requests a turn through `wake` if it starts in the past, or when its sink has room again.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ class Sink(Protocol):
 
     def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
         """Delivers complete revisions up to `revision`, in order. Each item of `parts` holds complete `events` fields
-        of a WatchResponse, and at most one step's bytes unless it holds a single event. The parts are shared between
-        watchers and must not be modified."""
+        of a WatchResponse. An item exceeds the byte budget of one step only if it holds a single event. The parts are
+        shared between watchers and must not be modified."""
 
     def compacted(self, watcher: Watcher, compact_revision: int) -> None:
         """Reports that the history that the watcher needs is compacted. The watcher has been canceled."""
@@ -105,15 +105,17 @@ class WatchHub:
         wake: Callable[[], None],
         budget: Budget | None = None,
     ) -> None:
-        """The hub calls `listening` with whether written() must be called for each write from now on, and `wake` when
-        turn() has work to do."""
+        """The hub calls `listening(True)` when written() must be called for each write from now on, and
+        `listening(False)` when that is no longer needed. It calls `wake` when turn() has work to do."""
         self._history = history
         self._listening = listening
         self._wake = wake
         self._budget = budget or Budget()
         self._live = WatchIndex()
         self._touched: dict[Group, None] = {}
-        self._deletions: deque[LargeDeletion] = deque()  # whose events are not all collected
+        self._deletions: deque[LargeDeletion] = (
+            deque()
+        )  # deletions with events that are still to be collected
         self._deliveries: deque[_Delivery] = deque()  # of live events, the oldest first
         self._behind: dict[Watcher, None] = {}  # those behind and not parked, the next one to serve first
         self._behind_index = WatchIndex()
@@ -172,8 +174,8 @@ class WatchHub:
             self._wake()
 
     def synced(self, watcher: Watcher) -> bool:
-        """Whether the watcher has received everything up to the current revision, and starts at or before it. Only
-        then may a progress response have that revision (etcd 15220, 20221)."""
+        """Whether the watcher has received everything up to the current revision, and starts at or before that
+        revision. Only then may a progress response carry the current revision (etcd 15220, 20221)."""
         group = watcher.group
         return (
             watcher.alive
@@ -184,7 +186,8 @@ class WatchHub:
         )
 
     def next_revision(self, watcher: Watcher) -> int:
-        """The lowest revision that the watcher has not received, even if it has no events for it."""
+        """The lowest revision that the watcher has not received, even if that revision has no events for the
+        watcher."""
         if self.synced(watcher):
             return self._history.revision + 1
         return watcher.next_revision
@@ -226,8 +229,8 @@ class WatchHub:
         self.is_idle = False
 
     def turn(self) -> bool:
-        """Delivers collected events, then some history. Returns True if more remains, so it should be called again
-        soon."""
+        """Delivers collected events, then some history. Returns True if work remains, in which case turn() should be
+        called again soon."""
         if self._deletions:
             self._collect_deleted(self._deletions[0])
         touched, self._touched = self._touched, {}
@@ -333,8 +336,8 @@ class WatchHub:
                 sink.events(watcher, last, parts, count)
 
     def _deliver(self, watcher: Watcher, events: Events, last: int) -> int:
-        """Delivers the events from the watcher's next revision on, in one call. It has then received everything up to
-        `last`. Returns their size."""
+        """Delivers, in one call, the events at or after the watcher's next revision. The watcher has then received
+        everything up to `last`. Returns the size of the delivered events in bytes."""
         first = watcher.next_revision
         watcher.next_revision = last + 1
         if first > events[0][0]:
@@ -351,7 +354,8 @@ class WatchHub:
     # History
 
     def _catch_up(self) -> Job[None]:
-        """Reads one slice of history for the next watcher in the queue, and delivers it to all that need it."""
+        """Reads one slice of history for the next watcher in the queue, and delivers it to all watchers that need
+        it."""
         history, watchers = self._history, list(self._behind)
         first = watchers[0].next_revision
         if first < history.compact_revision:
@@ -442,8 +446,8 @@ class WatchHub:
 
 
 class _Encoded:
-    """Events in the form that sinks receive. They are encoded once, so sinks can also share what they derive from
-    them."""
+    """Events in the form that sinks receive. The events are encoded once for all sinks, so the sinks can also share
+    data that they derive from the encoding."""
 
     __slots__ = ("count", "events", "parts", "size")
 

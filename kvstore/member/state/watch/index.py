@@ -1,7 +1,7 @@
 """Finds the watchers of a key. Watchers with the same range and options form a group, for which events are encoded
 once.
 
-A key is looked up in three places. The time does not depend on the number of watchers on other keys:
+A key is looked up in three places, so that the lookup time does not depend on the number of watchers on other keys:
   - single keys: one dictionary;
   - prefixes, which are most ranges: a dictionary for each length in use, looked up with key[:length];
   - other ranges: sorted by start, in blocks that know their highest end, so that a lookup skips blocks that cannot
@@ -112,7 +112,7 @@ class WatchIndex:
             yield from group.watchers
 
     def _place(self, watcher: Watcher) -> tuple[dict[Any, Groups], bytes | KeyRange]:
-        """The table that has the groups of this watcher's range, and their key there."""
+        """Returns the table that holds the groups of this watcher's range, and the key of those groups in the table."""
         key, range_end = watcher.key, watcher.range_end
         if not range_end:
             return self._single, key
@@ -125,7 +125,7 @@ class WatchIndex:
         """Called after a range was added to or removed from a table."""
         if not isinstance(table_key, bytes):
             self._change_block(table_key)
-        elif table is not self._single and len(table) < 2:  # the first or the last of its length
+        elif table is not self._single and len(table) < 2:  # the first or last prefix of this length
             self._prefixes = {length: each for length, each in self._prefixes.items() if each}
             self._lengths = sorted(self._prefixes)
 
@@ -152,7 +152,8 @@ class WatchIndex:
 
 
 def prefix_of(key: bytes, range_end: bytes) -> bytes | None:
-    """The prefix if the range [key, range_end) has exactly the keys with one prefix, else None. b"": all keys."""
+    """Returns the prefix if [key, range_end) covers exactly the keys with one prefix, and None otherwise. The prefix is
+    b"" if the range covers all keys."""
     if key == b"\0" and range_end == b"\0":
         return b""
     return key if (prefix_range(key)[1] or b"\0") == range_end else None

@@ -24,8 +24,8 @@ log = logging.getLogger(__name__)
 async def keep_checking(probe: Probe, policy: CheckPolicy, on_change: OnChange, state: State) -> None:
     """Checks the instance, starting in `state`, until canceled.
 
-    `on_change` is called for each transition to READY or FAILED, before logging so as not to delay it. It is also
-    called with an unchanged state when the reason for not being ready changes.
+    `on_change` is called for each transition to READY or FAILED. The call comes before logging, so that logging does
+    not delay it. `on_change` is also called with an unchanged state when the reason for not being ready changes.
     """
     health = Health(probe.policy(policy), time.monotonic(), random.Random(), state)
     last_logged, asked_at, recorded = "", 0.0, None

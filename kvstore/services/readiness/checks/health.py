@@ -2,9 +2,9 @@
 
     STARTING --rise successes--> READY --fall failures--> FAILED --rise successes--> READY
 
-While an instance is starting, the pause between checks grows from 5 ms to 100 ms, so that it gets requests soon after
-it is ready. Afterwards it is interval_s, varied by the jitter, so that announcers that were started together do not
-check at the same moments.
+While an instance is starting, the pause between checks grows from 5 ms to 100 ms, so that the instance gets requests
+soon after it is ready. Afterwards the pause is interval_s, varied by the jitter, so that announcers that were started
+together do not check at the same moments.
 
 Flap damping: a flip is a change from READY to FAILED. After more than max_flips flips within flip_window_s, the
 instance stays FAILED for hold_s and is not checked. Each further flip doubles that time, until the instance has been
@@ -31,7 +31,7 @@ class CheckPolicy:
     fall: int = 2  # failures in a row until FAILED, as in HAProxy
     interval_s: float = 0.2  # between checks, once the instance has been ready
     jitter: float = 0.0  # fraction by which interval_s varies, at least 0 and less than 1
-    max_flips: int = 0  # allowed within flip_window_s; 0: no flap damping
+    max_flips: int = 0  # the number of flips allowed within flip_window_s; 0 disables flap damping
     flip_window_s: float = 60.0
     hold_s: float = 5.0
     max_hold_s: float = 300.0
@@ -60,15 +60,19 @@ class Health:
         self._policy = policy
         self._random = random
         self.state = state
-        self.took_s = 0.0  # time it last took to become ready, from the first check or the failure
-        self.held_s = 0.0  # how long it stays FAILED because it flaps; 0: it does not flap
+        self.took_s = (
+            0.0  # how long the instance last took to become ready, since the first check or the failure
+        )
+        self.held_s = 0.0  # how long flap damping holds the instance in FAILED; 0 if it is not flapping
         self.next_probe_at = now  # on the clock of `now`
         self._since = now
         self._successes = 0  # in a row
         self._failures = 0  # in a row
         self._start_pause_s = FIRST_PAUSE_S
         self._flips: deque[float] = deque()
-        self._hold_s = 0.0  # hold time of the last flip; reset after being ready for a full window
+        self._hold_s = (
+            0.0  # hold time of the last flip; reset once the instance has been ready for flip_window_s
+        )
 
     def record(self, ok: bool, now: float) -> bool:
         """Applies the result of a check. Returns whether the instance has become ready, or has failed."""
@@ -89,7 +93,7 @@ class Health:
         policy = self._policy
         if policy.max_flips == 0:
             return 0.0
-        if now - self._since >= policy.flip_window_s:  # it was ready without a break
+        if now - self._since >= policy.flip_window_s:  # the instance was continuously ready
             self._flips.clear()
             self._hold_s = 0.0
         while self._flips and now - self._flips[0] >= policy.flip_window_s:

@@ -1,6 +1,6 @@
 """Checks an instance by the status code of an HTTP GET request.
 
-It does not use aiohttp, whose import takes a quarter of a second: many instances are ready sooner.
+This module does not use aiohttp, because importing it takes a quarter of a second, and many instances are ready sooner.
 """
 
 from __future__ import annotations

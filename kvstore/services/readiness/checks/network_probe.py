@@ -21,7 +21,7 @@ _NOT_YET_VALID, _EXPIRED, _UNTRUSTED, _OTHER_NAME = 9, 10, (18, 19, 20, 21), (62
 
 class NetworkProbe(Probe):
     """The base class of network checks. Each check opens a new connection, to test that the listener still accepts
-    them."""
+    connections."""
 
     def __init__(self, host: str, port: int, timeout_s: float, tls: ssl.SSLContext | None = None) -> None:
         super().__init__(timeout_s)

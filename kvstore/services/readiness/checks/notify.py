@@ -1,11 +1,11 @@
 """The check `notify`: the command itself reports when it is ready, by systemd's notify protocol (sd_notify(3)).
 
     READY=1           the command is ready
-    STOPPING=1        it is not ready any more
+    STOPPING=1        the command is no longer ready
     STATUS=text       is logged
     RELOADING=1       is ignored, because a service keeps serving while it reloads
-    WATCHDOG=1        the command is alive; it becomes unready if none arrives within the watchdog timeout
-    WATCHDOG=trigger  it is not ready until the next WATCHDOG=1
+    WATCHDOG=1        the command is alive; it becomes unready if this message does not arrive within the timeout
+    WATCHDOG=trigger  the command is not ready until the next WATCHDOG=1
     WATCHDOG_USEC=n   sets the watchdog timeout
     BARRIER=1         is acknowledged by closing the attached file descriptor
 
@@ -81,7 +81,8 @@ class NotifyState:
 
     @property
     def deadline(self) -> float | None:
-        """The time at which the command becomes unready unless it sends WATCHDOG=1; None: no watchdog is active."""
+        """The time at which the command becomes unready unless it sends WATCHDOG=1, or None if no watchdog is
+        active."""
         is_watched = self.is_ready and self.watchdog_s > 0 and not self._is_triggered
         return self._alive_at + self.watchdog_s if is_watched else None
 

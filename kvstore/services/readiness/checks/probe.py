@@ -20,8 +20,8 @@ class Answer:
     """The result of one check."""
 
     ok: bool
-    reason: str = ""  # why it failed, and what may help; "" if ok
-    note: str = ""  # for the log of a check that succeeded
+    reason: str = ""  # why the check failed, and what may help; "" if it succeeded
+    note: str = ""  # a remark to log about a check that succeeded
 
 
 class InvalidCheck(ValueError):

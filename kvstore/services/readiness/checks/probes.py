@@ -1,15 +1,15 @@
 """Creates the probe for a value of --check. An instance is ready if:
 
     tcp                         its announced address accepts a connection
-    tcp:HOST:PORT               this address accepts one
+    tcp:HOST:PORT               this address accepts a connection
     /PATH                       GET /PATH at its address has a status from 200 to 399
     http://…, https://…         the same for this URL
     grpc                        the gRPC health service (grpc.health.v1) at its address reports SERVING
     grpc:[HOST:PORT][/SERVICE]  the same at this address, or for this service
     file:PATH                   the file exists
     cmd:COMMAND                 the command exits with status 0
-    notify                      it has sent READY=1 (notify.py)
-    none                        it has been started
+    notify                      its command has sent READY=1 (notify.py)
+    none                        its command has been started
     CHECK && CHECK              both succeed; network checks need an explicit address, and a command must come last
 
 A probe does not raise if its check fails. It returns the reason in its Answer.

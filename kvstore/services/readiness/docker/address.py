@@ -27,7 +27,7 @@ MAX_ID_CHARACTERS = 128
 class Site:
     """What is known about the engine's host and its networks."""
 
-    # The address at which proxies reach published ports, from --host; "": it is detected.
+    # The address at which proxies reach published ports, from --host. If empty, the address is detected.
     host: str = ""
     name: str = ""  # the engine's host name
     remote_host: str = ""  # the host in the engine's URL, if that is another machine
@@ -59,8 +59,9 @@ class Site:
     def address_of(self, container: Container, labels: Labels) -> str:
         """Returns the address at which proxies reach the container; :PORT stands for this machine.
 
-        The first of these that applies is used: the IP address in the network of kvstore.network, the host with host
-        networking, the published port, the IP address in the only network. Raises InvalidLabel with the remedy.
+        The first of these that applies is used: the container's IP address in the network named by kvstore.network; the
+        host's address, with host networking; the published port; the container's IP address in its only network. If no
+        address can be chosen, raises InvalidLabel with the remedy.
         """
         port = labels.port or _only_port(container)
         if container.has_lost_network:
@@ -93,8 +94,8 @@ class Site:
     def objection(self, container: Container, address: str) -> str:
         """Returns why the container must not get traffic at this address; "" if it may.
 
-        A store that other hosts can reach may have routers on those hosts, so it must not hand out host-local
-        addresses. An address given with --host is the user's decision.
+        If other hosts can reach the store, routers may run on those hosts, so host-local addresses must not be
+        announced. An address given with --host is accepted as the user's decision.
         """
         ip = address.rpartition(":")[0]
         if self.allows_local_addresses or ip == self.host or all(map(self._is_local, self.store_addresses)):

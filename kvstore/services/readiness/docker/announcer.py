@@ -76,7 +76,7 @@ async def _follow(
 
 
 async def _prepare(client: Client, containers: Containers) -> None:
-    """Reads what determines IDs and addresses from the store. Retries until the store responds."""
+    """Reads from the store the data that determines instance IDs and addresses. Retries until the store responds."""
     backoff = RetryBackoff("retrying")
     while True:
         try:

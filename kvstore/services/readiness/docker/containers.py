@@ -1,14 +1,14 @@
 """Decides which instances to announce for the containers of a Docker engine, and in which state. Pure.
 
-Invariant: a ready instance belongs to exactly one running container that was started to serve, its address leads to
-that container from every host that can reach the store, and its default ID is shared with no container of another name
-or host.
+Invariant: a ready instance belongs to exactly one running container that was started to serve. The instance's address
+leads to that container from every host that can reach the store. No container with another name or on another host has
+the same default ID.
 
-Its input is the engine's JSON: events (GET /events) and descriptions of containers (GET /containers/ID/json).
+The input is the engine's JSON: events (GET /events) and descriptions of containers (GET /containers/ID/json).
 
-An event that stops a container takes effect immediately. Otherwise apply_event() returns the container to inspect.
-The description may be older than an event that came after the request for it, so each container has a version(), which
-its events increase, and a description for an earlier version is ignored.
+An event that stops a container takes effect immediately. Otherwise apply_event() returns the container to inspect. An
+event may arrive while a description is being requested, and make that description stale. Each container therefore has
+a version(), which its events increase, and a description for an earlier version is ignored.
 
     container                                  instance
     running, healthy or without health check   ready
@@ -68,7 +68,7 @@ class Container:
     exposed: tuple[int, ...]  # TCP ports, sorted
     published: Mapping[int, list[tuple[str, int]]]  # port in the container -> (IP, port) on the host
     networks: Mapping[str, str]  # name -> IP of the container in it
-    network_of: str  # id of the container whose network it uses; "": its own
+    network_of: str  # ID of the container whose network this one uses; "" if it has its own network
     has_lost_network: bool  # that container restarted, leaving this one in the old network
     started_at: datetime
     exclusion: str  # why it is never announced; "": it may be a server
@@ -88,8 +88,8 @@ def read_container(
 ) -> Container:
     """Parses the response to GET /containers/ID/json. Raises ValueError if a description cannot be parsed.
 
-    `network` describes the container whose network this one uses, or is None if it has its own. `image` describes its
-    image.
+    `network` describes the container whose network this container uses, or is None if this container has its own
+    network. `image` describes this container's image.
     """
     try:
         network = network or document
@@ -154,7 +154,7 @@ class Containers:
     """All labelled containers of an engine, by id."""
 
     site: Site
-    # The names and addresses of containers that keep the ID that an earlier version gave them.
+    # The names and addresses of containers that keep the instance ID that an earlier release of kvctl gave them.
     named_by_address: set[tuple[str, str]] = field(default_factory=set)
     _containers: dict[str, Container] = field(default_factory=dict)
     _versions: dict[str, int] = field(default_factory=dict)
@@ -182,7 +182,7 @@ class Containers:
         kind, _, rest = action.partition(": ")
         kind = PODMAN_EVENTS.get(kind, kind)
         known = self._containers.get(container_id)
-        # As text; Podman does not report it.
+        # The signal's number as text. Podman does not report the signal.
         number = str(attributes.get("signal", "")) if kind == "kill" else ""
         if number and SERVICE in attributes:
             self._signals.setdefault(container_id, set()).add(number)
@@ -339,14 +339,15 @@ class Containers:
         return container_id
 
     def _forget(self, container_id: str) -> None:
-        """Keeps the container's version, because a description of it may still come. Its id is never reused."""
+        """Removes a container, but keeps its version, because a description of the container may still arrive.
+        Container IDs are never reused."""
         self._containers.pop(container_id, None)
         self._invalid.pop(container_id, None)
         self._signals.pop(container_id, None)
 
 
 def _check_is_conclusive(container: Container, labels: Labels, address: str) -> bool:
-    """Returns whether a passing kvstore.check shows that the container serves. A TCP check of a published port does
-    not, because Docker's proxy accepts connections before the container listens."""
+    """Returns whether a passing kvstore.check proves that the container is serving. A TCP check of a published port is
+    no proof, because Docker's proxy accepts connections before the container listens."""
     is_direct = container.shares_host or address.rpartition(":")[0] in container.networks.values()
     return bool(labels.check) and (is_direct or labels.check.partition(":")[0] != "tcp")

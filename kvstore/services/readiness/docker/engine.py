@@ -1,7 +1,8 @@
 """Follows a Docker engine: lists its containers, then reads its events.
 
-It reconnects after a lost connection, and also after silence_s without events, because a connection to a partitioned
-host stays open. While the engine is unreachable, the containers stay announced, because they can run without it.
+Engine reconnects after a lost connection, and also after `silence_s` without events, because a connection to a
+partitioned host stays open. While the Docker engine is unreachable, the containers stay announced, because they can run
+without the engine.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ from kvstore.transport.tls.verification import https_context, with_rules_of_go
 
 RETRY_S, MAX_RETRY_S = 0.1, 2.0
 LOG_INTERVAL_S = 30.0  # between log lines about the same failure
-STABLE_S = 5.0  # a connection that lasted this long resets the pauses
-MAX_INSPECTIONS = 8  # at the same time
+STABLE_S = 5.0  # a connection that lasted this long resets the retry backoff
+MAX_INSPECTIONS = 8  # the maximum number of concurrent container inspections
 REQUEST_TIMEOUT_S = 10.0
 SILENCE_S = 25.0  # shorter than the idle timeouts of usual proxies and firewalls
 _PROBLEMS = (DockerError, aiohttp.ClientError, OSError, TimeoutError, ValueError)
@@ -38,7 +39,8 @@ log = logging.getLogger(__name__)
 
 
 class Engine:
-    """run() keeps `containers` up to date until it is cancelled, and calls changed() when they may have changed."""
+    """run() keeps `containers` up to date until it is canceled, and calls changed() when the containers may have
+    changed."""
 
     def __init__(
         self, url: str, containers: Containers, changed: Callable[[], None], *, silence_s: float = SILENCE_S

@@ -1,4 +1,4 @@
-"""Continues from what an earlier `kvctl announce docker` has left in the store."""
+"""Takes over the instances that an earlier run of `kvctl announce docker` has left in the store."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ log = logging.getLogger(__name__)
 async def take_over(client: Client, containers: Containers, own_host: str) -> None:
     """Keeps the IDs that are in use, and deletes lingering instances of containers that have stopped.
 
-    Older versions named an instance after its address. A running container keeps such an ID if it is announced or
-    drained under it, so that an upgrade does not cancel a drain. `own_host` is the address of this host. Raises
-    ClientError.
+    Older releases named an instance after its address. A running container keeps such an ID if the container is
+    announced or drained under that ID, so that an upgrade does not cancel a drain. `own_host` is the address of this
+    host. Raises ClientError.
     """
     addresses = {one.instance.name: one.instance.address for one in containers.desired()[0].values()}
     running = {one.instance.name: at_host(one.instance, own_host) for one in containers.desired()[0].values()}
@@ -46,7 +46,8 @@ async def take_over(client: Client, containers: Containers, own_host: str) -> No
 
 
 async def _read(client: Client, services: Iterable[str]) -> dict[bytes, bytes]:
-    """Returns the keys of all services or, for a restricted user, of those given services that the user may read."""
+    """Returns the keys of all services. For a user who may not read them all, returns the keys of those `services` that
+    the user may read."""
     with contextlib.suppress(PermissionDenied):
         return {kv.key: kv.value for kv in (await client.get(ROOT, prefix=True)).kvs}
     stored: dict[bytes, bytes] = {}

@@ -20,8 +20,8 @@ def exclusion(document: Mapping[str, Any]) -> str:
     labels = config.get("Labels") or {}
     if str(labels.get("com.docker.compose.oneoff")).lower() == "true":
         return "it is a one-off container of `compose run`"
-    # The classic builder runs each RUN step in a container with the labels so far. It has no marker for these, but
-    # creates them from an image ID and without a log driver.
+    # The classic builder runs each RUN step in a container that carries the labels defined so far. The builder does not
+    # mark these containers, but it creates them from an image ID and without a log driver.
     log_driver = (document["HostConfig"].get("LogConfig") or {}).get("Type")
     is_from_image_id = str(config.get("Image")).startswith("sha256:")
     if log_driver == "none" and is_from_image_id and "com.docker.compose.container-number" not in labels:

@@ -1,13 +1,13 @@
 """Parses the labels that configure how a container is announced. Pure.
 
     kvstore.service   name of the service; containers without this label are not announced
-    kvstore.port      port inside the container; can be left out if it exposes exactly one
+    kvstore.port      port inside the container; optional if the container exposes exactly one port
     kvstore.network   network in which proxies reach the container, instead of a published port
     kvstore.id        name of the instance in the service; by default HOST:CONTAINER
     kvstore.protocol, kvstore.weight, kvstore.zone, kvstore.tags (separated by commas)
     kvstore.check     a check besides the engine's health check: tcp, /PATH, http://…, grpc…; not cmd, file, notify
 
-Another label that begins with kvstore. has no effect, and is logged.
+Any other label that begins with "kvstore." has no effect, and is logged.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ LOCAL_CHECKS = ("cmd", "file", "notify")  # these would run on kvctl's host, not
 
 
 class InvalidLabel(ValueError):
-    """A label has an invalid value or is missing. The text names it and the reason."""
+    """A label has an invalid value or is missing. The message names the label and the reason."""
 
 
 class Labels(NamedTuple):
