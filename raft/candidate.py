@@ -34,8 +34,9 @@ def start_pre_vote(raft: Raft) -> None:
 
 
 def start_election(raft: Raft, *, force: bool = False) -> None:
-    """Enters a new term, votes for itself and asks the others. Its own vote counts only once it is on disk
-    (RawNode.persisted): after a crash it could otherwise vote for another node in the same term."""
+    """Enters a new term, votes for this node and requests votes from the other voters. The node's own vote counts only
+    once it is on disk (RawNode.persisted). Otherwise the node could vote for another node in the same term after a
+    crash."""
     raft.become_candidate()
     log = raft.log
     for node in membership.voters_of(raft.conf):

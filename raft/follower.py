@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raft.raft import Raft
 
 HEARTBEATS_MIN = 50  # heartbeat intervals to observe a leader before its silence can start an early election
-WINDOW_HEARTBEATS = 3000  # a gap is remembered for one to two windows: five to ten minutes by default
+WINDOW_HEARTBEATS = 3000  # a gap between heartbeats is remembered for 1-2 windows (5-10 minutes by default)
 
 
 def step(raft: Raft, message: Message) -> None:
@@ -85,8 +85,8 @@ def append(raft: Raft, message: AppendEntries) -> None:
 
 
 def resume_appends(raft: Raft) -> None:
-    """Asks for the ignored entries as soon as the backlog is gone. A heartbeat response makes the leader check for lost
-    appends, and with context 0 it confirms no read."""
+    """Asks for the ignored entries as soon as the backlog is gone. The request is a heartbeat response, which makes the
+    leader check for lost appends. Its context is 0, so that it confirms no read."""
     if raft.log.is_backlogged(raft.config.log_backpressure_bytes):
         return
     raft.has_ignored_append = False
@@ -95,8 +95,8 @@ def resume_appends(raft: Raft) -> None:
 
 
 def _is_well_formed(message: AppendEntries) -> bool:
-    """Whether the entries follow prev_index without a gap, their terms never decrease or exceed the message's, and each
-    CONFIG entry holds a configuration."""
+    """Returns whether the entries follow `prev_index` without a gap, their terms never decrease or exceed the message's
+    term, and each CONFIG entry holds a configuration."""
     index, term = message.prev_index, message.prev_term
     if index < 0 or term < 0:
         return False
@@ -167,9 +167,10 @@ def _finish_read(raft: Raft, message: ReadIndexResponse) -> None:
 class LeaderSilence:
     """Detects a failed leader from missing heartbeats, before the election timeout expires. All times are in ticks.
 
-    A host that vanishes does not close its connections, so silence is the only sign. The limit depends on how regularly
-    heartbeats have arrived: it is a little over twice the longest gap of the last few minutes, and never below half the
-    election timeout. If the network or the hosts stall now and then, elections therefore wait for the full timeout."""
+    A host that vanishes does not close its connections, so silence is the only sign. The allowed silence depends on how
+    regularly heartbeats have arrived: it is a little over twice the longest gap between heartbeats in the last few
+    minutes, and never below half the election timeout. If the network or the hosts stall now and then, elections
+    therefore wait for the full timeout."""
 
     def __init__(self, election_ticks: int, heartbeat_ticks: int) -> None:
         self._election_ticks = election_ticks

@@ -9,8 +9,8 @@ and ClusterHistory all nodes together. A failure names the invariant, the node a
  I6  a new leader holds every entry that was committed in an earlier term (leader completeness). Entries of later terms
      do not count: a candidate whose own vote was slow to reach its disk may still win a term that is over
  I7  terms never decrease along a log
- I8  the quorums of successive configurations overlap. When a leader appends one, at most the last is uncommitted, or
-     the last two if the second reverts the voters that the first added. A later leader may know of fewer commits
+ I8  the quorums of successive configurations overlap. When a leader appends a configuration, at most one is
+     uncommitted, or two if the second reverts the voters that the first added. A later leader may know of fewer commits
 """
 
 from __future__ import annotations

@@ -52,8 +52,9 @@ def fail_pending_reads(raft: Raft) -> None:
 
 def change_config(raft: Raft, changes: Sequence[Change], context: bytes) -> EntryID:
     """Appends a new configuration. Raises ProposalDropped while another change is uncommitted, or until an entry of
-    this term is committed: an earlier leader may have appended a different change to the same configuration, and the
-    quorums of the two results need not overlap (the single-server membership bug reported on raft-dev)."""
+    this term is committed. The second condition is needed because an earlier leader may have appended a different
+    change to the same configuration. The quorums of the two resulting configurations need not overlap (the
+    single-server membership bug reported on raft-dev)."""
     log = raft.log
     if log.conf_index > log.committed or raft.conf.voters_outgoing:
         raise ProposalDropped(raft.leader_id, "another change of membership is under way")
@@ -136,8 +137,9 @@ def _heard_from_quorum(raft: Raft) -> bool:
 
 
 def _revert_added_voters(raft: Raft, heard: Collection[NodeID]) -> bool:
-    """Demotes newly added voters to learners if their uncommitted configuration has no quorum because they do not
-    respond. Returns whether it did. DESIGN.md explains why this is safe although the earlier change is uncommitted."""
+    """Demotes newly added voters to learners if they do not respond and the uncommitted configuration that added them
+    therefore has no quorum. Returns whether any were demoted. DESIGN.md explains why this is safe although the earlier
+    change is uncommitted."""
     log, new = raft.log, raft.conf
     if log.conf_index <= log.committed or log.term(log.committed) != raft.term:
         return False
@@ -206,8 +208,8 @@ def own_entries_durable(raft: Raft) -> None:
 
 
 def maybe_commit(raft: Raft) -> None:
-    """Commits what a quorum holds, if that ends with an entry of this term. Older entries are committed only together
-    with such an entry (thesis 3.6.2)."""
+    """Commits the entries that a quorum holds, if the last of them is from this term. Entries of earlier terms are
+    committed only together with an entry of this term (thesis 3.6.2)."""
     progress = raft.progress
     index = committed_index(raft.log.conf, lambda node: progress[node].match)
     if raft.log.term(index) == raft.term and raft.log.commit_to(index):
@@ -349,9 +351,9 @@ def send_stored(raft: Raft, wanted: StoredEntries, entries: list[Entry]) -> None
 
 
 def _check_for_loss(raft: Raft, node: NodeID, progress: Progress) -> None:
-    """Sends an empty append that follows the last entry sent. A follower that did not receive all of them rejects it,
-    and is probed. If that last entry is compacted, the leader probes immediately to find out whether the follower
-    needs a snapshot."""
+    """Sends an empty append that follows the last entry sent. A follower that has missed any of the sent entries
+    rejects the append, and is then probed. If the last entry sent is compacted, the leader probes immediately to find
+    out whether the follower needs a snapshot."""
     if progress.state != ProgressState.REPLICATE:
         return
     prev_index = progress.next - 1

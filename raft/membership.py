@@ -173,5 +173,5 @@ def voters_of(conf: ConfState) -> tuple[NodeID, ...]:
 
 
 def members_of(conf: ConfState) -> tuple[NodeID, ...]:
-    """All voters and learners, ascending: the nodes that the leader replicates to, and itself."""
+    """Returns all voters and learners in ascending order: the leader and the nodes that it replicates to."""
     return tuple(sorted({*conf.voters, *conf.voters_outgoing, *conf.learners, *conf.learners_next}))

@@ -157,8 +157,8 @@ class CommitNotice:
 
 @dataclass(slots=True)
 class InstallSnapshot:
-    """The follower needs entries that the leader's log no longer holds. The driver transfers the snapshot's data and
-    steps the receiving node with this message once all data is on its disk."""
+    """Sent when a follower needs entries that the leader's log no longer holds. The driver transfers the snapshot's
+    data, and passes this message to the receiving node's step() once all data is on that node's disk."""
 
     sender: NodeID
     to: NodeID

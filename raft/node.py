@@ -5,8 +5,8 @@ The driver calls tick(), step() and propose(), and then (DESIGN.md has the reaso
   2. It installs ready.snapshot, if any, and starts writing hard_state and entries, in this order.
   3. It sends ready.messages immediately, and ready.messages_after_persist when this Ready is written.
   4. It applies ready.committed in order and calls applied_to().
-  5. When Ready k and all before it are durable, it calls persisted(k). It may take more Readys before that; each
-     entry is returned once.
+  5. When Ready k and all earlier Readys are durable, it calls persisted(k). It may call ready() again before then;
+     each entry is returned only once.
   6. It reads ready.to_read from its disk, and calls entries_read().
 """
 
@@ -116,8 +116,8 @@ class RawNode(Raft):
     ) -> None:
         """`snapshot` marks where the log begins (index 0 and term 0 in a new cluster), and `entries` follow it.
         `applied` is the last index that the state machine has stored, at least `snapshot.index`. `snapshot.conf_state`
-        is the configuration as of `applied`. `stored` has the terms of the first entries if those are only on disk;
-        they must already be applied."""
+        is the configuration as of `applied`. If the first entries of the log are only on disk, `stored` holds their
+        terms. Those entries must already be applied."""
         commit = max(hard_state.commit, applied)
         super().__init__(
             config,
@@ -133,7 +133,7 @@ class RawNode(Raft):
         log.applying = log.applied = applied
         self._number = 0
         self._pending_writes: deque[_PendingWrite] = deque()
-        self._hard_state = hard_state  # the last one that the driver was given or started with
+        self._hard_state = hard_state  # the last HardState given to the driver, or the initial one
         self._soft_state = SoftState(self.leader_id, self.role)
 
     # Input
@@ -150,9 +150,9 @@ class RawNode(Raft):
         return leader.append(self, data)
 
     def propose_config(self, changes: Sequence[Change], context: bytes = b"") -> EntryID:
-        """Appends the configuration that results from these changes, on the leader. context is stored with it and is
-        opaque to raft. A joint configuration is left automatically once it is committed. Raises ProposalDropped, also
-        while an earlier change is not finished, or membership.InvalidChange."""
+        """Appends the configuration that results from `changes`, on the leader. `context` is stored with the
+        configuration and is opaque to raft. A joint configuration is left automatically once it is committed. Raises
+        membership.InvalidChange or ProposalDropped, for example while an earlier change is not finished."""
         self._require_leadership()
         return leader.change_config(self, changes, context)
 

@@ -93,7 +93,8 @@ class Progress:
         return True
 
     def rejected(self, index: Index, retry_after: Index) -> bool:
-        """The follower's log differs at index, and may match up to retry_after. Returns False if the reply is stale."""
+        """Records that the follower's log differs at `index`, and may match up to `retry_after`. Returns False if the
+        reply is stale."""
         if self.state == ProgressState.REPLICATE:
             if index <= self.match:
                 return False

@@ -2,7 +2,7 @@
 roles.
 
 Every message enters through step(), which compares terms first: a higher term makes this node a follower, and a lower
-term is answered only so that its sender learns the current one. Peers' messages are untrusted: an invalid one is
+term is answered only so that its sender learns the current term. Peers' messages are untrusted: an invalid message is
 dropped. Assertions check this node's own state and stay on in production.
 """
 
@@ -47,7 +47,8 @@ class Config:
     max_committed_bytes_per_ready: int = 8 << 20
     # A lower limit requires a driver that reads entries from its disk (Ready.to_read).
     max_log_bytes_in_memory: int = 1 << 62
-    # With more than this in memory, a node takes no new entries until it has applied and written the committed ones.
+    # Above this many bytes of entries in memory, a node accepts no new entries until it has applied and written the
+    # committed entries.
     log_backpressure_bytes: int = 1 << 62
 
     def __post_init__(self) -> None:
@@ -236,11 +237,12 @@ class Raft:
             self._elect_without_leader(wait_ticks=0)
 
     def _elect_without_leader(self, wait_ticks: int) -> None:
-        """Forgets the leader and starts an election. `wait_ticks` is 1 if the other voters may notice a tick later.
+        """Forgets the leader and starts an election. `wait_ticks` is 1 if the other voters may notice the leader's
+        failure a tick later than this node.
 
-        The leader's failure is only a guess. If it is wrong, followers that still hear from the leader reject the
-        pre-vote, and the next heartbeat makes this node a follower again. The voters campaign one tick apart, so that
-        they do not split the vote."""
+        The leader's failure is only a guess. If the guess is wrong, followers that still hear from the leader reject
+        the pre-vote, and the next heartbeat makes this node a follower again. The voters campaign one tick apart, so
+        that they do not split the vote."""
         gone = self.leader_id
         if self.role != Role.FOLLOWER:
             return
@@ -255,8 +257,9 @@ class Raft:
             self.election_timeout = turn + 1  # one more, because the current tick may be nearly over
 
     def _may_campaign(self) -> bool:
-        """Returns whether this node is a voter. That includes a node whose removal is in the log but not known to be
-        committed: its log may be longer than those of all remaining voters, and then only it can win (thesis 4.2.2)."""
+        """Returns whether this node is a voter. A node whose removal is in the log but not known to be committed still
+        counts. Its log may be longer than the logs of all remaining voters, and then no other node can win (thesis
+        4.2.2)."""
         return any(self.id in membership.voters_of(conf) for conf in self.log.possible_confs())
 
     # Messages
@@ -283,8 +286,9 @@ class Raft:
             candidate.step(self, message)
 
     def _enter_higher_term(self, message: Message) -> bool:
-        """Returns False if the message must be ignored. A candidate must not depose a leader that this node still hears
-        from (thesis 4.2.3), unless that leader asked it to campaign."""
+        """Handles a message's higher term, and returns False if the message must be ignored. A candidate must not
+        depose a leader that this node still hears from (thesis 4.2.3), unless that leader asked the candidate to
+        campaign."""
         if isinstance(message, VoteRequest | PreVoteRequest):
             force = isinstance(message, VoteRequest) and message.force
             if not force and self._leader_is_alive():
@@ -306,7 +310,7 @@ class Raft:
         return self.election_elapsed < self.config.election_ticks
 
     def _answer_lower_term(self, message: Message) -> None:
-        """Tells an old leader or a pre-candidate the current term. Without the answer, a node that returns with a
+        """Tells a deposed leader or a pre-candidate the current term. Without this response, a node that rejoins with a
         higher term would be ignored forever (etcd 8525, raft-rs 42)."""
         if isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
             if self.config.check_quorum or self.config.pre_vote:
@@ -315,7 +319,7 @@ class Raft:
             self.send(PreVoteResponse(self.id, message.sender, self.term, False))
 
     def _answer_vote(self, request: VoteRequest) -> None:
-        """Learners vote too: the candidate may know of their promotion before they do."""
+        """Responds to a vote request. Learners vote too: the candidate may know of their promotion before they do."""
         free = self.vote == request.sender or (self.vote == NOBODY and self.leader_id == NOBODY)
         granted = free and self.log.is_up_to_date(request.last_index, request.last_term)
         if granted:
@@ -325,7 +329,8 @@ class Raft:
         self.emit(f"{'grants' if granted else 'refuses'} n{request.sender} its vote")
 
     def _answer_pre_vote(self, request: PreVoteRequest) -> None:
-        """A grant carries the requested term, and a rejection this node's term. The candidate drops other responses."""
+        """Responds to a pre-vote request. A grant carries the requested term, and a rejection carries this node's term.
+        The candidate drops responses with any other term."""
         free = (
             request.term > self.term
             or self.vote == request.sender

@@ -1,8 +1,8 @@
 """ReadIndex (thesis 6.4): a read returns a commit index that covers every write acknowledged before the request.
 
 The leader records its commit index, confirms with a round of heartbeats that it still leads, and then answers. Round
-numbers are never reused within a term, and a heartbeat response carries both, so a late response cannot confirm a newer
-round (etcd 20418).
+numbers are never reused within a term, and a heartbeat response carries both the term and the round number, so a late
+response cannot confirm a newer round (etcd 20418).
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ class LeaderReads:
 
     @property
     def open_round(self) -> int:
-        """The number of the newest unconfirmed round, or 0. Every heartbeat repeats it, in case one is lost."""
+        """The number of the newest unconfirmed round, or 0. Every heartbeat repeats this number, in case an earlier
+        heartbeat was lost."""
         return self._rounds[-1].number if self._rounds else 0
 
     def acknowledge(self, node: NodeID, number: int, *, leader: NodeID, conf: ConfState) -> list[ReadRound]:

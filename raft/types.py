@@ -69,7 +69,7 @@ class ProposalDropped(Exception):
 
 class EntriesLost(Exception):
     """This node acknowledged entries that its log no longer holds: its disk was restored from an older copy. Votes may
-    be lost too, so the node must stop taking part."""
+    be lost too, so the node must stop taking part in the cluster."""
 
     def __init__(self, acknowledged: Index, last: Index) -> None:
         super().__init__(f"acknowledged up to {acknowledged}, the log ends at {last}")

@@ -9,7 +9,7 @@ _JITTER_MIN = 0.7
 
 
 def delay_s(first_s: float, max_s: float, failures: int) -> float:
-    """Returns the delay without jitter that follows this many earlier failures."""
+    """Returns the delay in seconds, without jitter. `failures` is the number of earlier failures."""
     return float(min(first_s * 2 ** min(failures, 60), max_s))
 
 

@@ -14,5 +14,5 @@ def key_of(prefix: bytes, lease_id: int) -> bytes:
 
 def is_holder(prefix: bytes, key: bytes, lease_id: int) -> bool:
     """Returns whether a key represents a client that holds the lock or waits for it. `lease_id` is the key's lease, or
-    0. It may differ from the ID in the key's name, because a leader may proclaim with another lease."""
+    0. `lease_id` may differ from the ID in the key's name, because a leader may call Proclaim with another lease."""
     return lease_id != 0 and key.startswith(prefix) and _LEASE.fullmatch(key, len(prefix)) is not None

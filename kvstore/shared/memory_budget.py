@@ -3,10 +3,10 @@
     requests ─► pending writes ─► Raft log ─► write buffer ─► storage process          responses
                                      └─► send window of each follower
 
-When a stage is full, the stage before it waits; the first stage rejects requests. The shares are small because data is
-copied on its way: the storage process, for example, needs five times the size of a commit. Every share of the write
-path also has a maximum, above which more memory gains no throughput. tests/integration/cluster/test_memory_limit.py
-checks the sum.
+When a stage is full, the stage before it waits; the first stage rejects requests. Each stage gets a small fraction of
+the limit, because data is copied between stages: the storage process, for example, needs five times the size of a
+commit. Every stage of the write path also has a fixed maximum, above which more memory gains no throughput.
+tests/integration/cluster/test_memory_limit.py checks the sum.
 """
 
 from __future__ import annotations
@@ -69,10 +69,11 @@ class MemoryBudget:
 
     @property
     def slow_clients(self) -> int:
-        """Unsent responses, above which clients that are behind get no further ranges or events until they read."""
+        """Unsent responses. Above this size, clients that are behind get no more range responses or events until they
+        read."""
         return min(32 * MIB, self.total // 16)
 
     @property
     def responses(self) -> int:
-        """Range responses that are being built or sent. They get what the write path leaves."""
+        """Range responses that are being built or sent. They may use the memory that the write path does not need."""
         return max(4 * MIB, self.total // 2 - IDLE_BYTES)

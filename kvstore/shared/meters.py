@@ -12,12 +12,12 @@ from typing import Final
 
 
 def doubling(first: float, count: int) -> tuple[float, ...]:
-    """Returns `count` bucket bounds, each twice the previous one. They are rounded because they are also labels."""
+    """Returns `count` bucket bounds, each twice the previous one. They are rounded because they appear in labels."""
     return tuple(round(first * 2**step, 10) for step in range(count))
 
 
 class Histogram:
-    """Counts values by bucket, with one more bucket for those above the last bound, and adds them up."""
+    """Counts values by bucket and keeps their sum. An extra bucket counts the values above the last bound."""
 
     __slots__ = ("bounds", "counts", "sum")
 
@@ -27,7 +27,7 @@ class Histogram:
         self.sum = 0.0
 
     def observe(self, value: float, count: int = 1) -> None:
-        """Records a value. If values are sampled, `count` is the number of values that this one represents."""
+        """Records a value. If values are sampled, `count` is the number of values that this sample represents."""
         self.counts[bisect_left(self.bounds, value)] += count
         self.sum += value * count
 
@@ -84,7 +84,7 @@ class PeerMeter:
         self.received_bytes = 0
         self.sent_failures = 0
         self.received_failures = 0
-        self.disconnects = 0  # how often the last connection was lost
+        self.disconnects = 0  # how often all connections to the member were lost
         self.round_trip = Histogram(ROUND_TRIP_SECONDS)
         self.snapshots_sent = SnapshotMeter()
         self.snapshots_received = SnapshotMeter()

@@ -24,9 +24,10 @@ STEP_BULK_ITEMS: Final = 2_000
 STEP_BYTES: Final = 512 << 10
 """Bytes that one step reads or sends, which takes about 1 ms."""
 SLICE_S: Final = 0.002
-"""Seconds that one kind of work may take in an iteration. The step that uses up the slice is finished."""
+"""Seconds that one kind of work may take in an iteration. The step that uses up the slice still runs to its end."""
 PAUSE_ITERATIONS: Final = 3
-"""Iterations between two slices of jobs. A put needs several iterations, and would wait for a slice in each."""
+"""Event-loop iterations between two time slices for jobs. A put needs several iterations, and without the pause it
+would wait for a slice in each of them."""
 _RENEWED_BELOW: Final = 0.8
 
 T = TypeVar("T")
@@ -161,8 +162,8 @@ class _Task:
 class Scheduler:
     """Divides one time slice per iteration among jobs, and handles their cancellation and errors.
 
-    Clients take turns, so a client with a thousand jobs gets no more time than a client with one. A client that has
-    no job waiting goes first.
+    Clients take turns, so a client with a thousand jobs gets no more time than a client with one. A new job runs first
+    if its client has no other job waiting.
     """
 
     def __init__(
@@ -177,7 +178,7 @@ class Scheduler:
         self._is_scheduled = False
 
     def time_slice(self) -> TimeSlice:
-        """Creates the time slice for a kind of work that keeps its own order."""
+        """Creates a time slice for work that is ordered by its own code instead of by this scheduler."""
         return TimeSlice(self.budget.seconds, self.clock, self._call_soon)
 
     def start(
@@ -190,7 +191,8 @@ class Scheduler:
         on_end: Callable[[], None] = _ignore,
         defer: bool = False,
     ) -> None:
-        """Runs a job while this iteration has time left, and queues the rest. With `defer` it only queues the job.
+        """Runs a job while this iteration has time left, and queues the job if it has not finished. With `defer`, the
+        job is only queued.
 
         The job is closed before the first step at which `is_cancelled` returns True. `on_error` receives a StoreError
         that the job raises; any other exception is logged and passed on as errors.Internal. `on_end` is called
@@ -213,7 +215,7 @@ class Scheduler:
         return await future
 
     def for_each(self, items: list[T], action: Callable[[T], None]) -> None:
-        """Calls `action` with one step's worth of the items immediately, and with the others in a job."""
+        """Calls `action` immediately for as many items as fit in one step, and in a job for the remaining items."""
         for item in items[: self.budget.items]:
             action(item)
         if len(items) > self.budget.items:

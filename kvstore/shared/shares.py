@@ -3,9 +3,9 @@
 Key:    /kvstore/services/SERVICE/.share
 Value:  {"version":1,"tag":"v2","percent":10.0,"since":"2026-01-31T12:00:00.000Z"}
 
-`kvctl services shift` writes the key. The other instances get the remaining requests. While only one side has a ready
-instance, that side gets all requests. Every router derives the same weights from the key, so changing the split takes a
-single write.
+`kvctl services shift` writes the key. Instances without the tag get the remaining requests. While only one side of the
+split has a ready instance, that side gets all requests. Every router derives the same weights from the key, so changing
+the split takes a single write.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Share:
 
 
 class Standby(Instance):
-    """A ready instance that has the weight 0 only because of the split. It may serve requests when no other can."""
+    """A ready instance whose weight is 0 only because of the split. It may serve requests if no other instance can."""
 
     __slots__ = ()
 
@@ -67,7 +67,8 @@ def parts(instances: Iterable[Instance], share: Share | None) -> dict[bytes, flo
     """Returns the fraction of the service's requests that each instance gets, by key. The fractions add up to 1 unless
     no instance is ready.
 
-    If every zone has instances on both sides, the split also holds within each zone, for routers that prefer their own.
+    If every zone has instances on both sides of the split, the split also holds within each zone. This is needed for
+    routers that prefer their own zone.
     """
     ready = [instance for instance in instances if instance.is_ready and instance.weight]
     total = sum(instance.weight for instance in ready)

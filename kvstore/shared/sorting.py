@@ -27,7 +27,7 @@ class Sorted:
     """A sorted collection of (sort key, item) pairs. The sort is stable, even in descending order."""
 
     def __init__(self, run_size: int, *, descending: bool = False, limit: int = 0) -> None:
-        """A run takes further batches until it has `run_size` items. A `limit` of 0 keeps all items."""
+        """Batches are added to a run until the run has `run_size` items. A `limit` of 0 keeps all items."""
         self._run_size = run_size
         self._descending = descending
         self._limit = limit

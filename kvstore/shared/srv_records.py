@@ -1,7 +1,7 @@
 """Looks up endpoints in DNS as etcd does, from SRV records.
 
-_etcd-client-ssl._tcp.DOMAIN lists https endpoints, _etcd-client._tcp.DOMAIN http endpoints. With a name the records are
-_etcd-client-ssl-NAME._tcp.DOMAIN and so on. Members look for "server" instead of "client".
+_etcd-client-ssl._tcp.DOMAIN lists https endpoints, and _etcd-client._tcp.DOMAIN lists http endpoints. If `name` is
+given, the records are _etcd-client-ssl-NAME._tcp.DOMAIN and so on. Members look for "server" instead of "client".
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ class TokenBucket:
 
     @property
     def taken(self) -> float:
-        """Tokens missing from a full bucket, as of the last call with a time."""
+        """The number of tokens missing from a full bucket, as of the last refill."""
         return self._burst - self._tokens
 
     def refill(self, now: float) -> float:

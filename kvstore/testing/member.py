@@ -117,7 +117,7 @@ def running_member(*flags: str, folder: str | os.PathLike[str] | None = None) ->
             client.put("greeting", "hello")
 
     `flags` are additional command-line flags for `kvstore`. If `folder` is given, the data is stored in that directory
-    and kept after the block exits. Otherwise it is deleted."""
+    and kept after the block exits. Otherwise the data is deleted."""
     with contextlib.ExitStack() as stack:
         if folder is None:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-"))

@@ -1,10 +1,10 @@
 """Registers an instance in etcd: puts its key under a lease, and renews the lease every third of its TTL.
 
 The lease is granted while the instance is still starting, so that an announcement takes one round trip: a transaction
-that puts the key if it does not exist. A key of another announcer is replaced only with take_over, or if it comes
-from an earlier run of the same instance (same host and address). etcd cannot notify the other announcer of that. A
-withdrawal takes one round trip as well: it revokes the lease, which leaves a key that another announcer has put
-since.
+that puts the key if it does not exist. Another announcer's key is replaced only if `take_over` is set, or if the key
+comes from an earlier run of the same instance (same host and address). etcd cannot notify the other announcer of the
+replacement. A withdrawal takes one round trip as well: it revokes the lease. If another announcer has replaced the key
+in the meantime, that key is not deleted.
 
 Failed requests are retried for as long as the instance should be registered. That is safe even if a put may have
 succeeded, because the retry writes the same value under the same lease. If the lease is lost, because the store was
@@ -31,7 +31,8 @@ log = logging.getLogger(__name__)
 
 
 class LeaseRegistration:
-    """Holds the instance under a lease. terms.on_connected is awaited under each new lease, and every RECONNECTED_S."""
+    """Keeps the instance registered under a lease. `terms.on_connected` is awaited after each new lease is granted, and
+    every RECONNECTED_S."""
 
     def __init__(self, client: Client, terms: Terms) -> None:
         self._client = client
@@ -157,7 +158,8 @@ class LeaseRegistration:
                 wait.cancel()
 
     async def _linger(self, instance: Instance, lease: LeaseSession) -> None:
-        """Moves the key to a lease of linger_ms that is not renewed, unless a successor has replaced the key."""
+        """Moves the key to a new lease, which lasts `linger_ms` and is not renewed. Does not move a key that a
+        successor has replaced."""
 
         async def move() -> None:
             lasting = await self._client.lease_grant(-(-self.linger_ms // 1000))
@@ -170,8 +172,8 @@ class LeaseRegistration:
             log.warning("the store has not confirmed that the instance stays registered: %r", error)
 
     async def _revoke(self, lease: LeaseSession) -> None:
-        """Revokes the lease if the key may exist under it. Sets lease.lost, so that the session does not revoke it
-        again."""
+        """Revokes the lease if the key may exist under it. Sets `lease.lost`, so that the session does not revoke the
+        lease again."""
         may_be_stored, self._may_be_stored, self.announced = self._may_be_stored, False, None
         self._stop_following()
         self._terms.on_lease(0, None)
@@ -193,8 +195,8 @@ class LeaseRegistration:
 def _refuse_taken(instance: Instance, value: bytes) -> None:
     """Raises InstanceTaken unless the existing key may be replaced.
 
-    An earlier run of the same instance is indistinguishable from another process on this host. Its key is replaced
-    unless it is serving and this instance is not.
+    An earlier run of the same instance is indistinguishable from another process on this host. A key from either is
+    replaced, unless the stored instance is serving and `instance` is not.
     """
     error, existing = name_taken_error(instance, value), holder(instance, value)
     if isinstance(error, FreeName):

@@ -1,7 +1,7 @@
 """Detects the address at which other hosts reach this host, for instances that are announced as :PORT.
 
-That is the source address of connections to the store. If the store is reached over loopback, which is useless to other
-hosts, the source address for the members' advertised URLs is used instead.
+That address is the source address of connections to the store. A loopback address is useless to other hosts, so if the
+store is reached over loopback, the source address for the members' advertised URLs is used instead.
 """
 
 from __future__ import annotations

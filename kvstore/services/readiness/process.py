@@ -3,7 +3,7 @@
 Each command has its own process group, so that Ctrl-C in a terminal reaches only this process, which withdraws the
 instance before it stops the command. terminal.py describes the exception.
 
-One SIGCHLD handler reaps all children, which must therefore be started through Children. asyncio's own child watcher
+One SIGCHLD handler reaps all children, which must therefore be started through `Children`. asyncio's own child watcher
 needs a thread for each child on Python 3.11, and would compete with the reaping of orphans.
 """
 

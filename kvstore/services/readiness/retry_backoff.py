@@ -30,7 +30,7 @@ class RetryBackoff:
     """Call failed() after each failure and succeeded() after a success."""
 
     def __init__(self, meanwhile: str) -> None:
-        """`meanwhile` ends each failure's log line and says what happens until the store responds."""
+        """`meanwhile` is appended to each failure's log line, and says what happens until the store responds."""
         self._meanwhile = meanwhile
         self._failing_since: float | None = None
         self._is_name_taken = False

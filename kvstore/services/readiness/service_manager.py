@@ -12,8 +12,8 @@ import os
 import socket
 from collections.abc import Mapping
 
-# Variables of the command's messages that also describe the unit. Not MAINPID, FDSTORE or BARRIER, which refer to a
-# process or to file descriptors.
+# The variables in the command's sd_notify messages that also apply to the unit. MAINPID, FDSTORE and BARRIER are left
+# out, because they refer to a process or to file descriptors.
 _FORWARDED = {
     *("READY", "RELOADING", "MONOTONIC_USEC", "STOPPING", "STATUS", "ERRNO", "BUSERROR"),
     *("EXTEND_TIMEOUT_USEC", "WATCHDOG", "WATCHDOG_USEC"),

@@ -27,7 +27,7 @@ def means_stop(
     """Returns whether the signal requests a shutdown. `stop_signal` is the value of --stop-signal, if given."""
     if number in (signal.SIGTERM, signal.SIGINT, stop_signal):
         return True
-    if number == signal.SIGHUP:  # the terminal was closed; for many commands it means to reload
+    if number == signal.SIGHUP:  # the terminal was closed, but many commands treat SIGHUP as "reload"
         return not has_command
     if stop_signal is not None and has_command:
         return False
@@ -38,7 +38,7 @@ class Shutdown:
     """Waits for a reason to shut down: a stop signal or the exit of the command."""
 
     def __init__(self, stop_signal: Signals | None, *, has_terminal: bool) -> None:
-        # The first reason, for the log.
+        # The first reason to shut down, which is logged.
         self.reason: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         # Called synchronously, before the tasks that await the reason resume.
         self.on_reason: Callable[[], None] = lambda: None
@@ -83,7 +83,7 @@ class Shutdown:
     def _received(self, number: Signals) -> None:
         has_command = self._child is not None
         if means_stop(number, self._stop_signal, has_command=has_command, has_terminal=self.has_terminal):
-            # A second signal: do not let the command wait until the drain time is over.
+            # A second stop signal is forwarded immediately, without waiting for the drain time to end.
             if self.reason.done():
                 self._pass_on(number)
             self.signal = number

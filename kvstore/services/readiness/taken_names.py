@@ -19,7 +19,7 @@ class SharedName(InstanceTaken):
 
 
 class FreeName(InstanceTaken):
-    """The instance that has the name is not ready, so a ready one may take it."""
+    """The instance that holds the name is not ready, so a ready instance may take the name over."""
 
 
 def name_taken_error(instance: Instance, value: bytes | None) -> InstanceTaken:

@@ -25,12 +25,13 @@ class Terms:
     grace_ms: int  # how long the store keeps the instance after its stream broke
     take_over: bool  # take the name from another announcer
     on_connected: Callable[[Endpoint], Awaitable[None]]
-    """Awaited on each connection, before anything is announced on it."""
+    """Awaited for each new connection to the store, before anything is announced on that connection."""
     on_lease: Callable[[int, Instance | None], None]
     """Called with the id of the lease and the instance after each announcement, and with 0 and None after the
     withdrawal."""
     on_shared: Callable[[], None]
-    """Called if another process on this host has announced the same address. This process then waits for it to exit."""
+    """Called if another process on this host has announced the same address. This process then waits for the other
+    process to exit."""
 
 
 def log_announced(instance: Instance, revision: int) -> None:

@@ -1,8 +1,9 @@
 """Writes the keys with which Traefik finds an instance (traefik_schema.py), in addition to the instance's own key.
 
 The instance's server keys are under its lease, so that they are deleted in the same revision as the instance. The keys
-that all instances of the service share have no lease and stay. Under the lease of one instance they would be deleted
-while others still serve, and Traefik would answer 404. Without servers it answers 503, as other proxies do.
+that all instances of the service share have no lease and are kept. Under one instance's lease, the shared keys would be
+deleted while other instances still serve, and Traefik would respond with 404. If a service has only the shared keys and
+no servers, Traefik responds with 503, as other proxies do.
 
 If instances have different rules, the last announcement wins. Other keys of the same router, such as TLS settings and
 middlewares, are left alone. Traefik supports neither drains nor traffic splits (kvstore/shared/shares.py), so each
@@ -53,8 +54,8 @@ class TraefikKeys:
         self._changed = asyncio.Event()
 
     def set_lease(self, lease_id: int, instance: Instance | None) -> None:
-        """Called after each announcement, and with 0 after the withdrawal, which has deleted the keys. The keys are
-        written again even if the id is the same, because they may have been deleted."""
+        """Called after each announcement, and with a `lease_id` of 0 after the withdrawal, which has deleted the keys.
+        The keys are written again even if `lease_id` is unchanged, because they may have been deleted."""
         self._lease_id = lease_id
         self._instance = instance or self._instance
         self._update()
@@ -72,7 +73,7 @@ class TraefikKeys:
                     )
                     backoff.succeeded()
             except LeaseNotFound:
-                pass  # set_lease() will be called with a new one
+                pass  # set_lease() will be called with a new lease
             except Exception as error:
                 await backoff.failed(error)
                 continue

@@ -7,10 +7,10 @@
     traefik/http/middlewares/SERVICE-retry/retry/attempts                 shared
 
 The last two keys are a retry middleware: if an instance has just died, requests that got no connection are sent to
-another one.
+another instance.
 
-Traefik reads servers, entrypoints and middlewares as lists, in the order of the last part of their keys. 99 leaves room
-for middlewares that should come before.
+Traefik reads servers, entrypoints and middlewares as lists, in the order of the last part of their keys. The index 99
+leaves room for middlewares that should run before the retry middleware.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Route:
     """A Traefik router for a service."""
 
     rule: str  # in Traefik's syntax
-    entrypoints: tuple[str, ...] = ()  # names of Traefik's entrypoints; (): its default ones
+    entrypoints: tuple[str, ...] = ()  # names of Traefik's entrypoints; () selects Traefik's defaults
 
 
 def traefik_name(service: str) -> str:
@@ -64,7 +64,7 @@ def shared_keys(service: str, route: Route) -> dict[str, str]:
 
 
 def ranges_between(prefix: str, keys: list[str]) -> list[tuple[str, str]]:
-    """Half-open ranges that cover every key with the prefix except the given ones. The prefix ends with a slash."""
+    """Returns half-open ranges that cover every key under `prefix` except `keys`. `prefix` must end with a slash."""
     edges = [prefix, *(edge for key in sorted(keys) for edge in (key, f"{key}\0")), prefix[:-1] + "0"]
     pairs = zip(edges[::2], edges[1::2])
     return [(first, end) for first, end in pairs if first != end]

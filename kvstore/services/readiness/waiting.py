@@ -14,9 +14,9 @@ from kvstore.services.readiness.retry_backoff import store_backoff
 from kvstore.shared.instance_table import InstanceTable, Item
 
 CONFIRM_INTERVAL_S = 0.2
-"""Seconds between confirmations; well below stability.GRACE_S."""
+"""Seconds between checks that the watch is up to date. The value is well below stability.GRACE_S."""
 PROGRESS_RETRY_S = 0.1
-"""Seconds after which a progress request is repeated, because a member ignores it while the watch is behind."""
+"""Seconds after which a progress request is repeated. A member ignores such requests while the watch is behind."""
 
 
 class Waiter:
@@ -40,7 +40,7 @@ class Waiter:
         self.outage = ""  # why there is no contact with the store at the moment
 
     async def wait(self, client: Client, count: int) -> None:
-        """Returns when count instances are stable. Raises ClientError for permanent errors."""
+        """Returns when `count` instances are stable. Raises ClientError for permanent errors."""
         pauses = store_backoff()
         while True:
             try:
@@ -62,7 +62,8 @@ class Waiter:
             await asyncio.sleep(pauses.next_s())
 
     async def _observe(self, client: Client, count: int) -> None:
-        """Lists and watches the instances until count are stable. Raises TimeoutError when contact is lost."""
+        """Lists and watches the instances until `count` of them are stable. Raises TimeoutError when contact with the
+        store is lost."""
         stability, sent_at = self._stability, time.monotonic()
         result = await client.get(self._root, prefix=True)
         stability.load((Item(kv.key, kv.value) for kv in result.kvs), sent_at, time.monotonic())
@@ -77,7 +78,7 @@ class Waiter:
                     await self._confirm(client, watch)
 
     async def _confirm(self, client: Client, watch: Watch) -> None:
-        """Reads the store's revision through a quorum, and then the watch up to that revision."""
+        """Gets the store's revision with a linearizable read, and then applies watch events up to that revision."""
         sent_at, delivered = time.monotonic(), watch.next_revision - 1
         revision = (await client.get(self._root)).revision  # no instance has this key
         if revision < delivered:
@@ -89,7 +90,7 @@ class Waiter:
 
     async def _read(self, watch: Watch, timeout_s: float) -> None:
         """Applies the next batch if it arrives within timeout_s."""
-        await watch.created()  # outside of the short time limit, which a slow network would never meet
+        await watch.created()  # not limited by timeout_s, which is too short for this on a slow network
         try:
             batch = await watch.next(timeout_s)
         except TimeoutError:

@@ -1,19 +1,19 @@
 """Updates the upstreams of one reverse_proxy in a running Caddy, through its admin API.
 
-The reverse_proxy is a handler with an "@id". If it has "dynamic_upstreams", Caddy looks them up in DNS, and
-caddy_lookups.py answers. Otherwise its list "upstreams" is updated:
+The reverse_proxy is a handler with an "@id". If the handler has "dynamic_upstreams", Caddy looks the upstreams up in
+DNS, and caddy_lookups.py answers the queries. Otherwise the handler's "upstreams" list is updated:
 
     new set ─► GET /id/NAME ─► same addresses? ─ yes ─► nothing to do
                                   │ no
                                   ▼
                 PATCH, or POST if there is no list ─► Caddy applies it: requests continue, websockets are closed
 
-The list is compared when the set changes, and every interval_s seconds, because a restarted or reloaded Caddy reverts
-to its configuration file. While Caddy is unreachable, retries back off. Other settings of an upstream, such as
-max_requests, are kept.
+The list is compared with the instances whenever they change. It is also compared every `interval_s` seconds, because a
+restarted or reloaded Caddy reverts to its configuration file. While Caddy is unreachable, retries back off. Other
+settings of an upstream, such as max_requests, are kept.
 
 Caddy's ETags, which detect concurrent changes, are not used: no other client changes this list, and a PATCH of the list
-leaves the rest of the configuration alone. aiohttp could not read them either, as Caddy sends them in a trailer.
+leaves the rest of the configuration alone. Besides, aiohttp cannot read the ETags, which Caddy sends in a trailer.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class CaddyUpdater(ProxyUpdater):
         handler = await self._request("GET", self._url)
         if not isinstance(handler, dict) or handler.get("handler") != "reverse_proxy":
             raise ProxyError(f"{self._url}: {str(handler)[:MAX_LOGGED_CHARACTERS]!r} is not a reverse_proxy")
-        if handler.get("dynamic_upstreams"):  # only Caddy knows when it looks them up
+        if handler.get("dynamic_upstreams"):  # no on_settled(): only Caddy knows when it does its lookups
             await self._serve_lookups(handler["dynamic_upstreams"])
         else:
             await self._update_list(handler.get("upstreams"), instances)

@@ -129,7 +129,7 @@ def _bind(
                     sockets.append(socket.socket(family, kind | socket.SOCK_NONBLOCK))
                     if kind == socket.SOCK_STREAM:
                         sockets[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                    else:  # before the first datagram can come
+                    else:  # must be set before the first datagram can arrive
                         sockets[-1].setsockopt(*_PACKET_INFO[family][:2], 1)
                     if family == socket.AF_INET6:  # [::] stands for all addresses, IPv4 included
                         sockets[-1].setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(ip != "::"))

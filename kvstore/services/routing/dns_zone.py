@@ -7,10 +7,10 @@
     ns.zone                  A, AAAA    this server, at the address that the query was sent to
     zone                     SOA, NS
 
-A service without ready instances exists but has no records, and so do empty non-terminals such as _tcp.zone (RFC 8020).
-Other names in the zone get NXDOMAIN, and names outside the zone get REFUSED. The SRV record of an instance that was
-announced with a host name points to that name, and SERVICE.zone has the address to which the name resolves. A CNAME
-record cannot be used, because it cannot coexist with the records of other instances.
+A service without ready instances exists but has no records. The same holds for empty non-terminals such as _tcp.zone
+(RFC 8020). Other names in the zone get NXDOMAIN, and names outside the zone get REFUSED. If an instance was announced
+with a host name, its SRV record points to that name, and SERVICE.zone returns the address to which the name resolves. A
+CNAME record cannot be used, because it cannot coexist with the records of other instances.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ NO_DATA: Answer = ((), ())
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Records:
-    """The records of one instance. Those for its IP address are missing while its host name is unresolved."""
+    """The records of one instance. The address records are missing while the instance's host name is unresolved."""
 
     srv: RRset
     label: bytes = b""  # ADDRESS in the target's name, ADDRESS.SERVICE.zone
@@ -251,8 +251,8 @@ def _label(ip: str) -> str:
 
 def _encoded(reply: dns.message.Message, query: dns.message.Message, *, is_tcp: bool) -> bytes:
     """Encodes as many records as fit. Over UDP, an incomplete reply has the TC flag, so that the client retries over
-    TCP. Over TCP the flag is cleared, because no larger reply is possible and each reply has a different selection of
-    records."""
+    TCP. Over TCP the flag is cleared, because no larger reply is possible. Each incomplete reply contains a different
+    selection of records."""
     if is_tcp:
         data = bytearray(reply.to_wire(max_size=TCP_MAX_BYTES, prefer_truncation=True))
         data[2] &= ~(dns.flags.TC >> 8) & 0xFF

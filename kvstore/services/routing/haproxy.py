@@ -39,13 +39,14 @@ from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater
 from kvstore.shared.instance import Instance
 
 MAX_PLANS = 4  # rounds of planning before converge() pauses
-# HAProxy 3 responds before a slot has its new address, so the first check may come too early.
+# HAProxy 3 responds before a slot has its new address, so the first state query may still show the old address.
 MAX_ADDRESS_ATTEMPTS = 2
 DELETE_RETRY_S = 0.02  # doubles up to interval_s
 COMMANDS_PER_CONNECTION = 100
 ANSWER_DELAY_S = 0.01
 """Seconds to wait before reading responses to early commands. HAProxy writes each response separately. A reader that
-wakes for each takes CPU time from HAProxy between the commands, and delays the first requests to a new server."""
+woke up for each response would take CPU time from HAProxy between the commands, and so delay the first requests to a
+new server."""
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +68,8 @@ class HaproxyUpdater(ProxyUpdater):
         slots: str = DEFAULT_SLOTS,
     ) -> None:
         """`interval` and `drain` are in seconds. Connections to a withdrawn instance are closed after `drain`, or never
-        if it is None. `server_options` are appended to `add server`, and `slots` is the `server-template` prefix."""
+        if `drain` is None. `server_options` are appended to `add server`, and `slots` is the `server-template`
+        prefix."""
         super().__init__(interval)
         self._socket_path = socket_path
         self._backend = backend
@@ -78,8 +80,8 @@ class HaproxyUpdater(ProxyUpdater):
         self._unusable: set[str] = set()  # slots that did not accept an address
         self._settled_state: dict[str, Server] | None = None  # HAProxy's state once it has converged
         self._early: tuple[Sequence[str], Exchange] | None = None  # commands that update() has sent
-        self._early_at: float | None = None  # when it has sent them
-        self._identity: tuple[int, ...] = ()  # of the socket's file
+        self._early_at: float | None = None  # when update() sent those commands
+        self._identity: tuple[int, ...] = ()  # the last result of _socket_identity()
         self._delete_retry_s = DELETE_RETRY_S
 
     @property
@@ -93,9 +95,9 @@ class HaproxyUpdater(ProxyUpdater):
         super().update(instances)
 
     def _send_early(self, instances: Sequence[Instance]) -> None:
-        """Sends the commands that follow from the last known state. Querying the state first would take as long as all
-        the rest, and run() may have to wait for other tasks. If the state was outdated, the comparison that follows
-        corrects it.
+        """Sends the commands that follow from the last known state. Querying the state first would take as long as the
+        rest of the update, and run() may have to wait for other tasks. If the known state was outdated, the next
+        comparison corrects the result.
 
         This is skipped for a backend with slots, because only a fresh query shows whether a slot is free.
         """
@@ -211,8 +213,8 @@ class HaproxyUpdater(ProxyUpdater):
         return is_done
 
     def _expired(self, current: Mapping[str, Server], desired: Mapping[str, Target]) -> set[str]:
-        """Names of the disabled servers whose drain time is over. The time starts when this process first sees that a
-        server is unwanted, so it starts again after a restart."""
+        """Returns the names of the disabled servers whose drain time is over. The drain time starts when this process
+        first sees that a server is unwanted, so it starts over when this process restarts."""
         now = asyncio.get_running_loop().time()
         removed = unwanted(current, desired)
         self._unwanted_since = {name: self._unwanted_since.get(name, now) for name in removed}

@@ -8,16 +8,16 @@ PLACEHOLDER server makes requests wait after a reload; it is disabled once the d
 
 Slots. A slot gets a new address only while it is in maintenance and HAProxy reports no connection in use. Otherwise
 such a connection returns to the slot's pool, and requests of keep-alive clients still reach the old instance. If no
-slot is free, a server is added instead. After a slot got its address, it is enabled only when HAProxy reports that
-address, and until then no other server is removed.
+slot is free, a server is added instead. After a slot is assigned an address, the slot is enabled only when HAProxy
+reports that address. Until then, no other server is removed.
 
-Removal. A draining instance keeps its server, in HAProxy's drain state. The server of a withdrawn instance is disabled,
-and if it was added, deleted. HAProxy rejects the deletion while connections use the server, so it is retried. When the
-drain time is over (`expired`), the server's sessions are shut down.
+Removal. A draining instance keeps its server, in HAProxy's drain state. The server of a withdrawn instance is disabled.
+A server that was added at run time is also deleted. HAProxy rejects the deletion while connections use the server, so
+the deletion is retried. When the drain time is over (`expired`), the server's sessions are shut down.
 
-Checks. `add server` leaves health and agent checks off, even if its options ask for them, so they are enabled as soon
-as the server is in use. The agent check of a withdrawn instance is disabled first, because an agent can end
-maintenance.
+Checks. `add server` leaves health and agent checks off, even if its options ask for them, so the checks are enabled as
+soon as the server is in use. The agent check of a withdrawn instance is disabled first, because an agent could take the
+server out of maintenance.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ MAX_WEIGHT = 256
 
 # Bits of srv_admin_state.
 DRAINING = 0x08 | 0x10  # forced, inherited
-# Forced, inherited, by DNS. Not 0x04: `disabled` in the configuration sets it with 0x01, and `enable` leaves it set.
+# Maintenance that is forced, inherited or caused by DNS. 0x04 is left out: `disabled` in the configuration sets both
+# 0x04 and 0x01, and `enable` clears only 0x01.
 IN_MAINTENANCE = 0x01 | 0x02 | 0x20
 # Bits of srv_check_state and srv_agent_state.
 CHECK_CONFIGURED, CHECK_ENABLED = 0x02, 0x04
@@ -68,7 +69,7 @@ class Server:
     weight: int
     is_draining: bool = False
     target_name: str = ""  # name of the Target with this server's address
-    used_connections: int = 0  # without idle ones in the pool
+    used_connections: int = 0  # excludes idle connections in the pool
     disabled_checks: tuple[str, ...] = ()  # "health", "agent": configured but not enabled
     has_agent_check: bool = False  # configured and enabled
 
@@ -95,7 +96,8 @@ class Target:
 
 def targets(instances: Iterable[Instance]) -> dict[str, Target]:
     """Returns the desired servers by name. The instances must have canonical IP addresses (host_names.py). Instances
-    that share an address share a server, which has their total weight and drains only when all of them do."""
+    that share an address share a server. That server has their total weight, and drains only when all of those
+    instances are draining."""
     by_name: dict[str, Target] = {}
     for instance in instances:
         ip, port = split_address(instance.address)
@@ -154,7 +156,8 @@ def parse_used_connections(text: str) -> dict[str, int]:
 
 
 def servers_by_target(current: Mapping[str, Server]) -> dict[str, Server]:
-    """One server for each address, by target name; an enabled one if several servers have the address."""
+    """Returns one server for each address, by target name. If several servers have the same address, an enabled server
+    is preferred."""
     by_target: dict[str, Server] = {}
     for server in current.values():
         other = by_target.get(server.target_name)
@@ -164,8 +167,8 @@ def servers_by_target(current: Mapping[str, Server]) -> dict[str, Server]:
 
 
 def unwanted(current: Mapping[str, Server], desired: Mapping[str, Target]) -> list[str]:
-    """Names of the servers to remove, sorted: added ones without a target, and slots without one that are still enabled
-    or have connections in use."""
+    """Returns the sorted names of the servers to remove. These are the servers without a target that were added at run
+    time, are still enabled, or have connections in use."""
     wanted = {server.name for name, server in servers_by_target(current).items() if name in desired}
     return sorted(
         server.name
@@ -244,7 +247,7 @@ def _adjust(backend: str, server: Server, target: Target) -> list[str]:
 
 
 def slot_given_address(command: str) -> str | None:
-    """The slot that a command of plan() sets the address of; None for any other command."""
+    """Returns the name of the slot whose address `command` sets, or None for any other command from plan()."""
     found = _SET_ADDRESS.match(command)
     return found[1] if found else None
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from kvstore.services.routing.proxy_updater import ProxyError
 
-# HAProxy 2.4 and 2.5 add and delete servers only in experimental mode; later versions ignore it.
+# HAProxy 2.4 and 2.5 add and delete servers only in experimental mode; later versions ignore the mode.
 PREAMBLE = ("prompt", "experimental-mode on")
 ANSWER_TIMEOUT_S = 5.0
 READ_BYTES = 65536
@@ -21,8 +21,8 @@ READ_BYTES = 65536
 class Exchange:
     """A batch of commands that has been sent, and their responses.
 
-    The constructor has sent the commands when it returns: connecting to a Unix socket and writing to it do not wait for
-    the event loop. It raises ProxyError.
+    The constructor sends the commands before it returns: connecting to a Unix socket and writing to it do not wait for
+    the event loop. The constructor raises ProxyError.
     """
 
     def __init__(self, socket_path: str, commands: Sequence[str]) -> None:

@@ -1,8 +1,8 @@
 """Receives hints from the store: announcements and withdrawals that are not in its log yet
 (kvstore/member/api/services/hints.py).
 
-With hints, a proxy learns of a change before a quorum has written it to disk. Without them, as with etcd or a member
-through which no instance is announced, the proxy learns of the change from the watch, slightly later.
+With hints, a proxy learns of a change before a quorum has written it to disk. etcd sends no hints, and neither does a
+member through which no instance is announced. The proxy then learns of the change from the watch, slightly later.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ log = logging.getLogger(__name__)
 
 
 async def receive_hints(client: Client, prefix: bytes, on_hint: Callable[[Hint], None]) -> None:
-    """Calls on_hint for each hint about a key with the prefix, until cancelled. Returns if the store has no hints.
+    """Calls `on_hint` for each hint about a key under `prefix`, until cancelled. Returns if the store does not support
+    hints.
 
-    It uses the member that the client prefers, as the client's watches do.
+    Hints are requested from the member that the client prefers, which the client's watches also use.
     """
 
     def received(message: bytes) -> None:

@@ -5,8 +5,8 @@ instance appears, and every LOOKUP_INTERVAL_S. Lookups are independent, so an un
 other names.
 
 If a name has several addresses, the first one that accepts a connection is used: `localhost` is 127.0.0.1 and ::1, and
-most programs listen on only one of them. It stays in use while the name still has it and it accepts connections, even
-if the name server returns the addresses in another order.
+most programs listen on only one of them. The chosen address stays in use as long as the name resolves to it and it
+accepts connections, even if the name server returns the addresses in another order.
 """
 
 from __future__ import annotations
@@ -37,8 +37,9 @@ LookUp = Callable[[str], list[str]]  # host name -> IP addresses; exceptions are
 class ResolvedAddresses:
     """Passes the instances on, with IP addresses in place of host names.
 
-    An instance whose name is not resolved yet is left out. If no ready instance would be left, or there has been no set
-    before, the proxy keeps its last set while the names are looked up, for at most LOOKUP_TIMEOUT_S.
+    An instance whose name is not resolved yet is left out. If no ready instance would remain, or if this is the first
+    update, the update is delayed until the lookups finish, for at most LOOKUP_TIMEOUT_S. Meanwhile the proxy keeps its
+    previous instances.
     """
 
     def __init__(self, pass_on: Update, look_up: LookUp | None = None) -> None:
@@ -72,8 +73,8 @@ class ResolvedAddresses:
 def with_resolved(
     pass_on: Callable[[Sequence[Instance], Mapping[str, str]], None], look_up: LookUp | None = None
 ) -> Update:
-    """Returns an update function that passes the instances on immediately and unchanged, together with the IP:PORT of
-    each resolved HOST:PORT, and again whenever a lookup changes those."""
+    """Returns an update function that immediately calls `pass_on` with the unchanged instances and a mapping from each
+    resolved HOST:PORT to its IP:PORT. `pass_on` is called again whenever a lookup changes the mapping."""
     latest: Sequence[Instance] = ()
     names: HostNames = HostNames(lambda: pass_on(latest, names.found), look_up or ip_addresses)
 
@@ -101,7 +102,7 @@ class HostNames:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a name is being looked up for the first time, for no longer than LOOKUP_TIMEOUT_S so far."""
+        """Whether the first lookup of any name is in progress and has not yet exceeded LOOKUP_TIMEOUT_S."""
         return bool(self._first_lookups)
 
     def set_addresses(self, addresses: Iterable[str]) -> None:
@@ -143,8 +144,9 @@ class HostNames:
             self._end_first_lookup(address)
 
     def _start_lookup(self, host: str) -> asyncio.Future[list[str] | Exception]:
-        """Starts a lookup, unless one for this host is running. Each has its own thread, because a lookup cannot be
-        cancelled: in the event loop's small thread pool, hanging ones would block all others and the process's exit."""
+        """Starts a lookup, unless one for this host is running. Each lookup has its own thread, because it cannot be
+        cancelled. In the event loop's small thread pool, hanging lookups would block all other lookups and keep the
+        process from exiting."""
         if host not in self._lookups:
             answer: concurrent.futures.Future[list[str] | Exception] = concurrent.futures.Future()
 
@@ -190,8 +192,9 @@ def numeric(address: str) -> str:
 
 
 def canonical_ip(host: str) -> str:
-    """An IP address as the C library writes it, because proxies compare addresses as text; "" for a host name. An
-    IPv4-mapped IPv6 address (RFC 4291, 2.5.5.2) becomes IPv4, because some proxies cannot connect to it."""
+    """Returns an IP address as the C library formats it, or "" for a host name. The format matters because proxies
+    compare addresses as text. An IPv4-mapped IPv6 address (RFC 4291, 2.5.5.2) becomes IPv4, because some proxies cannot
+    connect to mapped addresses."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         ip = socket.inet_pton(family, host.partition("%")[0])
@@ -215,8 +218,8 @@ def ip_addresses(host: str) -> list[str]:
 
 
 async def _reachable(ips: Sequence[str], port: int, last: str) -> str:
-    """Returns the first IP:PORT that accepts a connection, trying `last`, the address in use, first. If none does,
-    returns `last` if it is still among `ips`, and otherwise the first address."""
+    """Returns the first IP:PORT that accepts a connection. `last` is the address in use, and is tried first. If no
+    address accepts a connection, returns `last` if it is still among `ips`, and otherwise the first address."""
     addresses = {join_address(ip, port): ip for ip in ips}
     order = sorted(addresses, key=lambda address: address != last)
     if len(order) > 1:

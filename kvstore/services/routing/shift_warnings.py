@@ -46,7 +46,7 @@ def _without_effect(instances: Sequence[Instance], share: Share) -> list[str]:
 def _released(
     instances: Sequence[Instance], before: Share | None, after: Share | None
 ) -> dict[str, list[Instance]]:
-    """Groups the instances that are no longer excluded from traffic by a description of their tags."""
+    """Returns the instances that are no longer excluded from traffic, grouped by a description of their tags."""
     released: dict[str, list[Instance]] = {}
     # A version that was rolled back is often crashing, and receives requests again as soon as it recovers.
     recovered = [replace(one, state=State.READY) for one in instances]

@@ -6,8 +6,9 @@
            check with {} ─► replace the file ─► check without {} ─► reload
                 │ fails: the file is left as it is     │ fails: the old file is restored
 
-A check command with {} is given the name of a temporary copy. One without {} reads the real file, so it runs after
-the replacement. Failed steps are retried with backoff, and the proxy keeps its configuration in the meantime.
+In a check command, {} is replaced by the name of a temporary copy. A command without {} reads the real file, so it runs
+after the file is replaced. Failed steps are retried with backoff, and the proxy keeps its configuration in the
+meantime.
 
 The proxy is also reloaded once at the start, because this process may have been stopped between a write and its reload.
 
@@ -47,7 +48,7 @@ class TemplateFailed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class TemplateInstance(Instance):
-    """An instance as templates get it. Its address is as announced, perhaps with a host name."""
+    """An instance as it is passed to templates. `address` is the announced address, which may contain a host name."""
 
     ip_address: str = ""  # IP:PORT, for proxies that look up host names only when they start
 
@@ -93,8 +94,8 @@ def load(path: str) -> jinja2.Template:
 def render(
     template: jinja2.Template, services: Sequence[str], serving: Sequence[Instance], keys: Mapping[str, str]
 ) -> str:
-    """The template gets the variables instances (those that are ready), draining, services (the ready ones by service),
-    service (the first one) and keys. Raises TemplateFailed."""
+    """Renders the template with the variables `instances` (the ready instances), `draining`, `services` (the ready
+    instances by service), `service` (the first service's name) and `keys`. Raises TemplateFailed."""
     ready = [one for one in serving if one.is_ready]
     variables = {
         "instances": ready,
@@ -148,7 +149,7 @@ class TemplateUpdater(ProxyUpdater):
         self._announced: dict[bytes, Instance] = {}  # by key, with addresses as announced
         if not services:
             self.instances = ()  # there are no services to wait for
-        self._keys: dict[str, Mapping[str, str]] = {}  # by prefix, those that are known
+        self._keys: dict[str, Mapping[str, str]] = {}  # the keys received so far, by prefix
         self._needs_reload = True
 
     def update(self, instances: Sequence[Instance]) -> None:
@@ -282,8 +283,8 @@ def _read(path: str) -> bytes | None:
 
 @contextlib.contextmanager
 def _file_beside(path: str, content: bytes) -> Iterator[str]:
-    """Yields a temporary file in the directory of `path`, or in /tmp if that is read-only. It has the owner, group and
-    mode of the file at `path`, as far as this process is allowed to set them."""
+    """Yields a temporary file in the directory of `path`, or in /tmp if that directory is read-only. The temporary file
+    has the owner, group and mode of the file at `path`, as far as this process is allowed to set them."""
     directory, name = os.path.split(path)
     try:
         descriptor, new = tempfile.mkstemp(prefix=f".{name}.", dir=directory)
@@ -311,8 +312,8 @@ def _file_beside(path: str, content: bytes) -> Iterator[str]:
 
 
 def _replace(path: str, new: str) -> None:
-    """Renames new to path, so that readers see either the old or the new content. If that is impossible, as for a file
-    that is mounted into a container, or would change the file's group, the content is overwritten instead."""
+    """Renames `new` to `path`, so that readers see either the old or the new content. The file is overwritten in place
+    instead if renaming would change its group or is impossible, as for a file that is mounted into a container."""
     try:
         if not os.path.exists(path) or os.stat(path).st_gid == os.stat(new).st_gid:
             os.replace(new, path)

@@ -5,9 +5,10 @@ releases the GIL while it works, so even a thousand clients that connect simulta
 contrast, asyncio's TLS performs handshakes on the loop, keeps any number of them open for a minute, and drops the alert
 that would tell a client why it was rejected.
 
-A handshake that takes longer than `handshake_timeout_s` is aborted. If more than `half_open_max` are open, the oldest
-one that is waiting for its client is aborted, because legitimate clients need only a few round trips. Handshakes that
-are waiting for the thread are kept. Otherwise none would complete when thousands of clients connect simultaneously.
+A handshake that takes longer than `handshake_timeout_s` is aborted. If more than `half_open_max` handshakes are open,
+the oldest handshake that is waiting for its client is aborted, because legitimate clients need only a few round trips.
+Handshakes that are waiting for the thread are kept. Otherwise no handshake would complete when thousands of clients
+connect simultaneously.
 """
 
 from __future__ import annotations
@@ -126,7 +127,7 @@ class Handshake(asyncio.Protocol):
     # From the socket
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = stream = cast(asyncio.Transport, transport)  # uvloop's has the same methods
+        self._transport = stream = cast(asyncio.Transport, transport)  # uvloop's transport is compatible
         name = stream.get_extra_info("peername")
         self._address = name[0] if isinstance(name, tuple) else ""
         raw = stream.get_extra_info("socket")

@@ -64,7 +64,7 @@ def _matches(pattern: str, host: str) -> bool:
 
 def refusal(settings: TlsSettings, certificate: Certificate) -> str:
     """Returns why the allowed CNs or host names reject this certificate, or "" if they accept it or none are set. As in
-    etcd, they also apply to dialed members, and only to verified certificates."""
+    etcd, these restrictions also apply to the members that this member dials, and only to verified certificates."""
     if settings.allowed_cns and common_name(certificate) not in settings.allowed_cns:
         why = f'its CN is "{common_name(certificate)}"'
     elif settings.allowed_hostnames and not any(
@@ -86,10 +86,11 @@ def revocation(revoked: frozenset[int], serials: Iterable[int]) -> str:
 
 
 def address_refusal(certificate: Certificate, address: str) -> str | None:
-    """Returns why a certificate may not be used from `address`, "" if it may, or None if name_refusal() must decide.
+    """Returns why a certificate may not be used from `address`. Returns "" if the certificate may be used, and None if
+    name_refusal() must decide.
 
-    This is etcd's rule for connecting members: the address must be in the certificate's SANs, or belong to a DNS name
-    in them."""
+    This is etcd's rule for incoming peer connections: the address must be one of the certificate's SANs, or belong to a
+    DNS name among the SANs."""
     ips, names = addresses(certificate), dns_names(certificate)
     if not ips and not names:
         return ""
@@ -111,9 +112,9 @@ async def name_refusal(
     """Completes address_refusal() with forward DNS lookups and then a reverse lookup. Returns the reason to reject the
     certificate, or "". `names_of(address)` and `addresses_of(name)` are awaited, and their errors count as no result.
 
-    In addition to etcd's lookups, the host from the reverse lookup is resolved in the domain of each wildcard. In
-    Kubernetes, the reverse lookup returns kvstore-0.members.default.svc.cluster.local, which *.members.default.svc
-    should also cover."""
+    In addition to etcd's lookups, the first label of each name from the reverse lookup is resolved in the domain of
+    each wildcard. In Kubernetes, the reverse lookup returns kvstore-0.members.default.svc.cluster.local, which
+    *.members.default.svc should also cover."""
     address = canonical(address)
 
     async def has_address(host: str) -> bool:

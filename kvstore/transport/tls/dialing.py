@@ -17,8 +17,8 @@ class Dialing:
         self._domain = ""
 
     def found_in_dns(self, domain: str) -> None:
-        """Records that the members' URLs come from SRV records of `domain`, which can be spoofed. As in etcd, their
-        certificates must then be valid for the domain, unless --peer-trusted-ca-file is set."""
+        """Records that the members' URLs come from SRV records of `domain`, which can be spoofed. As in etcd, the
+        members' certificates must then be valid for the domain, unless --peer-trusted-ca-file is set."""
         if not self._reloader.settings.trusted_ca_file:
             self._domain = domain
 

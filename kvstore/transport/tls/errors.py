@@ -10,6 +10,7 @@ class TlsError(Exception):
 
 
 def is_tls_error(problem: BaseException) -> bool:
-    """Returns whether `problem` is an ssl.SSLError, without importing ssl. If ssl is not loaded, it cannot be one."""
+    """Returns whether `problem` is an ssl.SSLError, without importing ssl. If ssl is not loaded, no such error can
+    exist."""
     ssl = sys.modules.get("ssl")
     return ssl is not None and isinstance(problem, ssl.SSLError)

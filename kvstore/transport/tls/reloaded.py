@@ -22,7 +22,7 @@ class Reloaded(Generic[T]):
         tell: Callable[[list[str], str], None],
     ) -> None:
         """`failure` is the exception type that `load` raises. `tell(changed_files, error)` is called after a reload,
-        with "" if it succeeded. The same error is reported only once."""
+        with "" as `error` if the reload succeeded. The same error is reported only once."""
         self._load = load
         self._failure = failure
         self._tell = tell

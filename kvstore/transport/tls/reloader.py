@@ -27,8 +27,9 @@ class Url(Protocol):
 
 
 def open_side(settings: TlsSettings, data_dir: str, urls: Sequence[Url]) -> CertificateReloader | None:
-    """Loads the TLS files of one side at startup, or returns None if its flags do not enable TLS. `urls` are the listen
-    URLs. With --auto-tls, the certificate is created first. This blocks, and raises TlsError."""
+    """Loads the TLS files of one side (client or peer) at startup, or returns None if that side's flags do not enable
+    TLS. `urls` are the listen URLs. With --auto-tls, the certificate is created first. This blocks, and raises
+    TlsError."""
     if settings.auto:
         from kvstore.transport.tls import self_signed  # loads cryptography, which is not needed otherwise
 

@@ -103,7 +103,8 @@ def _make(cert_file: str, key_file: str, hosts: Sequence[str], years: int) -> No
 
 
 def _distinct(hosts: Sequence[str]) -> list[str]:
-    """Returns the distinct hosts without wildcard addresses. localhost and the loopback addresses go together."""
+    """Returns the distinct hosts without wildcard addresses. If the result is empty or contains localhost or 127.0.0.1,
+    then localhost and both loopback addresses are added."""
     distinct = dict.fromkeys(host for host in hosts if host not in ("", "0.0.0.0", "::"))
     if not distinct or "localhost" in distinct or "127.0.0.1" in distinct:
         distinct |= dict.fromkeys(("localhost", "127.0.0.1", "::1"))

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Any, cast
 
 _READ_BYTES = 256 << 10
-_WRITE_BYTES = 256 << 10  # encrypted per call, so that no more than this is in memory twice
+_WRITE_BYTES = 256 << 10  # bytes encrypted per call; limits the data held as both plaintext and ciphertext
 
 
 class TlsStream(asyncio.Transport, asyncio.Protocol):
@@ -134,7 +134,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
     # Both directions
 
     def close(self) -> None:
-        """Sends what was written, then close_notify, and does not wait for the other side's."""
+        """Sends the data that was written, and then close_notify. Does not wait for the other side's close_notify."""
         if self._closing:
             return
         self._closing = True

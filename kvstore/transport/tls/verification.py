@@ -9,9 +9,9 @@ OpenSSL is stricter than Go in two ways:
   - It requires a key usage that suits TLS, and does not recognize anyExtendedKeyUsage. Go checks only the extended
     key usage (RFC 5280 4.2.1.12).
 
-The ssl module gives no access to either, but OpenSSL has callbacks for both. They are set here through ctypes, in
-the library that the ssl module uses. In a Python with statically linked OpenSSL that library cannot be reached, and
-OpenSSL's own rules apply.
+The ssl module cannot change either behavior, but OpenSSL has callbacks for both. This module sets the callbacks through
+ctypes, in the library that the ssl module uses. In a Python with statically linked OpenSSL that library cannot be
+reached, and OpenSSL's own rules apply.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ _Verified = ctypes.CFUNCTYPE(_int, _int, _pointer)
 
 
 class _OpenSsl:
-    """The OpenSSL library, and the callbacks that must stay alive because it holds pointers to them. The constructor
-    raises AttributeError or OSError if the library is not accessible."""
+    """The OpenSSL library and our callbacks, which must stay alive because OpenSSL holds pointers to them. The
+    constructor raises AttributeError or OSError if the library is not accessible."""
 
     def __init__(self) -> None:
         import _ssl

@@ -2,7 +2,7 @@
 
 connection.py and sender.py update the counters directly, because that code runs for every RPC. Latency is measured for
 every sixteenth unary RPC, or for all of them with `exact`. The other RPCs are checked for slowness by comparing their
-start time with `now`, which the protocol and the ticks update, so they never read the system clock.
+start time with `now`, so they never read the system clock. `now` is updated on every input and every tick.
 """
 
 from __future__ import annotations
@@ -103,13 +103,13 @@ class CallMetrics:
             stream.opened_at, stream.timed_from = TIMED, self.clock()
 
     def ended(self, stream: Stream, status: int) -> None:
-        """Counts the end of an RPC. Successful unary RPCs do not come here, because the sender counts them."""
+        """Counts the end of an RPC. This is not called for successful unary RPCs, which the sender counts."""
         stream.head.counts.codes[status if 0 <= status < CODES else Status.UNKNOWN] += 1
         if stream.handler is None and stream.opened_at < self.now - self.slow_after_s:
             self.record_latency(stream, status, stream.pending_bytes)
 
     def record_latency(self, stream: Stream, status: int, response_bytes: int) -> None:
-        """Records the latency of a unary call that has ended. It was selected for timing, or is slow."""
+        """Records the latency of a finished unary RPC that either was selected for timing or was slow."""
         if stream.opened_at != TIMED:
             self._log_slow(stream, self.now - stream.opened_at, status, response_bytes)
             return

@@ -36,13 +36,13 @@ from kvstore.transport.wire.messages import (
 from kvstore.transport.wire.sender import Sender, Stream
 
 _WINDOW_UPDATE_AT: Final = 1 << 20
-_FIELDS_PER_CONTROL: Final = 8  # this many fields above FIELDS_FREE cost as much to decode as a control frame
+_FIELDS_PER_CONTROL: Final = 8  # decoding this many fields beyond FIELDS_FREE counts as one control frame
 # receive() yields after a budget of work, so that other clients are served. The unit of work is one small DATA frame.
 _BYTES_PER_COST_LOG: Final = 10
 """1 KiB of data costs as much as a small frame: checking a transaction with a hundred puts takes half a millisecond."""
 _CALL_COST: Final = 6
-_UNCACHED_CALL_COST: Final = 40  # in addition, for an RPC with uncached headers or a streaming RPC
-_MESSAGE_COST: Final = 4  # on an open stream, such as one that creates a watch
+_UNCACHED_CALL_COST: Final = 40  # added to _CALL_COST for an RPC with uncached headers or a streaming RPC
+_MESSAGE_COST: Final = 4  # for a message on an open stream, such as a request to create a watch
 _CONTROL_COST: Final = 2
 _RESET_COST: Final = 20
 """Resets are rare outside a rapid reset attack. The high cost spreads such an attack over more iterations."""
@@ -54,7 +54,8 @@ _MESSAGES_PER_COST: Final = 2
 _THROTTLE_ABOVE_STREAMS: Final = 1_000  # streams that are open when the client opens another
 _THROTTLE_ABOVE_BYTES: Final = 4 << 20  # of unfinished messages
 _SMALL_REQUEST_BYTES: Final = 32 << 10
-"""A request up to this size is never rejected because of others, so stalled uploads cannot block ordinary calls."""
+"""A request up to this size is never rejected because of the memory that other requests use, so stalled uploads cannot
+block ordinary calls."""
 TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"  # clients know that such a request had no effect
 
 TakeMessages = Callable[[list[bytes]], None]
@@ -100,7 +101,7 @@ class Connection:
         # The BatchHandler.messages method of each open stream whose handler has one, by stream number.
         self._batched: dict[int, TakeMessages] = {}
         self.unacknowledged_bytes = 0  # received since the last window update for the connection
-        self._partial_bytes = 0  # of messages that are incomplete, or not handed to the service yet
+        self._partial_bytes = 0  # size of messages that are incomplete, or not handed to the service yet
         self._block: bytearray | None = None  # a header block waiting for its CONTINUATION frames
         self._block_stream = self._block_flags = 0
         self.now = now
@@ -517,7 +518,7 @@ class Connection:
     @property
     def has_room(self) -> bool:
         """Whether another large reply may be produced now. For a throttled client, all received input is parsed first,
-        because it may cancel the RPC in question."""
+        because that input may cancel the RPC that is waiting to reply."""
         return self.sender.has_room and not (self.has_more and self.is_throttled)
 
     @property

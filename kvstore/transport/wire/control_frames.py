@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from kvstore.transport.wire.connection import Connection
 
 _PING_STRIKES_MAX: Final = 2
-_THROTTLE_ABOVE_RESETS: Final = 10  # in a burst, or in excess of the allowed rate
+_THROTTLE_ABOVE_RESETS: Final = 10  # resets in one burst, or in excess of the allowed rate
 _STREAMS_PER_CONTROL: Final = 100
-"""A change of the initial window counts as one control frame for this many open streams."""
+"""A change of the initial window size counts as one control frame per _STREAMS_PER_CONTROL open streams."""
 
 
 class ControlFrames:
@@ -103,7 +103,8 @@ class ControlFrames:
                     raise ConnectionFault(h2.PROTOCOL_ERROR, "frame size out of range")
                 sender.frame_bytes = min(value, 1 << 20)
         if sender.stream_window != old_window:
-            # This touches every stream, so it is rate-limited, and applied once even if the frame repeats the setting.
+            # Changing the window touches every stream, so the change is rate-limited. It is applied only once, even if
+            # the frame repeats the setting.
             self.count(connection.now, len(streams) / _STREAMS_PER_CONTROL)
             for stream in streams.values():
                 sender.add_window(stream, sender.stream_window - old_window)

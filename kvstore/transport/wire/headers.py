@@ -23,7 +23,7 @@ from kvstore.transport.wire.limits import Limits
 CLOCK_LAG_S: Final = 0.002
 """The maximum lag of the event loop's clock, in seconds. libuv truncates the time to milliseconds, and may read a clock
 that advances only once per millisecond. Deadlines are extended by this much, because etcd's Go client retries an RPC,
-even a write, if a member ends it before the client's own deadline."""
+even a write, if a member fails the RPC with a timeout before the client's own deadline."""
 DEADLINE_TEXT: Final = "context deadline exceeded"
 _TIMEOUT: Final = re.compile(rb"(\d{1,8})([HMSmun])")
 _UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
@@ -35,9 +35,9 @@ _MESSAGE_BYTES_MAX: Final = 4096
 _VERSION_LENGTH_MAX: Final = 32
 INVALID_VERSION: Final = "etcdserver: invalid client api version"
 """The error for a version that is not valid UTF-8 and so cannot be a metric label, as in etcd 3.6 and later."""
-FIELDS_FREE: Final = 64  # clients send fewer in one header block; more count as control frames
+FIELDS_FREE: Final = 64  # normal header blocks have fewer fields; extra fields count as control frames
 _UNCOUNTED: Final = CallCounts("", "")
-# Larger blocks are not cached. Those that clients repeat are small, and a thousand large ones would waste memory.
+# Larger blocks are not cached. The blocks that clients repeat are small, and a thousand large ones would waste memory.
 _REMEMBERED_BYTES_MAX: Final = 4096
 Fields = list[tuple[bytes, bytes]]
 
@@ -96,7 +96,7 @@ class HeadReader:
         self._entries_max = limits.head_cache_entries
         self._decoder = Decoder(max_header_list_size=limits.header_list_bytes)
         self.seen: dict[bytes, Head] = {}  # the cache, by block; read-only outside this class
-        self.decoded_bytes = 0  # not served from the cache; the connection reads and resets it
+        self.decoded_bytes = 0  # bytes decoded on cache misses; the connection reads and resets this count
 
     def read(self, block: bytes) -> Head:
         head = self.seen.get(block)
@@ -148,7 +148,7 @@ def _interpret(fields: Fields, methods: Methods, call_metrics: CallMetrics) -> H
     elif head.timeout_s is not None and head.timeout_s < 0:
         head.refusal = refusal(Status.INTERNAL, "malformed grpc-timeout")
     elif head.timeout_s == 0:
-        # etcd's Go client retries a write that has just timed out. It must not take effect a second time.
+        # etcd's Go client retries a write that has just timed out. The write must not take effect a second time.
         head.refusal = refusal(Status.DEADLINE_EXCEEDED, DEADLINE_TEXT)
     elif head.encoding not in (b"identity", b"gzip"):
         text = f'grpc: Decompressor is not installed for grpc-encoding "{head.encoding.decode("latin-1")}"'
@@ -193,8 +193,9 @@ def trailers(status: int, message: str) -> bytes:
 
 
 def _escaped(message: str) -> str:
-    """Percent-encodes a message and truncates it, but never within an escape. One character can expand to twelve, and
-    the block must fit in one frame and in the 8 KiB of headers that grpc-core accepts."""
+    """Percent-encodes a message and truncates it, but never within an escape. Truncation is needed because one
+    character can expand to twelve bytes, and the header block must fit in one frame and in the 8 KiB of headers that
+    grpc-core accepts."""
     escaped = quote(message[:_MESSAGE_BYTES_MAX], safe=_PRINTABLE)[:_MESSAGE_BYTES_MAX]
     at = escaped.rfind("%", -2)
     return escaped[:at] if at >= 0 else escaped

@@ -27,12 +27,12 @@ _FORBIDDEN_IN_VALUE: Final = re.compile(rb"[\0\r\n]")
 _CONNECTION_FIELDS: Final = frozenset(
     (b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade")
 )
-_UNREAD_BYTES_MAX: Final = 1 << 20  # of a reply; above it the HTTP/1.1 server has to pause
+_UNREAD_BYTES_MAX: Final = 1 << 20  # unsent bytes of a reply, above which the HTTP/1.1 server is paused
 
 
 REFUSE_REST_AFTER_S: Final = 0.1
-"""If a reply completes before its request, the stream is reset after this many seconds. Clients such as curl 7 drop a
-reply that arrives together with the reset."""
+"""If a reply completes before its request, the stream is reset after this many seconds. The reset is delayed because
+clients such as curl 7 drop a reply that arrives together with a reset."""
 
 
 class Malformed(ValueError):
@@ -40,8 +40,8 @@ class Malformed(ValueError):
 
 
 def request_head(fields: Sequence[tuple[bytes, bytes]], *, has_body: bool) -> bytes:
-    """Converts the header fields of an HTTP/2 request to the head of an HTTP/1.1 request. A body must follow in chunks.
-    Raises Malformed for everything that HTTP/1.1 could interpret differently."""
+    """Converts the header fields of an HTTP/2 request to the head of an HTTP/1.1 request. If `has_body` is true, the
+    body must follow in chunked encoding. Raises Malformed for everything that HTTP/1.1 could interpret differently."""
     pseudo: dict[bytes, bytes] = {}
     lines: list[bytes] = []
     cookies: list[bytes] = []

@@ -12,19 +12,19 @@ class Limits:
     """Sizes are in bytes, times in seconds, and rates per second."""
 
     max_message_bytes: int = (3 << 19) + (512 << 10)  # as in etcd: --max-request-bytes plus 512 KiB
-    max_concurrent_streams: int = 10_000  # etcd's is unlimited; this is above what its clients open
-    stream_window_bytes: int = 4 << 20  # above any message, so that a unary call never waits for an update
+    max_concurrent_streams: int = 10_000  # etcd has no limit; its clients open fewer streams than this
+    stream_window_bytes: int = 4 << 20  # larger than any message, so a unary RPC needs no window update
     connection_window_bytes: int = 1 << 30
     slice_frames: int = STEP_ITEMS  # the work of one step, in small DATA frames
-    header_block_bytes: int = 16 << 10  # CONTINUATION flood; Huffman-coded, it takes 3 ms to decode
+    header_block_bytes: int = 16 << 10  # CONTINUATION flood; decoding this much Huffman code takes 3 ms
     header_list_bytes: int = 64 << 10  # HPACK bomb
-    partial_bytes: int = 40 << 20  # of unfinished messages, over all streams
-    partial_bytes_of_all: int = 1 << 62  # the same over all connections; above it large calls are rejected
-    turn_bytes: int = 512 << 10  # of replies produced per iteration (about 0.5 ms): many large RPCs
-    sent_bytes: int = 1 << 20  # sent per iteration: a large reply to a client with a large window
-    queued_bytes: int = 256 << 20  # of replies that the client does not read, or opens no window for
-    congested_bytes: int = 8 << 20  # of unsent replies; above it further range requests wait
-    congested_bytes_of_all: int = 32 << 20  # the same over all connections; affects only slow clients
+    partial_bytes: int = 40 << 20  # unfinished messages on all streams of the connection
+    partial_bytes_of_all: int = 1 << 62  # the same for all connections; above it large RPCs are rejected
+    turn_bytes: int = 512 << 10  # replies produced per iteration (about 0.5 ms); against many large RPCs
+    sent_bytes: int = 1 << 20  # data sent per iteration; against a large reply into a large window
+    queued_bytes: int = 256 << 20  # replies held back because the client does not read or open its window
+    congested_bytes: int = 8 << 20  # unsent replies; above this size, further range requests wait
+    congested_bytes_of_all: int = 32 << 20  # the same for all connections; affects only slow clients
     resets_per_s: float = 200.0  # rapid reset (CVE-2023-44487)
     resets_burst: float = 1000.0
     control_frames_per_s: float = 1000.0  # PING, SETTINGS and empty-DATA floods
@@ -32,6 +32,6 @@ class Limits:
     penalty_s: float = 2.0  # how long new connections from an address that flooded are left unread
     preface_timeout_s: float = 10.0  # a connection that sends nothing
     keepalive_min_time_s: float = 5.0  # --grpc-keepalive-min-time
-    keepalive_interval_s: float = 7200.0  # --grpc-keepalive-interval; 0, or a timeout of 0: no pings
+    keepalive_interval_s: float = 7200.0  # --grpc-keepalive-interval; no pings if this or the timeout is 0
     keepalive_timeout_s: float = 20.0
     head_cache_entries: int = 1024

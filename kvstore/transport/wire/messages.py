@@ -36,7 +36,7 @@ class MessageReader:
     __slots__ = ("_compressed", "_encoding", "_held", "_max_bytes", "_pieces", "_size", "_small")
 
     def __init__(self, max_bytes: int, encoding: bytes) -> None:
-        self._size = -1  # of the current message; -1: its prefix has not been read
+        self._size = -1  # size of the current message, or -1 if its prefix has not been read
         self._compressed = 0
         self._pieces: list[bytes] = []
         self._small = bytearray()  # received after _pieces
@@ -114,7 +114,7 @@ def whole_messages(
 ) -> tuple[list[bytes], int]:
     """Returns the messages in a stream's consecutive DATA frames from offset `at`, and the offset after those frames.
 
-    It continues as long as each frame holds exactly one message and has no flags, which is typical of small
+    Reading continues as long as each frame holds exactly one message and has no flags, which is typical of small
     messages."""
     messages: list[bytes] = []
     end = len(data)

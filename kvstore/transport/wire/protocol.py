@@ -1,5 +1,5 @@
 """The asyncio half of client connections: feeds received data to their state machines (connection.py), and writes their
-output, once for each event-loop iteration. ReadQueue and WriteScheduler divide the loop's time among them.
+output, once for each event-loop iteration. ReadQueue and WriteScheduler divide the loop's time among the connections.
 """
 
 from __future__ import annotations
@@ -37,14 +37,16 @@ _HTTP1_VERBS: Final = (
 PENALTY_BUFFER_BYTES_MAX: Final = 16 << 10
 """A penalized connection is closed if it sends more than this. A normal client's first messages are smaller."""
 READ_YIELD_BYTES: Final = 128 << 10
-"""After a read of this size, the connection yields to others. libuv would read up to 32 times as much (uv__read)."""
+"""After a read of this many bytes, the connection yields to other connections. Otherwise libuv would read up to 32
+times as much (uv__read)."""
 THROTTLE_DELAY_S: Final = 0.002
-"""The delay before reading more from a throttled client, or producing more replies for a slow reader. It is longer than
-one put, so that other clients are served in between."""
+"""The delay in seconds before reading more from a throttled client, or producing more replies for a slow reader. The
+delay is longer than a put takes, so that other clients are served in between."""
 BEHIND_ITERATIONS: Final = 4
-"""While the server is behind, busy connections are read only once per this many iterations (ReadQueue)."""
+"""While the server has a backlog of requests, busy connections are read only once per this many iterations
+(ReadQueue)."""
 CLOSE_S: Final = 0.00003
-"""The estimated seconds to close a socket. The event loop closes it later, where the time cannot be measured."""
+"""The estimated seconds to close a socket. The event loop closes the socket later, so the time cannot be measured."""
 THROTTLE_ONLY_IF_OTHERS_WITHIN_S: Final = 0.05
 """If no other connection was active for this long, throttled clients are not delayed."""
 
@@ -74,7 +76,7 @@ class WireProtocol(asyncio.Protocol):
         self._common_name = common_name
         self._loop = asyncio.get_running_loop()
         self._call_metrics, self._read_queue = shared.call_metrics, shared.read_queue
-        self._host = self._address = ""  # the client's, without and with its port
+        self._host = self._address = ""  # the client's address, without and with its port
         self._late = b""  # input that was deferred because the time slice was used up
         self._transport: asyncio.Transport | None = None
         self._connection: Connection | None = None
@@ -91,7 +93,7 @@ class WireProtocol(asyncio.Protocol):
     # From the socket
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        stream = cast(asyncio.Transport, transport)  # uvloop's has the same methods
+        stream = cast(asyncio.Transport, transport)  # uvloop's transport is compatible
         self._transport = stream
         if self._shared.is_ending:
             stream.abort()
@@ -111,8 +113,8 @@ class WireProtocol(asyncio.Protocol):
             self._loop.call_soon(self._begin_penalty, wait_s)
 
     def _begin_penalty(self, wait_s: float) -> None:
-        """Stops reading for wait_s. uvloop starts to read after connection_made(), even if that has paused reading, so
-        one read may come before this call. Its data is kept."""
+        """Stops reading for `wait_s`. uvloop starts to read after connection_made(), even if that method has paused
+        reading, so one read may come before this call. The data from that read is kept."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
             self._loop.call_later(wait_s, self._end_penalty)
@@ -179,7 +181,7 @@ class WireProtocol(asyncio.Protocol):
         except Exception:
             self.abort()  # a service has failed, and the client must not be left waiting for a response
             raise
-        # A reset produces no output, but it may have ended the last call that closing waits for.
+        # A reset produces no output, but it may have ended the last RPC that a graceful close is waiting for.
         if connection.sender.output or self._closing:
             self._flush()
         elif connection.needs_resume:
@@ -420,9 +422,9 @@ class ReadQueue:
     """Divides the event loop's time among connections that receive data simultaneously, for example when the clients of
     a failed member reconnect. Input that fits in the time slice is handled immediately, without queuing.
 
-    Connections that are new in the queue go first. Those with leftover work follow in round-robin order. While the
-    server has a backlog of accepted requests, only one of those runs per BEHIND_ITERATIONS iterations, because more
-    input from them would make other clients wait longer.
+    Connections that are new in the queue go first. Connections with leftover work follow in round-robin order. While
+    the server has a backlog of accepted requests, only one connection with leftover work runs per BEHIND_ITERATIONS
+    iterations, because more input from those connections would make other clients wait longer.
     """
 
     def __init__(

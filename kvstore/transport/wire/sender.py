@@ -4,8 +4,8 @@ flow-control windows and the socket allow, and queues the rest. It performs no I
 Invariants:
   1. Data on `output` fitted the connection's and the stream's window when it was added.
   2. Streams in `_blocked` have data to send and wait for the connection's window, for the socket, or for resume(). A
-     stream that waits for its own window is not in there, so that each step through `_blocked` sends data or removes a
-     stream.
+     stream that waits for its own window is not in `_blocked`, so that each step through `_blocked` sends data or
+     removes a stream.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _REPLY_HEAD: Final = Struct(f">HBBBI{len(REPLY_HEADERS)}sHBBBIBI")
 _REPLY_TAIL: Final = Struct(f">HBBBI{len(OK_TRAILERS)}s")
 _HEADERS_SIZE, _TRAILERS_SIZE = len(REPLY_HEADERS), len(OK_TRAILERS)
 _COPIED_BYTES_MAX: Final = 64 << 10
-"""The prefix of larger messages is sent ahead, so that they are not copied."""
+"""A larger message is queued separately from its prefix, so that the message is not copied."""
 
 
 NO_TRAILERS: Final = b""
@@ -56,8 +56,8 @@ class Sender:
         on_output: Callable[[], None],
         on_over_limit: Callable[[], None],
     ) -> None:
-        """on_output is called when `output` gets its first bytes while not corked. on_over_limit is called when the
-        client leaves too much unread: no more streams may be opened."""
+        """`on_output` is called when `output` gets its first bytes while `is_corked` is false. `on_over_limit` is
+        called when the client leaves too much data unread. After that, no more streams may be opened."""
         self._limits = limits
         self._call_metrics = call_metrics
         self._on_output = on_output
@@ -73,8 +73,8 @@ class Sender:
         self._blocked: OrderedDict[int, Stream] = OrderedDict()
         """The streams with queued data, by number, the next one to send first. See invariant 2."""
         self._queued_bytes = 0
-        self._output_bytes = 0  # on `output`, roughly: some small frames are not counted
-        self._unsent_bytes = 0  # queued since `output` was last taken
+        self._output_bytes = 0  # approximate size of `output`: some small frames are not counted
+        self._unsent_bytes = 0  # bytes queued since `output` was last taken
         self._is_socket_full = False
         self._is_held_back = False  # this iteration's send limit was reached, and more is queued
 
@@ -336,7 +336,8 @@ class Sender:
         return True
 
     def _emit_data(self, number: int, data: bytes | memoryview) -> None:
-        """Splits data into frames. They are views, because the protocol copies all output when it joins it."""
+        """Splits `data` into frames. The frames are memoryviews, because the protocol copies all output anyway when it
+        joins the output for writing."""
         size, step = len(data), self.frame_bytes
         if size > step:
             view = memoryview(data)
@@ -394,8 +395,8 @@ class Stream:
         open ── END_STREAM from the client ──► half closed ── reply/finish ──► closed
         open or half closed ── RST_STREAM, deadline, connection lost ──► closed, cancelled
 
-    The connection drops a finished or reset stream. A service may still call its methods, which then do nothing. The
-    class uses slots because an instance is created for every RPC."""
+    The connection drops a finished or reset stream. A service may still call the stream's methods, which then do
+    nothing. The class uses slots because an instance is created for every RPC."""
 
     __slots__ = (
         "cancelled",
@@ -475,7 +476,8 @@ class Stream:
 
     @property
     def buffered_bytes(self) -> int:
-        """The unsent bytes of this stream, or CONGESTED if there are any and the whole connection is congested."""
+        """The number of unsent bytes of this stream. If the stream has unsent bytes and the whole connection is
+        congested, the value is CONGESTED instead."""
         if self.pending_bytes and self.connection.sender.is_congested:
             return CONGESTED
         return self.pending_bytes

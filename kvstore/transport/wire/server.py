@@ -17,7 +17,7 @@ from kvstore.transport.wire.http1_bridge import Http1Factory
 from kvstore.transport.wire.limits import Limits
 from kvstore.transport.wire.protocol import ReadQueue, Shared, WireProtocol, WriteScheduler
 
-# Wraps the protocol factory with a TLS handshake, which passes it the common name of the client's certificate.
+# Wraps a protocol factory with a TLS handshake. The factory is called with the common name of the client's certificate.
 AddTls = Callable[[Callable[[str], asyncio.Protocol]], Callable[[], asyncio.Protocol]]
 
 
@@ -88,7 +88,7 @@ async def serve(
     write_scheduler: WriteScheduler | None = None,
     read_queue: ReadQueue | None = None,
 ) -> Server:
-    """Serves gRPC on a bound socket. With http1_factory it serves HTTP/1.1 too, and with add_tls all of it over TLS."""
+    """Serves gRPC on a bound socket. With `http1_factory`, HTTP/1.1 is served too. With `add_tls`, both use TLS."""
     loop, limits = asyncio.get_running_loop(), limits or Limits()
     shared = Shared(
         methods,

@@ -88,8 +88,8 @@ FIELDS: dict[str, dict[str, str | Refused]] = {
         **dict.fromkeys(("namespace", "partition"), NAMESPACE),
     },
 }
-# Settings of the agent itself, which may share the directory or a file with services. Every agent file has at least
-# one.
+# Settings of the agent itself, which may share the directory or a file with services. Every agent configuration file
+# contains at least one of these settings.
 AGENT = frozenset(
     "acl addresses advertise_addr auto_encrypt autopilot bind_addr bootstrap_expect client_addr connect data_dir "
     "datacenter dns_config domain enable_local_script_checks enable_script_checks encrypt leave_on_terminate log_level "
@@ -158,8 +158,8 @@ def read_consul_service(node: Node) -> ServiceDefinition:
 
 
 def _read_checks(nodes: Sequence[Node], settings: dict[str, Setting]) -> bool:
-    """Combines the checks into one that succeeds if all of them do, and returns whether any is a script. The checks run
-    together, so their other settings must be equal."""
+    """Combines the checks into a single check that succeeds if all of them do, and returns whether any of them is a
+    script. The checks run together, so settings such as the interval must be the same in all of them."""
     per_check: list[dict[str, Setting]] = [{} for _ in nodes]
     kinds = [_read_check(node, own) for node, own in zip(nodes, per_check, strict=True)]
     texts_ = [own.pop("check").values[0] for own in per_check]

@@ -1,4 +1,4 @@
-"""Parses HCL, the language of Consul's configuration, into the syntax tree that YAML and JSON files have."""
+"""Parses HCL, the language of Consul's configuration, into the same kind of syntax tree as YAML and JSON files."""
 
 from __future__ import annotations
 

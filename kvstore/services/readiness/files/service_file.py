@@ -103,7 +103,7 @@ def _refuse_others(top: Mapping[str, tuple[int, Node]], name: str) -> None:
 
 
 def _definition(node: Node, *, is_consul: bool = False) -> ServiceDefinition:
-    """Parses one service. If `is_consul` is true, it is read in Consul's format unless it has a `service` key."""
+    """Parses one service. If `is_consul` is true, `node` is read in Consul's format unless it has a `service` key."""
     entries = mapping(node, "a service")
     if "service" not in entries and (is_consul or {"name", "port"} <= {name.lower() for name in entries}):
         from kvstore.services.readiness.files.consul_file import read_consul_service

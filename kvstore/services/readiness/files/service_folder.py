@@ -28,8 +28,8 @@ Signature = tuple[int, ...]  # inode, size and modification time; () if stat() f
 
 @dataclass(slots=True)
 class _File:
-    seen: Signature | None = None  # at the last scan
-    read: Signature | None = None  # when it was last read
+    seen: Signature | None = None  # the file's signature at the last scan
+    read: Signature | None = None  # the file's signature when it was last read
     plans: Sequence[Plan] = ()  # from the last valid version of the file
     mistake: str = ""
 
@@ -43,7 +43,7 @@ async def run(folder: ServiceFolder, make_client: Callable[[], Client]) -> int:
 
         scan()
         log.info("watching %s; services defined: %d", folder.path, len(folder.scan()))
-        if not shutdown.has_terminal:  # with a terminal, SIGHUP means that it was closed
+        if not shutdown.has_terminal:  # with a terminal, SIGHUP means that the terminal was closed
             asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, scan)
         while not shutdown.reason.done():
             await asyncio.wait((shutdown.reason,), timeout=SCAN_INTERVAL_S)

@@ -30,7 +30,8 @@ class Client:
 
 
 def envoy(client: Client) -> dict[str, Any]:
-    """Envoy's bootstrap. It gets listeners, clusters and all they refer to over one ADS stream."""
+    """Returns Envoy's bootstrap file. Envoy gets listeners, clusters and the resources that they refer to over one ADS
+    stream."""
     from_ads = {"ads": {}, "resource_api_version": "V3"}
     ads = {
         "api_type": "DELTA_GRPC" if client.is_delta else "GRPC",
@@ -56,7 +57,7 @@ def envoy(client: Client) -> dict[str, Any]:
 
 
 def grpc(client: Client) -> dict[str, Any]:
-    """The file for GRPC_XDS_BOOTSTRAP. gRPC tries the servers in this order."""
+    """Returns the file for GRPC_XDS_BOOTSTRAP. gRPC tries the servers in the order of `client.servers`."""
     credentials: dict[str, Any] = {"type": "insecure"}
     if client.ca_file:
         config = {

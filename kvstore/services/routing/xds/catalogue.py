@@ -1,7 +1,8 @@
 """The resources of all services, and snapshots of them. Pure.
 
 There is no snapshot until the instances of all services are known. After a restart of the control plane, a snapshot
-without them would make a running Envoy drop all its endpoints. Clients keep what they have until then.
+without the instances would make a running Envoy drop all its endpoints. Until the first snapshot, clients keep the
+resources that they already have.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Catalogue:
     def put(self, service: str, instances: Sequence[Instance]) -> None:
         """Sets the instances of a service: all that are ready or draining, with IP addresses."""
         self._instances[service] = instances
-        if instances:  # without any, the cluster keeps its last protocol
+        if instances:  # without instances, the cluster keeps its last protocol
             is_http2 = all(one.protocol.lower() in HTTP2 for one in instances)
             self._clusters[service] = cluster(service, is_http2=is_http2)
         self._assignments[service].clear()

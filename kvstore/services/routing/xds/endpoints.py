@@ -6,8 +6,8 @@ their sub_zone, and each locality has the total weight of its endpoints. Instanc
 sub_zone.
 
 Draining instances, and ready ones with weight 0, have the health status DRAINING: they keep their connections and get
-no new requests. Instances that share an address share an endpoint, because clients reject duplicate addresses. It has
-their total weight, and drains only when all of them do.
+no new requests. Instances that share an address share an endpoint, because clients reject duplicate addresses. That
+endpoint has their total weight, and drains only when all of those instances are draining.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def endpoints(instances: Iterable[Instance]) -> list[Endpoint]:
 
 def assignment(service: str, found: Iterable[Endpoint], near: str = "") -> bytes:
     """Returns the encoded ClusterLoadAssignment. If the zone `near` is given, endpoints in other zones are used only
-    when it has none left."""
+    when that zone has no endpoints left."""
     localities: dict[tuple[int, str, str], list[Endpoint]] = {}
     found = list(found)
     has_near = bool(near) and any(endpoint.zone == near and endpoint.weight for endpoint in found)

@@ -2,7 +2,7 @@
 
 They are all named after the service: the listener `web` refers to the route `web`, which refers to the cluster `web`
 and its endpoints `web`. A gRPC client that dials xds:///web subscribes to the listener `web`. Envoy subscribes to
-all listeners, and gets those that open a port. Their names are SERVICE@ADDRESS, which cannot be the name of a
+all listeners, and gets those that open a port. These listeners are named SERVICE@ADDRESS, which cannot be the name of a
 service. An Envoy with static listeners can refer to the routes and clusters by name.
 """
 
@@ -28,14 +28,14 @@ from kvstore.shared.instance import join_address
 HTTP2 = frozenset(("h2c", "h2", "http2", "grpc"))  # values of an instance's protocol that mean HTTP/2
 OPTIONS = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 PREVIOUS_HOSTS = "type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate"
-# When an instance dies, requests that it has not processed are sent to another one. Requests with safe methods (RFC
-# 9110 9.2.1) are sent again even if it may have processed them.
+# When an instance dies, requests that it has not processed are sent to another instance. Requests with safe methods
+# (RFC 9110 9.2.1) are sent again even if the first instance may have processed them.
 RETRY_ON = "connect-failure,refused-stream,reset-before-request"
 RETRY_ON_SAFE = "connect-failure,refused-stream,reset"
 SAFE_METHODS = "GET|HEAD|OPTIONS|TRACE"
 RETRIES = 3
-# Envoy's circuit breakers for each service. By default they reject requests above 1024 at a time and retries above 3,
-# but when an instance dies, many requests are retried at the same moment.
+# Envoy's circuit breakers for each service. By default they allow 1024 concurrent requests and 3 concurrent retries.
+# The limits are raised because many requests are retried at the same moment when an instance dies.
 UNLIMITED, MAX_CONCURRENT_RETRIES = 1_000_000, 1024
 
 
@@ -72,7 +72,7 @@ def cluster(service: str, *, is_http2: bool) -> Resource:
     config.connect_timeout.FromMilliseconds(1000)
     config.lb_policy = cluster_pb2.Cluster.ROUND_ROBIN
     config.eds_cluster_config.eds_config.CopyFrom(_ads())
-    # 0 turns panic mode off, in which Envoy also sends requests to draining endpoints.
+    # 0 disables panic mode. In panic mode, Envoy also sends requests to draining endpoints.
     config.common_lb_config.healthy_panic_threshold.value = 0.0
     # By default Envoy applies some changes a second late.
     config.common_lb_config.update_merge_window.FromMilliseconds(0)
@@ -113,7 +113,8 @@ def _rule(host: route_pb2.VirtualHost, service: str, retry_on: str) -> Any:
 
 
 def grpc_listener(service: str) -> Resource:
-    """The listener that gRPC clients subscribe to by name. Envoy does not get it, because it opens no port."""
+    """Returns the listener that gRPC clients subscribe to by name. This listener opens no port, so it is not sent to
+    Envoy."""
     listener = listener_pb2.Listener(name=service)
     listener.api_listener.api_listener.CopyFrom(_any(_http(service)))
     return resource(service, _encoded(listener), is_named_only=True)

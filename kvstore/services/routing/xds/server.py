@@ -23,8 +23,8 @@ OPTIONS = (
     ("grpc.so_reuseport", 0),  # by default two processes could share the port
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 10_000),
-    # By default gRPC closes idle connections that ping more often than every 5 minutes. Our bootstrap for Envoy sets
-    # 10 s.
+    # By default gRPC closes idle connections that ping more often than every 5 minutes. With our bootstrap file, Envoy
+    # pings every 10 s.
     ("grpc.http2.min_ping_interval_without_data_ms", 200),
     ("grpc.keepalive_permit_without_calls", 1),
 )
@@ -34,7 +34,7 @@ OPTIONS = (
 class Tls:
     cert_file: str
     key_file: str
-    client_ca_file: str = ""  # clients must have a certificate of this CA; "": they need none
+    client_ca_file: str = ""  # clients need a certificate signed by this CA; "" requires no certificate
 
 
 class XdsServer:
@@ -84,7 +84,8 @@ class XdsServer:
 
 
 def _free_port(host: str, port: int) -> int:
-    """Returns the port, or a free one for port 0. Raises OSError if it is in use; gRPC would only print that."""
+    """Returns `port`, or a free port if `port` is 0. Raises OSError if the port is in use, an error that gRPC would
+    only print."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -1,7 +1,7 @@
 """Reads and writes one client's stream.
 
-One task reads requests. Another writes the replies that are due, and is woken by requests and by changes of the
-instances. It waits until the client accepts a reply before it makes the next one, so no queue can grow.
+One task reads requests. Another task writes the replies that are due, and is woken by requests and by changes of the
+instances. The writer builds the next reply only after the client has accepted the previous reply, so no queue can grow.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@
 Requests and replies are the protobuf messages of envoy.service.discovery.v3.
 
 There is no queue. Replies are made from the difference between the current snapshot and what the client was sent, so a
-client that reads slowly skips intermediate states, and uses no memory for them.
+client that reads slowly skips intermediate states, and the server uses no memory for those states.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Stream:
             if reply is None:
                 continue
             if kind is Kind.CLUSTER and Kind.ENDPOINTS in self._subscriptions:
-                # After a change of a cluster Envoy waits for its endpoints, even if they are the same.
+                # After a cluster changes, Envoy waits for the cluster's endpoints, even if they are unchanged.
                 self._subscriptions[Kind.ENDPOINTS].send_again(subscription.changed)
             self._reply_count += 1
             reply.nonce = subscription.nonce = str(self._reply_count)

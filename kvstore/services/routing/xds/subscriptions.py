@@ -3,21 +3,20 @@
 The rules come from Envoy's documentation, "xDS REST and gRPC protocol":
 
 - A client subscribes to all clusters or listeners by naming none in its first request, or by naming "*".
-- A client that rejects a reply keeps its earlier resources. It is not sent the same version again, and a new one only
-  after a pause.
+- A client that rejects a reply keeps its earlier resources. The rejected version is not sent again, and a new version
+  is sent only after a pause.
 
-State of the world (StreamAggregatedResources): each request lists all subscribed names, and is answered if they have
-changed. A reply with clusters or listeners contains all that the client should have. A reply of another kind contains
-only the changed resources and does not report deletions.
+State of the world (StreamAggregatedResources): each request lists all subscribed names, and is answered if the names
+have changed. A reply with clusters or listeners contains every such resource that the client should have. A reply of
+another kind contains only the changed resources and does not report deletions.
 
-Incremental (DeltaAggregatedResources): requests add and remove single names. The first one also lists the resources
-that the client has from an earlier stream. Each subscribed name is answered, with the resource or with its absence,
-even if the client had subscribed to it before. Replies have the resources that have changed, and the names of those
-that do not exist.
+Incremental (DeltaAggregatedResources): requests add and remove single names. The first request also lists the resources
+that the client has from an earlier stream. Each subscribed name is answered, even if the client had subscribed to it
+before. Replies contain the resources that have changed, and the names of the resources that do not exist.
 
 One rule deviates from the protocol. A request with an outdated nonce should be ignored, but here its names are applied.
-A client that drops a name and subscribes to it again while a reply is in flight has forgotten the resource, and no
-later request would reveal that.
+The reason is that a client may drop a name and subscribe to it again while a reply is in flight. That client has
+forgotten the resource, and no later request would reveal this.
 """
 
 from __future__ import annotations
@@ -40,8 +39,8 @@ ABSENT = ""  # the version of a resource that does not exist
 @dataclass(slots=True)
 class PushBackoff:
     """Pauses between updates for a client that rejects them. A rejected version is never sent again. A new version is
-    sent after a pause, which doubles with each rejection in a row. Otherwise a client could reject every one of many
-    updates per second."""
+    sent after a pause, which doubles with each rejection in a row. Otherwise a client could be sent many updates per
+    second, and reject them all."""
 
     until: float = 0.0  # when the next update may be sent; 0 means immediately
     _rejections: int = 0
@@ -135,7 +134,7 @@ class Subscription(ABC):
 
     @property
     def answers_with_all(self) -> bool:
-        """Whether a request is to be answered with all resources, which no pause can hold back."""
+        """Whether the next reply must contain all resources. A backoff pause does not delay such a reply."""
         return False
 
 
