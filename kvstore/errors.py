@@ -5,7 +5,7 @@ The errors follow etcd's api/v3rpc/rpctypes, and docs/reference/compatibility.md
 returns Unknown by accident (too many requests), kvstore returns the code that etcd declares.
 
 If an error is `definite`, the request had no effect and can be retried safely. Otherwise it may have taken effect, like
-a write that timed out, and no part of this project retries it automatically.
+a write that timed out, and the client retries it only if the request is idempotent.
 """
 
 from __future__ import annotations

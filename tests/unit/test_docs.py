@@ -75,6 +75,14 @@ def test_every_link_and_every_file_that_is_named_exists(page):
         assert not anchor or anchor in anchors(found), target
 
 
+@pytest.mark.parametrize("page", MANUAL, ids=lambda path: path.name)
+def test_every_table_column_has_a_label_and_no_link_shows_a_file_name(page):
+    text = page.read_text()
+    headers = re.findall(r"^(\|.*\|)\n\| ?---", text, re.MULTILINE)
+    assert [header for header in headers if re.search(r"\| *\|", header)] == []
+    assert re.findall(r"\[[\w/.-]+\.md\]\(", text) == []
+
+
 def test_the_site_has_every_page(tmp_path):
     site.main(tmp_path)
     assert (tmp_path / "site-pages/source/kvstore/member/api/services/kv.py.md").exists(), (

@@ -1,6 +1,7 @@
 """Real members over TLS: among themselves, and while their files change."""
 
 import asyncio
+import re
 import socket
 import ssl
 import subprocess
@@ -114,7 +115,7 @@ async def test_certificates_are_replaced_during_a_watch(authority, tmp_path):
                     await other.get("k")
             await client.put("k", "still there")
             assert (await anext(watch)).events[0].kv.value == b"still there"
-        told = [line for line in member.log_lines() if "TLS files" in line["msg"]]
+        told = [line for line in member.log_lines() if re.search("TLS (files|certificates)", line["msg"])]
         assert [line["level"] for line in told] == ["error", "info", "info"]
         assert "does not match public key" in told[0]["error"]
 

@@ -27,12 +27,34 @@ def ask_nobody_else(page):
     assert set(asked) == {page.run("return location.host")}
 
 
-def test_the_documentation_can_be_searched(page):
+@pytest.mark.parametrize(
+    ("term", "name"),
+    [
+        ("canary", "deploy"),
+        ("rollback", "deploy"),
+        ("point-in-time", "archive"),
+        ("audit", "history"),
+        ("RBAC", "auth"),
+        ("mTLS", "tls"),
+        ("service discovery", "announce"),
+        ("leader election", "python"),
+        ("high availability", "production"),
+    ],
+)
+def test_a_search_finds_the_right_page_first(page, term, name):
+    page.open(page.run("return location.origin"))
+    page.until("document.querySelector('.md-search__button')")
     page.run("document.querySelector('.md-search__button').click()")
     page.until("document.activeElement.shadowRoot?.activeElement?.matches('input')")
-    for key in "linearizable":
+    for key in term:
         page.press(key)
-    page.until("document.activeElement.shadowRoot.querySelector('dialog').textContent.includes('Guarantees')")
+    # A result's link has the query in its parameter h, which shows that the results are for the whole term.
+    first = page.until(
+        "(link => link && new URL(link.href).searchParams.get('h') === arguments[0] && link.pathname)"
+        "(document.activeElement.shadowRoot.querySelector('dialog a[href]'))",
+        term,
+    )
+    assert first.rstrip("/").rpartition("/")[2] == name
     ask_nobody_else(page)
 
 

@@ -86,7 +86,7 @@ BEGIN = encode_snapshot_begin(MESSAGE, len(DATA), 5)
     ("frames", "reason"),
     [
         ([BEGIN, encode_frame(SNAPSHOT_CHUNK, DATA), encode_snapshot_end(0)], "corrupted in transfer"),
-        ([BEGIN, encode_frame(SNAPSHOT_CHUNK, DATA[1:]), encode_snapshot_end(zlib.crc32(DATA))], "damaged"),
+        ([BEGIN, encode_frame(SNAPSHOT_CHUNK, DATA[1:]), encode_snapshot_end(zlib.crc32(DATA))], "corrupted"),
         ([BEGIN, encode_snapshot_end(zlib.crc32(b""))], "corrupted in transfer"),
         ([BEGIN, encode_frame(SNAPSHOT_CHUNK, DATA + b"more")], ""),
         ([BEGIN, BEGIN], ""),

@@ -78,10 +78,10 @@ def test_migration_to_a_non_empty_target_needs_force(pair):
     ("sources", "targets", "reason"),
     [
         ("s", "s", "are the same cluster"),
-        ("s", "st", "are of 2 clusters"),
-        ("s", "ts", "are of 2 clusters"),
-        ("st", "t", "are of 2 clusters"),
-        ("ts", "t", "are of 2 clusters"),
+        ("s", "st", "belong to 2 clusters"),
+        ("s", "ts", "belong to 2 clusters"),
+        ("st", "t", "belong to 2 clusters"),
+        ("ts", "t", "belong to 2 clusters"),
     ],
 )
 def test_source_and_target_are_one_cluster_each(pair, sources, targets, reason):
