@@ -1,7 +1,7 @@
 """What the leader knows about one follower, and whether it may send to it.
 
-    PROBE      next is a guess. One message is sent at a time, until a response confirms it.
-    REPLICATE  next is confirmed. Entries are sent before earlier ones are acknowledged, within a window.
+    PROBE      `next` is a guess. One message is sent at a time, until a response confirms the guess.
+    REPLICATE  `next` is confirmed. Entries are sent before earlier ones are acknowledged, within a window.
     SNAPSHOT   the follower needs entries that the log no longer holds. Nothing is sent until it has the snapshot.
 
 Invariants: match < next. match never decreases while the leader leads, in whatever order replies arrive.
@@ -39,7 +39,7 @@ class Progress:
     )
 
     def __init__(self, next_index: Index) -> None:
-        # The follower's log equals the leader's up to here, and is durable there.
+        # Up to this index, the follower's log equals the leader's, and the follower has stored it durably.
         self.match: Index = 0
         # The first entry to send next.
         self.next: Index = next_index

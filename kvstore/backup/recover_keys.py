@@ -1,7 +1,8 @@
 """Compares keys in a state that was replayed from an archive with a running cluster, and plans their recovery.
 
-After a plan has been written, every selected key has its archived value and lease, except for the keys that the plan
-lists as `expired`, `extra` or `leased` and those that the write reports as rejected. No other key is written.
+After a plan's changes have been written to the cluster, every selected key has its archived value and lease. The
+exceptions are the keys that the plan lists as `expired`, `extra` or `leased`, and the keys whose writes are reported as
+rejected. No other key is written.
 """
 
 from __future__ import annotations

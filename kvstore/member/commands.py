@@ -81,9 +81,10 @@ FEATURE_VERSION: Final = 6
 """Version number of the set of commands. It grows by one with each release that adds a kind, or a field that changes
 what a command does.
 
-Members publish their feature versions. A command that needs more than the lowest published version is not proposed,
-because it would stop the members that do not support it. The state records the highest feature version of all commands
-that changed it. A member with a lower feature version refuses to open that state (Applier._recording_version)."""
+Members publish their feature versions. A command is not proposed if its required version is higher than the lowest
+published version, because the command would stop the members that do not support it. The state records the highest
+feature version of all commands that changed it. A member with a lower feature version refuses to open that state
+(Applier._recording_version)."""
 REQUIRED_VERSIONS: Final = {
     Kind.LEASE_CHECKPOINT: 1,
     Kind.QUOTA_SET: 1,

@@ -22,8 +22,8 @@ from kvstore.member.wal.format import DecodeError, decode_records
 from raft import Entry, EntryKind
 
 PROPOSAL_LEAD_MS: Final = CLOCK_TOLERANCE_MS // 2
-"""A proposal time that precedes the leader's observation by more than this is not used, because the proposer's clock
-may be wrong."""
+"""How many ms an entry's proposal time may precede the interval in which the leader applied the entry (see
+Observation). An earlier proposal time is not used, because the proposer's clock may be wrong."""
 _RECORD: Final = struct.Struct(">QQBQ?I")
 
 
@@ -80,16 +80,17 @@ class Stamper:
         """Whether the clock jumped, or a write had no usable time, since the last timestamp."""
 
     def stamp(self, entries: Iterable[Entry], seen: Observation) -> Iterator[Stamped]:
-        """Yields the entries that an observation added to the applied log."""
+        """Yields `entries` with timestamps. The leader applied them between its previous observation and `seen`."""
         for original in entries:
             entry, proposed_ms = prepare(original)
-            # A jump between two leaders' clocks does not affect the entries of earlier terms.
+            # A clock jump caused by a change of leader does not affect entries from before the new leader's term.
             is_near_jump = seen.clock_jumped and entry.term == seen.term
             time_ms = None if is_near_jump else _time_of(proposed_ms, seen)
             if time_ms is None:
                 self.is_uncertain |= is_near_jump or (bool(entry.data) and entry.kind != EntryKind.CONFIG)
                 if self.is_uncertain and entry.index == seen.last and seen.revision:
-                    time_ms = seen.time_ms  # This upper bound keeps later times usable.
+                    # Use the latest possible apply time, so that later times still identify a log position.
+                    time_ms = seen.time_ms
             if time_ms is None:
                 yield Stamped(entry, self._time_ms)
             else:

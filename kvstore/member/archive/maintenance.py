@@ -29,7 +29,7 @@ SCRUB_BYTES: Final = 1 << 20
 """Each inspection rereads this many bytes of the verified files, on average. At one inspection per minute, new
 corruption in a small archive is found immediately, and the traffic for a large archive is at most 43 GiB per month."""
 SCRUB_FILE_BYTES: Final = 8 << 10
-"""The cost of a request, counted against SCRUB_BYTES."""
+"""Rereading a file counts as at least this many bytes of SCRUB_BYTES, to cover the cost of the request to the store."""
 SPOOL_FILE: Final = "out-0.db"
 """The temporary copy of the database, in a directory that the member empties when it starts."""
 
@@ -193,7 +193,7 @@ class Maintenance:
     def tidy(self, session: Session) -> None:
         """Merges segments and deletes the files that are no longer needed. It must follow a successful inspect()."""
         if session.has_conflict:
-            return  # The conflicting segments are the evidence that keeps a restore from mixing two logs.
+            return  # Keep the conflicting segments: without them, a restore could mix two logs and not notice.
         history = self._history
         for group in history.without(self._bad).merges():
             self._merge(session, group)

@@ -50,8 +50,9 @@ __all__ = ["PeerCallbacks", "PeerDeclined", "PeerRequestTimeout", "PeerTransport
 SEND_BUFFER_BYTES_MAX: Final = 64 << 20
 CONNECTIONS_MAX: Final = 512
 SILENCE_S: Final = 4.5
-"""A request timeout closes the connection if the peer has sent no response for this many seconds although its host has
-acknowledged all data. The value is below the timeout of the periodic pings (replication/member_delays.py)."""
+"""How many seconds a peer may go without sending a response. When a request times out after a longer silence, the
+connection is closed, provided that the peer's host has acknowledged all data. The value is below the timeout of the
+periodic pings (replication/member_delays.py)."""
 CHECK_S: Final = 1.0  # the interval between calls of PeerLink.check()
 SNAPSHOT_UNACKNOWLEDGED_MS: Final = 30_000
 """The TCP timeout for snapshot connections. It is longer than for other connections, because a receiver stops reading
@@ -158,7 +159,7 @@ class RaftChannel:
 
 
 class ResponsesChannel(RaftChannel):
-    """Receives responses from a member of minor version 0, on a connection that this member has dialed."""
+    """Receives responses on a connection that this member has dialed, from a peer whose minor protocol version is 0."""
 
     def received(self, frames: list[Frame]) -> None:
         for frame in frames:
@@ -168,7 +169,8 @@ class ResponsesChannel(RaftChannel):
 
 
 class InvitedChannel:
-    """The channel of a connection that another member was invited to dial, until connect() returns the connection."""
+    """A placeholder channel for a connection that another member dialed at this member's invitation. It is used until
+    connect() returns the connection."""
 
     frame_bytes_max = protocol.FRAME_BYTES_MAX
 
@@ -422,7 +424,7 @@ class PeerTransport:
         return acceptor
 
     def admit(self, hello: PeerHello, connection: Acceptor) -> tuple[PeerWelcome, Channel | None]:
-        """Handles a hello. Returns the welcome and the connection's channel, or None if the connection is to be closed.
+        """Handles a hello. Returns (welcome, channel). The channel is None if the connection is to be closed.
         If the welcome contains this member's hello, the channel opens only after the dialer has accepted that hello."""
         if hello.channel == "members" and hello.protocol == protocol.PROTOCOL:
             return PeerWelcome(cluster_id=self.cluster_id, members=self.callbacks.members()), None

@@ -42,7 +42,8 @@ class Housekeeping:
         if is_compacting and compaction.ready(keyspace.removable_revision, write_buffer.filling):
             self._compact(keyspace, compaction)
             if compaction.done:
-                # The freed space counts only after a commit, even if the last slice removed nothing.
+                # The space is reported as freed only after a commit, so request a commit even if the last slice
+                # removed nothing.
                 write_buffer.filling.applied_index = applied_index
                 write_buffer.is_urgent = True
         if not storage.is_committing and write_buffer.is_due(
@@ -51,7 +52,7 @@ class Housekeeping:
             storage.flush()
             write_buffer.jitter = self._uniform(JITTER_MIN, 1.0)
         if not (is_compacting and compaction.ready(keyspace.removable_revision, write_buffer.filling)):
-            return False  # the next commit requests a turn
+            return False  # the next commit wakes the state machine, which calls step() again
         if self._call_later is not None and not self._is_timer_set:
             self._is_timer_set = True
             self._call_later(SLICE_EVERY_S, self._slice_due)

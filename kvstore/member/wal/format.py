@@ -57,7 +57,8 @@ HARD_STATE: Final = 4
 CONF_STATE: Final = 5
 SNAPSHOT: Final = 6
 ENTRY: Final = 7
-MARK_BYTES: Final = 256 << 10  # the distance between two marks in a file
+
+MARK_BYTES: Final = 256 << 10  # the distance in a file between two positions in the sparse index (see Marks)
 
 
 class DecodeError(Exception):

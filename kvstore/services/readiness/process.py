@@ -1,7 +1,8 @@
 """Starts commands and reaps them. As process 1 of a container, it also reaps orphans.
 
 Each command has its own process group, so that Ctrl-C in a terminal reaches only this process, which withdraws the
-instance before it stops the command. terminal.py describes the exception.
+instance before it stops the command. Ctrl-C reaches a command directly only if the command uses the terminal (see
+terminal.py).
 
 One SIGCHLD handler reaps all children, which must therefore be started through `Children`. asyncio's own child watcher
 needs a thread for each child on Python 3.11, and would compete with the reaping of orphans.

@@ -1,8 +1,8 @@
 """Decodes and caches the header blocks of requests, and encodes those of replies.
 
 Clients repeat the same block for every RPC of one kind. As long as the HPACK dynamic table does not change, identical
-blocks decode identically, so decoded heads are cached by the bytes of their block. Any change to the table clears the
-cache. Reply headers never use the dynamic table, so they are constants.
+blocks decode identically, so each decoded block (a `Head`) is cached, keyed by its encoded bytes. Any change to the
+table clears the cache. Reply headers never use the dynamic table, so they are constants.
 """
 
 from __future__ import annotations

@@ -78,8 +78,8 @@ def founding_ids(config: Config) -> dict[str, int]:
 
 
 async def join_cluster(config: Config, security: Dialing | None) -> WalMetadata:
-    """Returns the identity of a member that joins a running cluster. The cluster lists the new member by its peer URLs,
-    and without a name until the member has started. The member's log begins empty, and the leader fills it."""
+    """Returns the identity of a member that joins a running cluster. The cluster lists the new member by its peer URLs.
+    The listed member has no name until it has started. The member's log begins empty, and the leader fills it."""
     config.check_initial_cluster(is_new=False)
     own_urls = sorted(str(url) for url in config.initial_advertise_peer_urls)
     loop = asyncio.get_running_loop()
