@@ -2,7 +2,8 @@
 match on that string.
 
 The errors follow etcd's api/v3rpc/rpctypes, and docs/reference/compatibility.md lists the differences. Where etcd
-returns Unknown by accident (too many requests), kvstore returns the code that etcd declares.
+accidentally returns the status Unknown, as it does for "too many requests", kvstore returns the status that etcd
+declares for that error.
 
 If an error is `definite`, the request had no effect and can be retried safely. Otherwise it may have taken effect, like
 a write that timed out, and the client retries it only if the request is idempotent.

@@ -35,7 +35,7 @@ class RelaySettings:
     advertised: str  # the address in the member list; "" forwards the cluster's own list
     resolver_prefix: str  # the key prefix under which proxies register; "" disables registration
     resolver_ttl_s: int
-    namespace: bytes  # prefix of all keys that clients see; b"": none
+    namespace: bytes  # clients see only the keys under this prefix; b"" disables the namespace
     limits: Limits
 
 

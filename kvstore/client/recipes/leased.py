@@ -33,8 +33,8 @@ class Leased:
     send it the fencing token, `token`, and have that system reject lower tokens.
     """
 
-    # Prefixes under the name: _own is where this client writes its key, _queue is where it looks for older keys to wait
-    # for, and _queues lists the prefixes within _queue that contain holders.
+    # Key prefixes, relative to the lock's name. This client writes its key under _own, and looks under _queue for older
+    # keys to wait for. _queues lists the prefixes within _queue that contain holders.
     _own, _queue = b"", b""
     _queues: tuple[bytes, ...] = (b"",)
     _limit = 1  # maximum number of holders
@@ -119,7 +119,8 @@ class Leased:
         await self._session.lost.wait()
 
     async def _join(self, lease_id: int) -> bool:
-        """Writes this client's key. Returns True if the client holds the lock; False requires a further check."""
+        """Writes this client's key. Returns True if the client holds the lock. If it returns False, the client may
+        still hold the lock, so the caller must check the queue."""
         self._key = key_of(self._own_prefix, lease_id)
         queue = Op.get(
             self._queue_prefix,

@@ -91,8 +91,8 @@ class Connection(asyncio.Protocol):
         deadline: float | None = None,
         holds: bool = False,
     ) -> Call:
-        """Opens a call, like Http2.open(). Without a message, the headers are sent with the first message, or in the
-        next event-loop iteration."""
+        """Opens a call, like Http2.open(). If `message` is None, the headers are held back until the call's first
+        message is sent or the next event-loop iteration begins."""
         if not self._machine.is_busy:
             self.liveness.waits()
         call = self._machine.open(block, listener, message=message, ends=ends, deadline=deadline, holds=holds)

@@ -28,7 +28,7 @@ COMPRESSED_FROM_BYTES = 4 << 10
 GZIP_LEVEL = 6
 
 
-# etcd's message to a client whose certificate would identify its user over gRPC.
+# etcd's error message for an HTTP client whose certificate would identify the user if the client used gRPC instead.
 CERTIFICATE_TEXT = (
     "CommonName of client sending a request against gateway will be ignored and not used as expected\n"
 )

@@ -5,9 +5,9 @@ omits zero values. Input may be anything that etcd's gateways accept, whether wi
 (newer): proto names or camelCase, null for missing values, numbers as strings, enums by name or number, and standard or
 URL-safe base64, with or without padding and line breaks. Unknown names are ignored.
 
-json_format alone ignores characters that are not base64, and accepts "1_000" and true as numbers and a list as a
-message. That would turn a client's mistake into a different request. So the values are checked here first, against the
-descriptor. json_format checks the rest: number ranges, oneofs, booleans and depth.
+json_format is too lenient: it ignores invalid characters in base64, accepts "1_000" and true as numbers, and accepts a
+list as a message. That would turn a client's mistake into a different request. So the values are checked here first,
+against the descriptor. json_format checks the rest: number ranges, oneofs, booleans and depth.
 """
 
 from __future__ import annotations
@@ -112,7 +112,8 @@ def _object(kind: type[Message], encoded: _Encoded, size: int) -> Iterator[bytes
 def _fields(
     kind: type[Message], encoded: _Encoded, size: int
 ) -> Iterator[tuple[str, bool, str | Iterator[bytes]]]:
-    """Yields the name of each field, whether it is repeated, and the JSON of its value or of its next values."""
+    """Yields the name of each field, whether it is repeated, and the JSON of its value. A repeated field may be
+    yielded several times, each time with the next batch of its elements."""
     while size > 0:
         if size > WHOLE_BYTES_MAX:
             window = encoded.peek(min(size, max(PIECE_BYTES, _HEAD_BYTES_MAX)))

@@ -41,7 +41,7 @@ class PeerAddress:
             self._write()
 
     def update(self, driver: Driver) -> None:
-        """Proposes the change if there is one. Called at every tick of a member that serves."""
+        """Proposes the change if there is one. Called at every tick once the member is ready to serve clients."""
         if self._is_up_to_date or self._now() < self._next_try:
             return
         own = self._machine.cluster.members.get(self._member_id)

@@ -119,7 +119,7 @@ class HaproxyUpdater(ProxyUpdater):
                 self._early[1].close()
 
     async def converge(self, instances: Sequence[Instance]) -> float:
-        """Queries the state, plans and sends commands until none are left."""
+        """Repeatedly queries HAProxy's state and sends the commands planned from it, until no more are needed."""
         if (identity := self._socket_identity()) != self._identity:
             self._identity, self.failures = identity, 0
             self._unusable.clear()

@@ -15,13 +15,13 @@ class Limits:
     max_concurrent_streams: int = 10_000  # etcd has no limit; its clients open fewer streams than this
     stream_window_bytes: int = 4 << 20  # larger than any message, so a unary RPC needs no window update
     connection_window_bytes: int = 1 << 30
-    slice_frames: int = STEP_ITEMS  # the work of one step, in small DATA frames
+    slice_frames: int = STEP_ITEMS  # work allowed per step, measured as a number of small DATA frames
     header_block_bytes: int = 16 << 10  # CONTINUATION flood; decoding this much Huffman code takes 3 ms
     header_list_bytes: int = 64 << 10  # HPACK bomb
     partial_bytes: int = 40 << 20  # unfinished messages on all streams of the connection
     partial_bytes_of_all: int = 1 << 62  # the same for all connections; above it large RPCs are rejected
-    turn_bytes: int = 512 << 10  # replies produced per iteration (about 0.5 ms); against many large RPCs
-    sent_bytes: int = 1 << 20  # data sent per iteration; against a large reply into a large window
+    turn_bytes: int = 512 << 10  # replies produced per iteration (about 0.5 ms); guards against many large RPCs
+    sent_bytes: int = 1 << 20  # data sent per iteration; guards against sending a large reply into a large window
     queued_bytes: int = 256 << 20  # replies held back because the client does not read or open its window
     congested_bytes: int = 8 << 20  # unsent replies; above this size, further range requests wait
     congested_bytes_of_all: int = 32 << 20  # the same for all connections; affects only slow clients

@@ -142,7 +142,8 @@ def is_vouched_for(txn: Any, tables: list[Any]) -> bool:
 def check_database(env: Any, tables: list[Any], progress: Progress) -> None:
     """Reads the entire database and compares it with the stored sums. Adds the checks that are missing because an older
     version wrote the records. Raises Damaged."""
-    with open(os.devnull, "wb") as nowhere:  # no sum covers LMDB's free list; only a copy reads it
+    # No sum covers LMDB's free list, and the only way to read that list is to copy the database.
+    with open(os.devnull, "wb") as nowhere:
         try:
             env.copyfd(nowhere.fileno(), compact=True)
         except lmdb.Error as error:

@@ -5,11 +5,12 @@ It is passive: only the results of client requests count. Health checks are the 
 - An instance that refuses a connection is ejected immediately. Requests cannot reach it anyway, so nothing limits the
   number of such instances.
 - An instance that fails `consecutive_failures` requests in a row (connection reset, timeout, 502, 503 or 504) is
-  ejected if at most `max_share` of the instances are. A failure that all instances share is rarely their own fault.
+  ejected, unless that would raise the fraction of instances ejected for this reason above `max_share`. A failure that
+  all instances share is rarely their own fault.
 
-The ejection time doubles from `base_s` to `max_s` with every ejection. When it ends, the instance gets requests again,
-and a single failure ejects it again until a request has succeeded. After an instance has worked for as long as its last
-ejection took, it has a clean record, and its next ejection takes `base_s`.
+The ejection time doubles from `base_s` to `max_s` with every ejection. When an ejection ends, the instance gets
+requests again. Until one of those requests succeeds, a single failure is enough to eject it again. After an instance
+has worked for as long as its last ejection took, it has a clean record, and its next ejection takes `base_s`.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ class OutlierDetector:
 
     def record_success(self, instance_id: str, sent_at: float, now: float) -> bool:
         """Records a response to a request sent at `sent_at`. Returns True if that ends the instance's ejection early.
-        An ejected instance can respond because all instances get requests while all are ejected."""
+        If every instance is ejected, requests are sent to all of them anyway, so an ejected instance can respond."""
         record = self._records.get(instance_id)
         if record is None or sent_at < record.ejected_at:
             return False
