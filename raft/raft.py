@@ -59,7 +59,8 @@ class Config:
 
 
 class Raft:
-    """The complete state of one node. A driver uses node.RawNode, which adds the work to write, send and apply."""
+    """The complete state of one node. A driver uses the subclass node.RawNode, which also tells the driver what to
+    write, send and apply."""
 
     def __init__(
         self,
@@ -298,7 +299,8 @@ class Raft:
         if isinstance(message, PreVoteResponse) and message.granted:
             return True
         if isinstance(message, Heartbeat) and message.commit > self.log.committed:
-            # This node has acknowledged entries in that term, so its disk had the term.
+            # The commit index shows that this node acknowledged entries in the heartbeat's term. It must have stored
+            # that term on disk then, so it has lost data since.
             raise EntriesLost(message.commit, self.log.last_index)
         from_leader = isinstance(message, AppendEntries | Heartbeat | InstallSnapshot)
         self.become_follower(message.term, message.sender if from_leader else NOBODY)

@@ -151,8 +151,8 @@ class MigrationStore:
 
     async def write_revision(self, revision: int, changes: Sequence[Change], after: bytes = b"") -> int:
         """Writes the changes in one transaction, which takes effect only once even if it is retried. `after` is a key
-        that the preceding revision put. Returns the revision of the changes, or 0 if the preceding revision is
-        missing."""
+        written by a put in the preceding revision. Returns the revision of the changes, or 0 if the preceding revision
+        is missing."""
         key = checked_key(changes)
         request = pb.TxnRequest(success=[change.op() for change in changes])
         request.compare.add(result=pb.Compare.LESS, target=pb.Compare.MOD, key=key, mod_revision=revision)
@@ -244,8 +244,9 @@ class MigrationStore:
         await self.client.caller.read(CUTOVER, request)
 
     async def forward_clients(self) -> None:
-        """Makes the members forward all clients to their successor. If an earlier attempt has succeeded, this request
-        is forwarded too. A successor that is etcd then responds with Unimplemented, which is ignored."""
+        """Makes the members forward all clients to the successor, the cluster that replaces this one. If an earlier
+        attempt has succeeded, this request is forwarded too. A successor that is etcd then responds with Unimplemented,
+        which is ignored."""
         member_id = (await self.header()).member_id
         request = pb.AlarmRequest(action="ACTIVATE", memberID=member_id, alarm="CUTOVER")
         with contextlib.suppress(Unimplemented):

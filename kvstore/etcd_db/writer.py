@@ -1,8 +1,8 @@
 """Writes a bbolt database in one pass, from items in key order, with constant memory.
 
 The tree is built bottom-up. Each level keeps only the page that it is filling. A full page is written to the file,
-and its first key and page id are added to the level above. So no page is changed later, and equal items give equal
-files.
+and its first key and page id are added to the level above. No page is therefore changed later, and the same input
+always produces the same file.
 
 The meta pages at the beginning contain the size of the file and the page id of its root, so write_database() writes
 them last. Layout computes both values before the largest bucket is read, so that the file can be sent while it is

@@ -72,7 +72,8 @@ class Signal:
         self._watcher.start(self._event.set)
 
     def acquire(self, timeout: float | None = None) -> None:
-        """Waits for release(). If a call without a timeout is interrupted, it may be repeated once with a timeout."""
+        """Waits for release(). If a wait without a timeout is interrupted, the caller can call acquire() once more,
+        with a timeout."""
         self._event.wait(timeout)
         self._watcher.stop()
 

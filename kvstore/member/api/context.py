@@ -88,7 +88,7 @@ class Context:
         return UnaryMethod(lambda call, data: handler(call, decoded(kind, data)))
 
     def read(self, call: UnaryCall, answer: Callable[[], None]) -> None:
-        """Calls answer() once the local state includes every write acknowledged before this RPC. See read()."""
+        """Calls answer() once the local state includes every write acknowledged before this RPC. See guard.read()."""
         read(self.driver.read, call, answer)
 
     def reply(self, call: UnaryCall, response: Message | None = None, revision: int | None = None) -> None:

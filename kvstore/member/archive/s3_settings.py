@@ -16,7 +16,7 @@ from kvstore.member.archive.stores import StoreFailed, redacted
 _ALIASES: Final = {"endpoint_url": "endpoint", "token": "session_token"}
 _SECRETS: Final = ("secret_access_key", "session_token", "sse_customer_key_base64")
 _FROM_ENVIRONMENT: Final = ("access_key_id", *_SECRETS, "region", "default_region", "checksum_algorithm")
-"""The options whose variables are validated. obstore reads the other variables itself."""
+"""The options that this module reads from AWS_* variables and validates. obstore reads the other variables itself."""
 _ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _ENDPOINT: Final = re.compile(
     r"https?://([\w.~%!$&'()*+,;=:-]*@)?(?P<host>[\w.-]+|\[[0-9a-f:.]+\])(:(?P<port>\d{1,5}))?(/[\w.~%:/-]*)?",

@@ -13,8 +13,8 @@ from kvstore.transport.tls.settings import TlsSettings
 from kvstore.transport.tls.verification import new_context
 
 ALPN = {"client": ("h2", "http/1.1"), "peer": ("http/1.1",)}
-"""The application protocols of each side's listeners, the preferred one first (RFC 7301 3.2). Proxies offer both, and
-forward gRPC only over h2."""
+"""The application protocols of the client and peer listeners, in order of preference (RFC 7301 3.2). Proxies offer both
+protocols, and forward gRPC only over h2."""
 _VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 
 

@@ -37,8 +37,9 @@ class ConnectionFault(Exception):
 
     @property
     def is_flood(self) -> bool:
-        """Whether the peer sent too much data that costs more to process than to send. Frequent pings do not count as a
-        flood, because they come from legitimate clients whose keepalive interval is too short."""
+        """Whether the peer flooded the connection with data that is cheap to send but more expensive to process.
+        Frequent pings do not count as a flood, because they come from legitimate clients whose keepalive interval is
+        too short."""
         return self.code == ENHANCE_YOUR_CALM and self.reason != TOO_MANY_PINGS
 
 

@@ -2,7 +2,7 @@
 flow-control windows and the socket allow, and queues the rest. It performs no I/O and reads no clock. Pure.
 
 Invariants:
-  1. Data on `output` fitted the connection's and the stream's window when it was added.
+  1. Data is added to `output` only if it fits in both the connection's window and the stream's window at that time.
   2. Streams in `_blocked` have data to send and wait for the connection's window, for the socket, or for resume(). A
      stream that waits for its own window is not in `_blocked`, so that each step through `_blocked` sends data or
      removes a stream.
@@ -71,7 +71,7 @@ class Sender:
         self.frame_bytes = h2.MAX_FRAME_BYTES
         self.window = h2.DEFAULT_WINDOW  # of the connection
         self._blocked: OrderedDict[int, Stream] = OrderedDict()
-        """The streams with queued data, by number, the next one to send first. See invariant 2."""
+        """The streams with queued data, keyed by stream number. The first stream sends next. See invariant 2."""
         self._queued_bytes = 0
         self._output_bytes = 0  # approximate size of `output`: some small frames are not counted
         self._unsent_bytes = 0  # bytes queued since `output` was last taken
@@ -91,8 +91,9 @@ class Sender:
         return output
 
     def reply(self, stream: Stream, message: bytes) -> None:
-        """Ends a unary RPC with OK. A reply that fits the windows and the minimum frame size is packed directly into
-        three frames. Other replies take the general path, which also counts their bytes."""
+        """Ends a unary RPC with OK. A reply that fits in both windows and in 16 KiB (the frame size that every peer
+        accepts) is packed directly into three frames. Other replies take the general path, which also counts their
+        bytes."""
         size = len(message) + PREFIX_BYTES
         number = stream.number
         if (
@@ -138,8 +139,8 @@ class Sender:
         self.finish(stream, 0, "")
 
     def send(self, stream: Stream, message: bytes) -> None:
-        """Sends or queues one message of a stream. A message that fits the windows and the minimum frame size is not
-        copied, because the same message may go to a thousand watchers."""
+        """Sends or queues one message of a stream. A message that fits in both windows and in 16 KiB (the frame size
+        that every peer accepts) is not copied, because the same message may go to a thousand watchers."""
         size = len(message) + PREFIX_BYTES
         if (
             size > self.window

@@ -1,8 +1,8 @@
 """Runs transactions: first chooses all branches, then checks all operations, then runs them in order.
 
 All compares, including those of nested transactions, see the state before the transaction. Checks run before the first
-write, so a failing operation aborts the whole transaction without any effect. Ranges see the puts before them, at
-revision + 1. (etcd server/etcdserver/txn/txn.go)
+write, so a failing operation aborts the whole transaction without any effect. A range sees the transaction's earlier
+puts, whose revision is the store's revision + 1. (etcd server/etcdserver/txn/txn.go)
 
 There are two executors. The fast path runs a transaction on a few single keys in one step, without protobuf. The
 general executor is a job, and may take several steps.
@@ -49,7 +49,7 @@ JOINED_BYTES_MAX: Final = 2 << 20
 """A response above this size is not concatenated, because only the member that responds to the client needs a
 contiguous copy."""
 FEW: Final = 4
-"""The number of operations that may each read a large value within one step."""
+"""The maximum number of operations in one step when each of them might read a large value."""
 
 
 class LateRange(NamedTuple):
@@ -322,7 +322,7 @@ class _PathRunner:
     def _range(self, request: RangeRequest) -> Job[Sequence[bytes | LateRange]]:
         keyspace, keys = self._writer.keyspace, key_range(request.key, request.range_end)
         keyspace.meter.ranges += 1
-        keyspace.budget.charge(len(self._writes) // 8)  # an overlap costs less than a write
+        keyspace.budget.charge(len(self._writes) // 8)  # an overlap check costs less than a write
         if not any(overlap(keys, write) for write in self._writes[: self._written]):
             return [LateRange(request, self._now, keyspace.read_revision)]
         if not any(overlap(keys, write) for write in self._writes[self._written :]):
