@@ -12,7 +12,7 @@ from typing import Any
 from kvstore.client import Client
 from kvstore.discovery.background import Background, Endpoints
 from kvstore.services.readiness.registration import Registration
-from kvstore.shared.instance import Instance, State, at_host, check, default_id
+from kvstore.shared.instance import Instance, State, at_host, check, check_routes, default_id
 
 log = logging.getLogger(__name__)
 
@@ -25,6 +25,7 @@ class announce(Background):
     - `address` is the HOST:PORT at which routers reach this process.
     - `port` can be given instead of `address`. The host is then this host's address on the store's network.
     - `id` is the name of the instance, and defaults to its address.
+    - `routes` lists the hosts and paths that proxies send to the service, such as `"shop.example/api"`.
     - `ttl_s` is how long the instance stays announced if its host loses the connection. If only the process crashes,
       the instance is deregistered after half a second.
 
@@ -46,6 +47,7 @@ class announce(Background):
         weight: int = 100,
         zone: str = "",
         tags: Sequence[str] = (),
+        routes: str | Sequence[str] = (),
         ttl_s: float = 10.0,
         wait_s: float = 5.0,
     ) -> None:
@@ -60,6 +62,7 @@ class announce(Background):
             weight=weight,
             zone=zone,
             tags=tuple(tags),
+            routes=check_routes([routes] if isinstance(routes, str) else routes),
             since_ms=time.time_ns() // 1_000_000,
             host=socket.gethostname(),
         )

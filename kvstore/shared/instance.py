@@ -10,6 +10,9 @@ Further fields are informational and optional. `host` is the name of the host on
 the name of the instance's container. `check` and `answer` are the health check that caused the current state and its
 result. `held_until` is the time at which a flapping instance is checked again.
 
+The optional field `routes` lists the routes that the instance's announcer claims for the service. Routers read the
+claims themselves (routes.py), and not this field.
+
 Readers reject a known field with a wrong type or range, and ignore unknown fields. An unknown state is read as UNKNOWN,
 which gets no requests. Newer versions may add fields and states, but may not change the meaning of existing ones.
 `service` and `id` must be the same in the value as in the key.
@@ -30,12 +33,14 @@ import json
 import re
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from enum import StrEnum
 from functools import lru_cache
 from typing import Any
+
+from kvstore.shared.routes import MAX_ROUTES, NAME, InvalidRoute, canonical_routes
 
 VERSION = 1
 ROOT = "/kvstore/services/"
@@ -45,7 +50,6 @@ MAX_TAGS = 64
 LOOPBACK = "127.0.0.1"
 _DRAIN = b"/drain"
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,127}")
 _LINK_LOCAL = re.compile(r"fe[89ab][0-9a-f]:|.*%", re.IGNORECASE)  # fe80::/10, or with an interface
 _HOST_LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)")
 _JSON = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False)
@@ -86,6 +90,7 @@ class Instance:
     answer: str = ""
     held_until_ms: int = 0  # in milliseconds of Unix time; 0 unless the instance is flapping
     name: str = ""  # the container's name; "" unless the instance was announced from container labels
+    routes: tuple[str, ...] = ()  # as returned by check_routes()
 
     @property
     def key(self) -> bytes:
@@ -104,6 +109,11 @@ class Instance:
 def prefix(service: str) -> bytes:
     """Returns the key prefix of all instances of the service."""
     return f"{ROOT}{check_name('service', service)}/".encode()
+
+
+def service_from_key(key: bytes) -> str:
+    """Returns the service to which a key under ROOT belongs. The name is not validated."""
+    return key[len(ROOT) :].partition(b"/")[0].decode(errors="replace")
 
 
 def id_from_key(key: bytes) -> str:
@@ -136,7 +146,7 @@ def default_id(address: str) -> str:
 
 def check_name(field: str, name: str) -> str:
     """Returns the name if it is valid. Otherwise raises InvalidInstance for `field`."""
-    if not _NAME.fullmatch(name):
+    if not NAME.fullmatch(name):
         raise InvalidInstance(
             field,
             f"{name!r} is not a name: a letter or digit, then up to 127 letters, digits, '.', '_', ':' or '-'",
@@ -216,6 +226,17 @@ def check(instance: Instance) -> Instance:
     return instance
 
 
+def check_routes(routes: Iterable[str], field: str = "routes") -> tuple[str, ...]:
+    """Returns the routes in canonical form and without duplicates. Raises InvalidInstance for `field`."""
+    try:
+        canonical = canonical_routes(routes)
+    except InvalidRoute as error:
+        raise InvalidInstance(field, str(error)) from None
+    if len(canonical) > MAX_ROUTES:
+        raise InvalidInstance(field, f"{len(canonical)} routes were given, but the limit is {MAX_ROUTES}")
+    return canonical
+
+
 def encode(instance: Instance) -> bytes:
     """Returns the instance's value in the store. Raises InvalidInstance."""
     check(instance)
@@ -234,6 +255,8 @@ def encode(instance: Instance) -> bytes:
     fields |= {
         name: text for name in ("host", "name", "check", "answer") if (text := getattr(instance, name))
     }
+    if instance.routes:
+        fields["routes"] = check_routes(instance.routes)
     if instance.held_until_ms:
         fields["held_until"] = format_time(instance.held_until_ms)
     return _JSON.encode(fields).encode()
@@ -257,7 +280,7 @@ def decode(key: bytes, value: bytes) -> Instance:
             protocol=_field(fields, "protocol", str, "http"),
             weight=_field(fields, "weight", int, DEFAULT_WEIGHT),
             zone=_field(fields, "zone", str, ""),
-            tags=_tags(fields),
+            tags=_strings(fields, "tags"),
             state=_state(_field(fields, "state", str, State.READY.value)),
             since_ms=_parse_time(fields, "since"),
             host=_field(fields, "host", str, ""),
@@ -265,6 +288,7 @@ def decode(key: bytes, value: bytes) -> Instance:
             answer=_field(fields, "answer", str, ""),
             held_until_ms=_parse_time(fields, "held_until"),
             name=_field(fields, "name", str, ""),
+            routes=_strings(fields, "routes"),
         )
     )
     if instance.key != key:
@@ -282,11 +306,11 @@ def _field(fields: dict[str, Any], name: str, kind: type, default: Any) -> Any:
     return value
 
 
-def _tags(fields: dict[str, Any]) -> tuple[str, ...]:
-    tags = fields.get("tags", [])
-    if not isinstance(tags, list) or not all(isinstance(tag, str) for tag in tags):
-        raise InvalidInstance("tags", "not a list of strings")
-    return tuple(tags)
+def _strings(fields: dict[str, Any], name: str) -> tuple[str, ...]:
+    values = fields.get(name, [])
+    if not isinstance(values, list) or not all(isinstance(value, str) for value in values):
+        raise InvalidInstance(name, "not a list of strings")
+    return tuple(values)
 
 
 def _state(text: str) -> State:

@@ -64,6 +64,10 @@ class InstanceTable:
         self._instances.clear()
         self.apply(items)
 
+    @property
+    def is_empty(self) -> bool:
+        return not (self._instances or self.invalid or self.drained or self.shares)
+
     def __contains__(self, key: bytes) -> bool:
         return key in self._instances
 

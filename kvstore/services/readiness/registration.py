@@ -21,6 +21,7 @@ from kvstore.pb.etcdserverpb_pb2 import MemberListRequest
 from kvstore.services.readiness.leased import LeaseRegistration
 from kvstore.services.readiness.own_address import own_host
 from kvstore.services.readiness.retry_backoff import RetryBackoff
+from kvstore.services.readiness.route_claims import RouteClaims
 from kvstore.services.readiness.streamed import StreamRegistration
 from kvstore.services.readiness.terms import Terms
 from kvstore.shared.instance import LOOPBACK, Instance, at_host, is_loopback, split_address
@@ -59,7 +60,9 @@ class Registration:
     ) -> None:
         """See Terms for the meaning of the arguments."""
         self._client = client
-        self._terms = Terms(ttl_ms, grace_ms, take_over, self._connected, on_lease, on_shared)
+        self._on_lease = on_lease
+        self._claims = RouteClaims(client)
+        self._terms = Terms(ttl_ms, grace_ms, take_over, self._connected, self._stored, on_shared)
         # Called when this host's address is detected or changes, before anything is announced at that address.
         self.on_host: Callable[[str], None] = lambda host: None
         self._host = ""
@@ -118,6 +121,7 @@ class Registration:
 
     async def run(self) -> None:
         backoff = RetryBackoff("announcing it again")
+        claiming = asyncio.create_task(self._claims.run(), name="routes")
         try:
             while True:
                 try:
@@ -125,6 +129,7 @@ class Registration:
                 except Exception as error:  # a healthy service keeps its traffic
                     await backoff.failed(error)
         finally:
+            claiming.cancel()
             if self._later is not None:
                 self._later.cancel()
 
@@ -137,6 +142,10 @@ class Registration:
             self._backend = LeaseRegistration(self._client, self._terms)
             self._backend.hold(self._given)
             await self._backend.run()
+
+    def _stored(self, lease_id: int, instance: Instance | None) -> None:
+        self._claims.set_instance(instance)
+        self._on_lease(lease_id, instance)
 
     async def _connected(self, endpoint: Endpoint) -> None:
         """Called on each new connection, before anything is announced on it. Raises ClientError."""

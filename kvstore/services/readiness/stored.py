@@ -1,4 +1,4 @@
-"""Reads and watches the stored instances of one service or all services, with their drains and traffic splits."""
+"""Reads and watches the stored instances of one service or all services, with their drains, splits and routes."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from kvstore.shared.instance_table import InstanceTable, Item
+from kvstore.shared.routes import ROUTES_ROOT, RouteTable, read_table
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -16,6 +17,12 @@ async def load(client: Client, root: bytes) -> tuple[InstanceTable, int]:
     instances = InstanceTable()
     instances.replace(Item(kv.key, kv.value) for kv in result.kvs)
     return instances, result.revision
+
+
+async def load_routes(client: Client) -> RouteTable:
+    """Returns the routes of all services, ignoring invalid claims. Raises ClientError."""
+    result = await client.get(ROUTES_ROOT, prefix=True, keys_only=True)
+    return read_table((kv.key, kv.create_revision) for kv in result.kvs)[0]
 
 
 async def follow(client: Client, root: bytes, on_change: Callable[[InstanceTable], None]) -> None:

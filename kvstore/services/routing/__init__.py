@@ -2,7 +2,9 @@
 
 The set of instances
   view.py              pure: builds the set from a list and the watch events after it
-  instance_watcher.py  watches the store and passes every new set to an Update function
+  prefix_follower.py   lists and watches a prefix, and recovers from outages and restores
+  instance_watcher.py  follows one service and passes every new set to an Update function
+  directory.py         follows all services and their routes
   hints.py             receives announcements that are not in the store's log yet
   proxy_updater.py     the Update type, and the base class for updaters of external proxies
   host_names.py        resolves host names, for proxies that accept only IP addresses

@@ -1,4 +1,5 @@
-"""The interface between the set of instances and a proxy. To support a new kind of proxy, subclass ProxyUpdater."""
+"""The interface between the set of instances and a proxy. To support a new kind of proxy, subclass ProxyUpdater
+or DirectoryUpdater (directory.py)."""
 
 from __future__ import annotations
 
@@ -8,6 +9,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from typing import Generic, TypeVar
 
 from kvstore.shared.backoff import delay_s
 from kvstore.shared.instance import Instance
@@ -20,6 +22,8 @@ The function receives the full set rather than a delta, so a proxy that missed a
 It must not block: an implementation that has to wait for its proxy stores the set and applies it in a separate task."""
 
 FIRST_RETRY_S = 0.1
+
+State = TypeVar("State")
 
 log = logging.getLogger(__name__)
 
@@ -52,8 +56,8 @@ class ProxyError(Exception):
     """The proxy is unreachable or misconfigured."""
 
 
-class ProxyUpdater:
-    """Keeps an external proxy in sync with the instances passed to update().
+class Reconciler(Generic[State]):
+    """Keeps an external proxy in sync with the state passed to set_desired().
 
     Until canceled, run() calls converge() after each change, with backoff after failures, and every interval_s in case
     the proxy has restarted. Before the first set arrives, the proxy keeps the instances from the previous run.
@@ -66,15 +70,15 @@ class ProxyUpdater:
 
     def __init__(self, interval_s: float) -> None:
         self.interval_s = interval_s
-        self.instances: Sequence[Instance] | None = None
+        self.desired: State | None = None
         self.changed = asyncio.Event()
         # Called with the event loop's time when the proxy has applied the latest update.
         self.on_settled: Callable[[float], None] = lambda at: None
         self.failures = 0  # consecutive failures
         self._warned: set[str] = set()  # warnings that are suppressed until all_is_well()
 
-    def update(self, instances: Sequence[Instance]) -> None:
-        self.instances = instances
+    def set_desired(self, state: State) -> None:
+        self.desired = state
         self.changed.set()
 
     async def run(self) -> None:
@@ -82,9 +86,9 @@ class ProxyUpdater:
         while True:
             self.changed.clear()
             pause_s = self.interval_s
-            if self.instances is not None:
+            if self.desired is not None:
                 try:
-                    pause_s = await self.converge(self.instances)
+                    pause_s = await self.converge(self.desired)
                 except ProxyError as error:
                     pause_s = delay_s(FIRST_RETRY_S, self.retry_max_s, self.failures)
                     self.failures += 1
@@ -97,7 +101,7 @@ class ProxyUpdater:
                     failing_since, self.failures = 0.0, 0
             await self.wait(pause_s)
 
-    async def converge(self, instances: Sequence[Instance]) -> float:
+    async def converge(self, state: State, /) -> float:
         """Updates the proxy, and calls on_settled() once it is up to date. Returns the seconds until the next call,
         unless the set changes sooner. Raises ProxyError."""
         raise NotImplementedError
@@ -125,3 +129,14 @@ class ProxyUpdater:
 
     def all_is_well(self) -> None:
         self._warned.clear()
+
+
+class ProxyUpdater(Reconciler[Sequence[Instance]]):
+    """Keeps an external proxy in sync with the instances of the services that were named on the command line."""
+
+    @property
+    def instances(self) -> Sequence[Instance] | None:
+        return self.desired
+
+    def update(self, instances: Sequence[Instance]) -> None:
+        self.set_desired(instances)

@@ -13,7 +13,7 @@ import logging
 import socket
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from kvstore.client import Client
@@ -34,23 +34,34 @@ log = logging.getLogger(__name__)
 class RoutedReporter:
     """Wraps a proxy's Update function to measure routing delays. run() sends the reports until it is canceled."""
 
-    def __init__(self, pass_on: Update, *, settles_at_once: bool = False) -> None:
+    def __init__(self, pass_on: Update = lambda instances: None, *, settles_at_once: bool = False) -> None:
         """Set `settles_at_once` if `pass_on` updates the proxy synchronously. Otherwise the caller must call
         settled()."""
         self._pass_on = pass_on
         self._settles_at_once = settles_at_once
-        # When the current instances became ready, by key; None before the first set.
-        self._since_ms: dict[bytes, int] | None = None
+        # When the current instances became ready, by service and key; None before the first update. update() files
+        # all instances under "".
+        self._since_ms: dict[str, dict[bytes, int]] | None = None
         self._pending: deque[Instance] = deque(maxlen=MAX_INSTANCES)  # the proxy does not have them yet
         self._unreported: deque[RoutedInstance] = deque(maxlen=MAX_INSTANCES)
         self._added = asyncio.Event()
 
     def update(self, instances: Sequence[Instance]) -> None:
         self._pass_on(instances)
-        before, self._since_ms = self._since_ms, {one.key: one.since_ms for one in instances}
-        if before is None:
-            return  # they were ready before this router started
-        self._pending.extend(one for one in instances if one.is_ready and before.get(one.key) != one.since_ms)
+        self.record({"": instances})
+
+    def record(self, changed: Mapping[str, Sequence[Instance]]) -> None:
+        """Notes the new sets of some services, which the caller has just passed to the proxy."""
+        is_first = self._since_ms is None  # these instances were ready before this router started
+        known = self._since_ms = self._since_ms or {}
+        for service, instances in changed.items():
+            before = known.pop(service, {})
+            if instances:
+                known[service] = {one.key: one.since_ms for one in instances}
+            if not is_first:
+                self._pending.extend(
+                    one for one in instances if one.is_ready and before.get(one.key) != one.since_ms
+                )
         if self._settles_at_once:
             self.settled(asyncio.get_running_loop().time())
 

@@ -148,7 +148,7 @@ class TemplateUpdater(ProxyUpdater):
         self._resolver = ResolvedAddresses(self._set_resolved)
         self._announced: dict[bytes, Instance] = {}  # by key, with addresses as announced
         if not services:
-            self.instances = ()  # there are no services to wait for
+            self.desired = ()  # there are no services to wait for
         self._keys: dict[str, Mapping[str, str]] = {}  # the keys received so far, by prefix
         self._needs_reload = True
 

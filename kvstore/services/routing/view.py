@@ -74,6 +74,11 @@ class View:
         return self._stored.invalid
 
     @property
+    def is_empty(self) -> bool:
+        """Whether the view holds no key, kept instance or hint."""
+        return self._stored.is_empty and not self._kept and not self._hinted
+
+    @property
     def kept_count(self) -> int:
         """How many instances are only in serving() because they vanished in a mass loss."""
         return len(self._kept)

@@ -53,7 +53,10 @@ async def test_without_retry_budget_the_client_gets_the_error():
     never, budget = EjectionPolicy(consecutive_failures=0), RetryBudget(share=0.0, min_per_s=0.2)
     async with proxying(named("a"), accepts_and_closes, ejection=never, retry_budget=budget) as local:
         assert await count_answers(local.url, 20) == {"a": 12, "502": 8}  # two of ten faults were made good
-        assert (local.proxy.retry_budget.retry_count, local.proxy.retry_budget.refused_count) == (2, 8)
+        assert (
+            local.proxy.services["web"].retry_budget.retry_count,
+            local.proxy.services["web"].retry_budget.refused_count,
+        ) == (2, 8)
 
 
 async def test_least_requests_avoids_slow_instances():

@@ -9,7 +9,8 @@ import aiohttp
 from aiohttp import web
 
 from kvstore.services.routing.builtin.listener import Listener
-from kvstore.services.routing.builtin.proxy import BuiltinProxy, Options
+from kvstore.services.routing.builtin.proxy import BuiltinProxy
+from kvstore.services.routing.builtin.service import Options
 from kvstore.shared.instance import Instance, State
 from tests.support.tcp_server import tcp_server
 

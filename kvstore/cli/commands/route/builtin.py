@@ -9,11 +9,12 @@ import click
 from kvstore.cli.commands.route.shared import (
     check_key_pair,
     following,
+    following_all,
     keep_empty_option,
     listen_address,
+    optional_service_option,
     refuse,
     route_command,
-    service_option,
     start_server,
 )
 from kvstore.cli.failures import CommandFailed
@@ -25,6 +26,7 @@ ALL_ADDRESSES = "0.0.0.0"
 @route_command(
     "builtin",
     "\b\nExamples:\n"
+    "  kvctl route builtin --listen :80 --access-log -\n"
     "  kvctl route builtin --service web --listen 0.0.0.0:8000\n"
     "  kvctl route builtin --service web --listen :443 --tls-cert web.pem --tls-key web.key\n"
     "  kvctl route builtin --service web --listen :8000 --balance least-requests --zone eu-1\n"
@@ -32,7 +34,7 @@ ALL_ADDRESSES = "0.0.0.0"
     "Guide: docs/how-to/route-builtin.md.",
 )
 @keep_empty_option
-@service_option
+@optional_service_option
 @flag(
     "--listen [HOST]:PORT",
     "Address to listen on. Without HOST: all addresses. Port 0: any free port.",
@@ -112,15 +114,24 @@ ALL_ADDRESSES = "0.0.0.0"
     "Serve the proxy's state here: / (JSON), /metrics and /ready. Port 0: any free port.",
     default=None,
 )
+@flag(
+    "--access-log FILE",
+    "Append one line of JSON per request to this file; - is standard output. A rotated file is reopened.",
+)
 async def builtin(settings: Settings, /, **options: Any) -> int:
-    """Run the built-in reverse proxy for HTTP/1.1 and WebSockets. It needs no configuration file."""
+    """Run the built-in reverse proxy for HTTP/1.1 and WebSockets. It needs no configuration file.
+
+    Requests are routed by host and path, according to the routes that services announce (`kvctl announce --route`).
+    """
+    from kvstore.services.routing.builtin.access_log import AccessLog
     from kvstore.services.routing.builtin.balance import Algorithm
     from kvstore.services.routing.builtin.certificates import Certificates
     from kvstore.services.routing.builtin.ejection import EjectionPolicy
     from kvstore.services.routing.builtin.headers import TrustedProxies
     from kvstore.services.routing.builtin.listener import Listener
-    from kvstore.services.routing.builtin.proxy import BuiltinProxy, Options
+    from kvstore.services.routing.builtin.proxy import BuiltinProxy
     from kvstore.services.routing.builtin.retry import RetryBudget
+    from kvstore.services.routing.builtin.service import Options
     from kvstore.services.routing.builtin.status import StatusServer
     from kvstore.services.routing.builtin.upstreams import Timeouts
     from kvstore.services.routing.routed_reporter import RoutedReporter
@@ -138,11 +149,16 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
     eject_s = options["eject_time"]
     try:
         trusted = TrustedProxies(options["trust"])
-        tls = Certificates(options["tls_cert"], options["tls_key"]).context() if options["tls_cert"] else None
     except ValueError as error:
         refuse("--trust", str(error))
+    try:
+        tls = Certificates(options["tls_cert"], options["tls_key"]).context() if options["tls_cert"] else None
     except TlsError as error:
         raise CommandFailed(str(error)) from None
+    try:
+        access_log = AccessLog(options["access_log"]) if options["access_log"] else None
+    except OSError as error:
+        refuse("--access-log", f"cannot open {options['access_log']}: {error.strerror}")
     proxy = BuiltinProxy(
         options["service"],
         Options(
@@ -155,15 +171,21 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
             retry_budget=RetryBudget(options["retry_share"] / 100, options["retry_min"]),
             trusted=trusted,
         ),
+        access_log,
     )
     listener = Listener(
         proxy, *address, options["stop_timeout"], tls, options["max_header"], options["take_over"]
     )
     status = StatusServer(proxy, *status_address) if status_address else None
     reporter = RoutedReporter(proxy.update, settles_at_once=True)
+    if proxy.only_service:
+        followed = following(
+            settings, {proxy.only_service: reporter.update}, options["keep_empty"], reporter.run
+        )
+    else:
+        followed = following_all(settings, proxy.update_directory, options["keep_empty"], reporter=reporter)
     try:
-        updates = {options["service"]: reporter.update}
-        async with following(settings, updates, options["keep_empty"], reporter.run) as stopped:
+        async with followed as stopped:
             if status is not None:
                 await start_server(status, status_listen, "status on")
             await start_server(listener, listen)
@@ -173,3 +195,5 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
         await listener.stop()
         if status is not None:
             await status.stop()
+        if access_log is not None:
+            access_log.close()

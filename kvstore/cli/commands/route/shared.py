@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import functools
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence, Set
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import click
@@ -16,12 +16,15 @@ from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Command, Settings, all_of, duration, flag
 from kvstore.cli.signals import Stop, stopping, until_any
 from kvstore.services.readiness import console
-from kvstore.services.routing.proxy_updater import ProxyUpdater, Update, merged
+from kvstore.services.routing.proxy_updater import ProxyUpdater, Reconciler, Update, in_zone, merged
 from kvstore.services.routing.view import DEFAULT_KEEP_S
 from kvstore.shared.instance import InvalidInstance, check_name
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+    from kvstore.services.routing.directory import DirectoryUpdate, DirectoryUpdater, DirectoryWatcher
+    from kvstore.services.routing.instance_watcher import InstanceWatcher
+    from kvstore.services.routing.routed_reporter import RoutedReporter
 
 Work = Callable[["Client"], Coroutine[Any, Any, None]]
 
@@ -71,7 +74,7 @@ def _check_only_service(context: click.Context, parameter: click.Parameter, valu
         raise click.BadParameter(
             f"this proxy supports only one service: run one {context.command_path} for each"
         )
-    return names[0]
+    return names[0] if names else ""
 
 
 keep_empty_option = duration(
@@ -88,6 +91,18 @@ services_option = flag(
 )
 service_option = flag(
     "--service", "Service to route to.", required=True, multiple=True, callback=_check_only_service
+)
+optional_services_option = flag(
+    "--service",
+    "Service to route to; can be repeated.  [default: all services]",
+    multiple=True,
+    callback=check_services,
+)
+optional_service_option = flag(
+    "--service",
+    "Send every request to this service, ignoring routes.  [default: all services, by their routes]",
+    multiple=True,
+    callback=_check_only_service,
 )
 zone_option = flag(
     "--zone",
@@ -151,27 +166,47 @@ async def run_updater(
     from kvstore.services.routing.host_names import ResolvedAddresses
     from kvstore.services.routing.routed_reporter import RoutedReporter
 
-    async def keep_updating() -> None:
-        while True:
-            try:
-                await updater.run()
-            except Exception:  # otherwise the proxy would keep stale instances forever
-                log.exception("internal error; updating the proxy again")
-            await asyncio.sleep(RESTART_S)
-
     reporter = RoutedReporter(updater.update)
     updater.on_settled = reporter.settled
     update = ResolvedAddresses(reporter.update).update if needs_ip else reporter.update
     updates = merged(update, (service,) if isinstance(service, str) else service, zone)
     async with following(settings, updates, keep_empty, reporter.run, *others) as stopped:
-        await until_any(keep_updating(), stopped)
+        await until_any(_keep_updating(updater), stopped)
     return 0
 
 
-@contextlib.asynccontextmanager
-async def following(
+async def run_directory_updater(
+    settings: Settings,
+    updater: DirectoryUpdater,
+    *others: Work,
+    zone: str,
+    keep_empty: float,
+    needs_ip: bool = False,
+) -> int:
+    """Keeps a proxy up to date with all services and routes until a signal arrives. See run_updater()."""
+    from kvstore.services.routing.routed_reporter import RoutedReporter
+
+    reporter = RoutedReporter()
+    updater.on_settled = reporter.settled
+    async with following_all(
+        settings, updater.update, keep_empty, *others, zone=zone, needs_ip=needs_ip, reporter=reporter
+    ) as stopped:
+        await until_any(_keep_updating(updater), stopped)
+    return 0
+
+
+async def _keep_updating(updater: Reconciler[Any]) -> None:
+    while True:
+        try:
+            await updater.run()
+        except Exception:  # otherwise the proxy would keep stale instances forever
+            log.exception("internal error; updating the proxy again")
+        await asyncio.sleep(RESTART_S)
+
+
+def following(
     settings: Settings, updates: Mapping[str, Update], keep_s: float, *others: Work
-) -> AsyncIterator[Stop]:
+) -> contextlib.AbstractAsyncContextManager[Stop]:
     """Passes the instances of each service to its update function while the block runs.
 
     The block starts when every service has its first set of instances, or after FIRST_SET_TIMEOUT_S. Yields an event
@@ -180,12 +215,52 @@ async def following(
     """
     from kvstore.services.routing.instance_watcher import InstanceWatcher
 
+    def watchers(client: Client) -> list[InstanceWatcher]:
+        return [InstanceWatcher(client, name, update, keep_s=keep_s) for name, update in updates.items()]
+
+    return _running(settings, watchers, others)
+
+
+def following_all(
+    settings: Settings,
+    update: DirectoryUpdate,
+    keep_s: float,
+    *others: Work,
+    zone: str = "",
+    needs_ip: bool = False,
+    reporter: RoutedReporter | None = None,
+) -> contextlib.AbstractAsyncContextManager[Stop]:
+    """Like following(), but passes all services and routes to `update`. `zone` and `needs_ip` are as in run_updater().
+    If `reporter` is given, it is told of every change and runs concurrently."""
+    from kvstore.services.routing.directory import Directory, DirectoryWatcher
+    from kvstore.services.routing.host_names import ResolvedAddresses
+
+    def filtered(store: Update) -> Update:
+        resolved = ResolvedAddresses(store).update if needs_ip else store
+        return (lambda instances: resolved(in_zone(instances, zone))) if zone else resolved
+
+    def pass_on(directory: Directory, changed: Set[str]) -> None:
+        update(directory, changed)
+        if reporter is not None:
+            reporter.record({service: directory.services.get(service, ()) for service in changed})
+
+    return _running(
+        settings,
+        lambda client: [DirectoryWatcher(client, pass_on, keep_s=keep_s, filtered=filtered)],
+        others if reporter is None else (reporter.run, *others),
+    )
+
+
+@contextlib.asynccontextmanager
+async def _running(
+    settings: Settings,
+    make_watchers: Callable[[Client], Sequence[InstanceWatcher | DirectoryWatcher]],
+    others: Sequence[Work],
+) -> AsyncIterator[Stop]:
     async with stopping() as stopped:
         try:
             async with client_maker(settings)() as client, asyncio.TaskGroup() as group:
-                watchers = [
-                    InstanceWatcher(client, name, update, keep_s=keep_s) for name, update in updates.items()
-                ]
+                watchers = make_watchers(client)
                 tasks = [group.create_task(watcher.run(), name="instances") for watcher in watchers]
                 tasks += [group.create_task(work(client)) for work in others]
                 with contextlib.suppress(TimeoutError):

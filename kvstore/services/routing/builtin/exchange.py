@@ -153,6 +153,7 @@ class Exchange:
         """`timeout_s` is Timeouts.read_s, and `is_stopping` returns whether the proxy is shutting down."""
         self.request = request
         self.body = RequestBody(request, timeout_s)
+        self.instance_id = ""  # of the last instance that was tried
         self._timeout_s = timeout_s
         self._trusted = trusted
         self._is_stopping = is_stopping
@@ -170,6 +171,7 @@ class Exchange:
 
         Raises UpstreamFailed and RequestFailed.
         """
+        self.instance_id = upstream.instance.id
         try:
             if not self.body.is_streamed:
                 return await self._forward(upstream, on_status)

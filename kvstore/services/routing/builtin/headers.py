@@ -54,13 +54,20 @@ def request_target(request: web.BaseRequest) -> str:
     return path if path.startswith("/") else request.rel_url.raw_path_qs or "/"
 
 
+def request_authority(request: web.BaseRequest) -> str:
+    """Returns the requested HOST[:PORT]. An absolute URL overrides the Host header."""
+    if request.raw_path.startswith(("http:", "https:")):
+        return URL(request.raw_path, encoded=True).raw_authority
+    return request.headers.get("Host", "")
+
+
 def request_headers(request: web.BaseRequest, trusted: TrustedProxies) -> CIMultiDict[str]:
     """The headers to send to an instance."""
     headers = request.headers.copy()
     _remove_hop_by_hop(headers)
     headers.popall("Expect", None)  # the proxy itself answers "Expect: 100-continue"
     if request.raw_path.startswith(("http:", "https:")):
-        headers["Host"] = URL(request.raw_path, encoded=True).raw_authority  # an absolute URL overrides Host
+        headers["Host"] = request_authority(request)
     client_ip = request.remote or "unknown"
     if client_ip in trusted:
         headers["X-Forwarded-For"] = ", ".join([*headers.getall("X-Forwarded-For", []), client_ip])

@@ -1,172 +1,120 @@
-"""The builtin reverse proxy for HTTP/1.1 and websockets. It balances requests over the instances that are ready.
+"""The built-in reverse proxy for HTTP/1.1 and WebSockets.
 
-What happens to a request:
+    listener.py ─► BuiltinProxy: selects the service ─► ServiceProxy (service.py): selects an instance
 
-- No connection to an instance: the next one is tried, whatever the method, because nothing was sent.
-- Connection reset before the response began: another instance is tried, at most MAX_RESETS times, if the method is
-  idempotent and the body can be sent again.
-- Both kinds of retries need budget (retry.py), and no instance is tried twice.
-- 503: no instance is ready, or none accepts connections. 502: connection reset. 504: timeout. The body says why.
-- If the client disconnects, its request to the instance is cancelled.
-
-balance.py, ejection.py and retry.py decide, exchange.py transfers the data, and listener.py owns the port. HTTP/2, TLS
-to instances, trailers and upgrades other than websockets are not supported.
+A request that matches no route gets 404. HTTP/2, TLS to instances, trailers and upgrades other than WebSockets are not
+supported.
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence, Set
 
 from aiohttp import web
 
-from kvstore.services.routing.builtin.balance import Algorithm, LoadBalancer
-from kvstore.services.routing.builtin.ejection import EjectionPolicy
-from kvstore.services.routing.builtin.exchange import Exchange, RequestFailed, UpstreamFailed, error_response
-from kvstore.services.routing.builtin.headers import NO_PROXIES, TrustedProxies
-from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
-from kvstore.services.routing.builtin.upstreams import Timeouts, Upstream
+from kvstore.services.routing.builtin.access_log import CLIENT_CLOSED, AccessLog
+from kvstore.services.routing.builtin.exchange import Exchange, error_response
+from kvstore.services.routing.builtin.headers import request_authority, request_target
+from kvstore.services.routing.builtin.service import Options, ServiceProxy
+from kvstore.services.routing.builtin.upstreams import Upstream
+from kvstore.services.routing.directory import Directory
 from kvstore.shared.instance import Instance
-
-MAX_RESETS = 2
-GATEWAY_ERRORS = frozenset((502, 503, 504))  # statuses that count as failures of the instance
-STATUS = {Fault.CONNECT_FAILED: 503, Fault.RESET: 502, Fault.TIMEOUT: 504}
-
-log = logging.getLogger(__name__)
-
-
-@dataclass(slots=True)
-class Options:
-    algorithm: Algorithm = Algorithm.ROUND_ROBIN
-    zone: str = ""  # preferred zone; "": none
-    timeouts: Timeouts = field(default_factory=Timeouts)
-    ejection: EjectionPolicy = field(default_factory=EjectionPolicy)
-    retry_budget: RetryBudget = field(default_factory=RetryBudget)
-    trusted: TrustedProxies = NO_PROXIES
+from kvstore.shared.routes import RouteTable
 
 
 class BuiltinProxy:
-    """Proxies the requests of one service. update() may be called at any time and takes effect before it returns."""
+    """Passes each request to its service. Updates may come at any time, and take effect before they return."""
 
-    def __init__(self, service: str, options: Options) -> None:
-        self.service = service
-        self._closing: set[asyncio.Task[None]] = set()  # tasks that are closing connection pools
-        self._retired: set[Upstream] = set()  # removed instances with requests in progress
-        self.balancer = LoadBalancer(
-            lambda instance: Upstream(instance, options.timeouts, self._closing),
-            options.ejection,
-            algorithm=options.algorithm,
-            zone=options.zone,
-        )
-        self.retry_budget = options.retry_budget
-        self.request_count = 0  # since the start
+    def __init__(self, only_service: str, options: Options, access_log: AccessLog | None = None) -> None:
+        """If `only_service` is given, it receives every request, and update() supplies its instances. Otherwise
+        requests are matched against the routes, which update_directory() supplies."""
+        self.only_service = only_service
+        self.services: dict[
+            str, ServiceProxy
+        ] = {}  # those with a route, an instance or a request in progress
+        self.routes: RouteTable | None = None  # None until the routes are known
+        self.unrouted_count = 0  # requests that matched no route
         # aiohttp's protocol objects for the clients that are waiting for a response.
         self.busy_connections: set[object] = set()
         self.is_stopping = False  # set by the listener; connections then close after each response
-        self._timeout_s = options.timeouts.read_s
-        self._trusted = options.trusted
+        self._options = options
+        self._access_log = access_log
+        self._owners: set[str] = set()  # services that have a route
+        self._leaving: set[str] = set()  # services that are kept only for their requests in progress
+        if only_service:
+            self._service(only_service)
 
     def update(self, instances: Sequence[Instance]) -> None:
-        gone = self.balancer.set_instances(instances)
-        for upstream in self.balancer.candidates():
-            upstream.updated()
-        for upstream in gone:
-            upstream.retire()
-        self._retired = {one for one in (*self._retired, *gone) if one.in_flight_count}
+        self.services[self.only_service].update(instances)
+
+    def update_directory(self, directory: Directory, changed: Set[str]) -> None:
+        for name in changed:
+            self._service(name).update(directory.services.get(name, ()))
+        unused = self._leaving | changed
+        if directory.routes is not self.routes:
+            unused |= self._owners
+            self.routes, self._owners = directory.routes, set(directory.routes.owners.values())
+        self._leaving = set()
+        for name in unused - self._owners:
+            if name in self.services and name not in directory.services:
+                if self.services[name].is_closed:
+                    del self.services[name]
+                else:
+                    self._leaving.add(name)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a load balancer should send traffic to this proxy."""
+        if self.only_service:
+            return not self.is_stopping and not self.services[self.only_service].balancer.is_empty(
+                time.monotonic()
+            )
+        return not self.is_stopping and self.routes is not None
 
     @property
     def upstreams(self) -> list[Upstream]:
-        """The upstreams of current instances, and of removed instances that still have requests in progress."""
-        return [*self.balancer.candidates(), *self._retired]
+        return [upstream for service in self.services.values() for upstream in service.upstreams]
 
     async def close(self) -> None:
         """Closes all connections to instances immediately. Requests in progress fail."""
-        for upstream in self.upstreams:
-            await upstream.session.close()
-        if self._closing:
-            await asyncio.wait(set(self._closing))
+        for service in list(self.services.values()):
+            await service.close()
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        self.request_count += 1
         self.busy_connections.add(request.protocol)
+        options, started, status = self._options, time.monotonic(), CLIENT_CLOSED
+        exchange = Exchange(request, options.timeouts.read_s, options.trusted, lambda: self.is_stopping)
+        service = self.only_service or self._match(request)
         try:
-            if request.method == "CONNECT":
-                return error_response(501, "CONNECT is not supported")
-            exchange = Exchange(request, self._timeout_s, self._trusted, lambda: self.is_stopping)
-            response = await self._answer(exchange)
+            response = await self._respond(exchange, service)
+            status = response.status
             if not response.prepared and exchange.must_close:
                 response.force_close()
             return response
         finally:
             self.busy_connections.discard(request.protocol)
+            if self._access_log is not None:
+                self._access_log.write(
+                    request, status, time.monotonic() - started, service, exchange.instance_id
+                )
 
-    async def _answer(self, exchange: Exchange) -> web.StreamResponse:
-        now = time.monotonic()
-        self.retry_budget.deposit(now)
-        if self.balancer.is_empty(now):
-            return error_response(503, f"no instance of {self.service} is ready")
-        try:
-            await exchange.body.buffer()
-            return await self._try_instances(exchange)
-        except RequestFailed as error:
-            response = error_response(error.status, str(error))
-            response.force_close()
-            return response
+    def _match(self, request: web.BaseRequest) -> str:
+        """Returns the service that owns the request's route, or "" if there is none."""
+        path = request_target(request).partition("?")[0]
+        return (self.routes and self.routes.match(request_authority(request), path)) or ""
 
-    async def _try_instances(self, exchange: Exchange) -> web.StreamResponse:
-        """Tries one instance after another until one answers or no retry is allowed. Raises RequestFailed."""
-        tried: list[str] = []
-        reset_count = 0
-        last_failure = ""
-        while (upstream := self.balancer.pick(time.monotonic(), tried)) is not None:
-            instance_id = upstream.instance.id
-            tried.append(instance_id)
-            try:
-                return await self._try(exchange, upstream)
-            except UpstreamFailed as error:
-                last_failure = f"{instance_id}: {error.fault}: {error}"
-                reset_count += error.fault is Fault.RESET
-                method, is_replayable = exchange.request.method, exchange.body.is_replayable
-                is_retryable = may_retry(error.fault, method, is_body_replayable=is_replayable)
-                if not is_retryable or reset_count > MAX_RESETS:
-                    return self._failed(STATUS[error.fault], last_failure)
-                if not self.retry_budget.try_withdraw(time.monotonic()):
-                    return self._failed(STATUS[error.fault], f"{last_failure}; the retry budget is used up")
-        if not tried:
-            return error_response(503, f"no instance of {self.service} is ready")
-        return self._failed(503, f"none of {len(tried)} instances of {self.service} answered; {last_failure}")
+    async def _respond(self, exchange: Exchange, service: str) -> web.StreamResponse:
+        if exchange.request.method == "CONNECT":
+            return error_response(501, "CONNECT is not supported")
+        if service:
+            return await self._service(service).respond(exchange)
+        if self.routes is None:  # 404 would tell clients and caches that the site does not exist
+            return error_response(503, "the routes have not been loaded from the store yet")
+        self.unrouted_count += 1
+        return error_response(404, "no route matches this host and path")
 
-    async def _try(self, exchange: Exchange, upstream: Upstream) -> web.StreamResponse:
-        """Sends the request to one instance, and records the result. Raises UpstreamFailed and RequestFailed."""
-        sent_at = time.monotonic()
-
-        def answered(status: int) -> None:
-            upstream.answers[status // 100] += 1
-            if status in GATEWAY_ERRORS:
-                self._record_failure(upstream, f"status {status}", is_connected=True)
-            else:
-                self.balancer.record_success(upstream.instance.id, sent_at, time.monotonic())
-
-        upstream.in_flight_count += 1
-        try:
-            return await exchange.forward(upstream, answered)
-        except UpstreamFailed as error:
-            upstream.faults[error.fault] += 1
-            is_connected = error.fault is not Fault.CONNECT_FAILED
-            self._record_failure(upstream, f"{error.fault}: {error}", is_connected)
-            raise
-        finally:
-            upstream.end_request()
-
-    def _record_failure(self, upstream: Upstream, reason: str, is_connected: bool) -> None:
-        instance_id, now = upstream.instance.id, time.monotonic()
-        ejection_s = self.balancer.record_failure(instance_id, now, is_connected=is_connected)
-        if ejection_s is not None:
-            log.warning("%s is ejected for %g s: %s", instance_id, ejection_s, reason)
-
-    def _failed(self, status: int, text: str) -> web.Response:
-        log.warning("%d: %s", status, text)
-        return error_response(status, text)
+    def _service(self, name: str) -> ServiceProxy:
+        if name not in self.services:
+            self.services[name] = ServiceProxy(name, self._options)
+        return self.services[name]

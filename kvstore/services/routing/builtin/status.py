@@ -2,7 +2,7 @@
 
 GET /         JSON: each instance with its state and counts
 GET /metrics  the same in Prometheus format
-GET /ready    200 while there is an instance to route to and the proxy is not stopping, else 503
+GET /ready    200 once the routes are loaded (with --service: while an instance is ready), and 503 during shutdown
 """
 
 from __future__ import annotations
@@ -18,11 +18,24 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.registry import Collector, CollectorRegistry
 
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
+from kvstore.services.routing.builtin.service import ServiceProxy
 from kvstore.shared.instance import join_address
 
 
 def describe(proxy: BuiltinProxy, now: float) -> dict[str, Any]:
     """Returns the content of GET /. `now` is a value of time.monotonic()."""
+    common = {"stopping": proxy.is_stopping, "in_flight": len(proxy.busy_connections)}
+    if proxy.only_service:
+        return _describe_service(proxy.services[proxy.only_service], now) | common
+    owners = proxy.routes.owners if proxy.routes else {}
+    return common | {
+        "unrouted": proxy.unrouted_count,
+        "routes": {str(route): service for route, service in owners.items()},
+        "services": [_describe_service(proxy.services[name], now) for name in sorted(proxy.services)],
+    }
+
+
+def _describe_service(proxy: ServiceProxy, now: float) -> dict[str, Any]:
     instances = []
     for upstream in proxy.balancer.candidates():
         instance = upstream.instance
@@ -43,9 +56,7 @@ def describe(proxy: BuiltinProxy, now: float) -> dict[str, Any]:
         )
     return {
         "service": proxy.service,
-        "stopping": proxy.is_stopping,
         "requests": proxy.request_count,
-        "in_flight": len(proxy.busy_connections),
         "retries": {"made": proxy.retry_budget.retry_count, "refused": proxy.retry_budget.refused_count},
         "instances": instances,
     }
@@ -58,7 +69,7 @@ class _Metrics(Collector):
         self._proxy = proxy
 
     def collect(self) -> Iterator[Metric]:
-        proxy, now = self._proxy, time.monotonic()
+        now = time.monotonic()
 
         def family(kind: type[Metric], name: str, text: str, *labels: str) -> Any:
             return kind(f"kvstore_route_{name}", text, labels=["service", *labels])  # type: ignore[call-arg]
@@ -71,25 +82,29 @@ class _Metrics(Collector):
         in_flight = family(gauge, "in_flight", "Requests in progress.", "instance")
         websockets = family(gauge, "websockets", "Open websockets.", "instance")
         ejected = family(gauge, "ejected", "1 while the instance is ejected.", "instance")
-        for upstream in proxy.balancer.candidates():
-            values = [proxy.service, upstream.instance.id]
-            for digit, count in enumerate(upstream.answers):
-                if count:
-                    answers.add_metric([*values, f"{digit}xx"], count)
-            for fault, count in upstream.faults.items():
-                faults.add_metric([*values, fault.value], count)
-            in_flight.add_metric(values, upstream.in_flight_count)
-            websockets.add_metric(values, len(upstream.websockets))
-            ejected.add_metric(values, proxy.balancer.ejection_left_s(upstream.instance.id, now) > 0)
         requests = family(counter, "requests", "Requests from clients.")
-        requests.add_metric([proxy.service], proxy.request_count)
-        budget = proxy.retry_budget
         retries = family(counter, "retries", "Requests that were sent to another instance.")
-        retries.add_metric([proxy.service], budget.retry_count)
         refused = "Retries that were refused because the retry budget was used up."
         retries_refused = family(counter, "retries_refused", refused)
-        retries_refused.add_metric([proxy.service], budget.refused_count)
+        for proxy in self._proxy.services.values():
+            for upstream in proxy.balancer.candidates():
+                values = [proxy.service, upstream.instance.id]
+                for digit, count in enumerate(upstream.answers):
+                    if count:
+                        answers.add_metric([*values, f"{digit}xx"], count)
+                for fault, count in upstream.faults.items():
+                    faults.add_metric([*values, fault.value], count)
+                in_flight.add_metric(values, upstream.in_flight_count)
+                websockets.add_metric(values, len(upstream.websockets))
+                ejected.add_metric(values, proxy.balancer.ejection_left_s(upstream.instance.id, now) > 0)
+            requests.add_metric([proxy.service], proxy.request_count)
+            budget = proxy.retry_budget
+            retries.add_metric([proxy.service], budget.retry_count)
+            retries_refused.add_metric([proxy.service], budget.refused_count)
         yield from (answers, faults, in_flight, websockets, ejected, requests, retries, retries_refused)
+        if not self._proxy.only_service:
+            text = "Requests that matched no route."
+            yield CounterMetricFamily("kvstore_route_unrouted", text, value=self._proxy.unrouted_count)
 
 
 @dataclass(slots=True)
@@ -114,7 +129,7 @@ class StatusServer:
             return web.Response(body=generate_latest(registry), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
         async def ready(_: web.Request) -> web.Response:
-            is_ready = not self.proxy.is_stopping and not self.proxy.balancer.is_empty(time.monotonic())
+            is_ready = self.proxy.is_ready
             return web.Response(
                 status=200 if is_ready else 503, text="ready\n" if is_ready else "not ready\n"
             )

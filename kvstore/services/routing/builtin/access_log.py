@@ -1,0 +1,62 @@
+"""The built-in proxy's access log, which has one JSON object per request."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import sys
+import time
+from logging.handlers import WatchedFileHandler
+
+from aiohttp import web
+
+from kvstore.services.routing.builtin.headers import request_authority, request_target
+from kvstore.shared.instance import format_time
+
+CLIENT_CLOSED = 499
+"""The status that is logged when the client disconnects before the response, as in nginx."""
+
+log = logging.getLogger(__name__)
+
+
+class AccessLog:
+    """Appends to a file, and reopens it after logrotate has moved it. A write error never fails a request."""
+
+    def __init__(self, path: str) -> None:
+        """`path` is "-" for standard output. Raises OSError if the file cannot be opened."""
+        self._path = path
+        self._file = None if path == "-" else WatchedFileHandler(path, encoding="ascii")
+        self._is_failing = False
+
+    def write(
+        self, request: web.BaseRequest, status: int, took_s: float, service: str, instance: str
+    ) -> None:
+        entry = {
+            "time": format_time(time.time_ns() // 1_000_000),
+            "client": request.remote,
+            "method": request.method,
+            "host": request_authority(request),
+            "target": request_target(request),
+            "status": status,
+            "duration_ms": round(took_s * 1000, 3),
+            "service": service,
+            "instance": instance,
+            "user_agent": request.headers.get("User-Agent", ""),
+        }
+        try:
+            if self._file is not None:
+                self._file.reopenIfNeeded()
+            stream = sys.stdout if self._file is None else self._file.stream
+            print(json.dumps(entry, separators=(",", ":")), file=stream, flush=True)
+        except OSError as error:
+            if not self._is_failing:
+                log.warning("cannot write the access log %s: %s", self._path, error.strerror)
+            self._is_failing = True
+        else:
+            self._is_failing = False
+
+    def close(self) -> None:
+        if self._file is not None:
+            with contextlib.suppress(OSError):  # write() has reported it
+                self._file.close()

@@ -1,0 +1,158 @@
+"""Balances the requests of one service over its ready instances.
+
+What happens to a request:
+
+- No connection to an instance: the next one is tried, whatever the method, because nothing was sent.
+- Connection reset before the response began: another instance is tried, at most MAX_RESETS times, if the method is
+  idempotent and the body can be sent again.
+- Both kinds of retries need budget (retry.py), and no instance is tried twice.
+- 503: no instance is ready, or none accepts connections. 502: connection reset. 504: timeout. The body says why.
+- If the client disconnects, its request to the instance is cancelled.
+
+balance.py, ejection.py and retry.py decide, and exchange.py transfers the data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from aiohttp import web
+
+from kvstore.services.routing.builtin.balance import Algorithm, LoadBalancer
+from kvstore.services.routing.builtin.ejection import EjectionPolicy
+from kvstore.services.routing.builtin.exchange import Exchange, RequestFailed, UpstreamFailed, error_response
+from kvstore.services.routing.builtin.headers import NO_PROXIES, TrustedProxies
+from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
+from kvstore.services.routing.builtin.upstreams import Timeouts, Upstream
+from kvstore.shared.instance import Instance
+
+MAX_RESETS = 2
+GATEWAY_ERRORS = frozenset((502, 503, 504))  # statuses that count as failures of the instance
+STATUS = {Fault.CONNECT_FAILED: 503, Fault.RESET: 502, Fault.TIMEOUT: 504}
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class Options:
+    algorithm: Algorithm = Algorithm.ROUND_ROBIN
+    zone: str = ""  # preferred zone; "": none
+    timeouts: Timeouts = field(default_factory=Timeouts)
+    ejection: EjectionPolicy = field(default_factory=EjectionPolicy)
+    retry_budget: RetryBudget = field(default_factory=RetryBudget)  # each service gets its own copy
+    trusted: TrustedProxies = NO_PROXIES
+
+
+class ServiceProxy:
+    """Proxies the requests of one service. update() may be called at any time and takes effect before it returns."""
+
+    def __init__(self, service: str, options: Options) -> None:
+        self.service = service
+        self._closing: set[asyncio.Task[None]] = set()  # tasks that are closing connection pools
+        self._retired: set[Upstream] = set()  # removed instances with requests in progress
+        self.balancer = LoadBalancer(
+            lambda instance: Upstream(instance, options.timeouts, self._closing),
+            options.ejection,
+            algorithm=options.algorithm,
+            zone=options.zone,
+        )
+        self.retry_budget = RetryBudget(options.retry_budget.share, options.retry_budget.min_per_s)
+        self.request_count = 0  # since the start
+
+    def update(self, instances: Sequence[Instance]) -> None:
+        gone = self.balancer.set_instances(instances)
+        for upstream in self.balancer.candidates():
+            upstream.updated()
+        for upstream in gone:
+            upstream.retire()
+        self._retired = {one for one in (*self._retired, *gone) if one.in_flight_count}
+
+    @property
+    def upstreams(self) -> list[Upstream]:
+        """The upstreams of current instances, and of removed instances that still have requests in progress."""
+        return [*self.balancer.candidates(), *self._retired]
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the service has no instance, no request in progress and no open connection."""
+        return not self._closing and all(upstream.session.closed for upstream in self.upstreams)
+
+    async def close(self) -> None:
+        """Closes all connections to instances immediately. Requests in progress fail."""
+        for upstream in self.upstreams:
+            await upstream.session.close()
+        if self._closing:
+            await asyncio.wait(set(self._closing))
+
+    async def respond(self, exchange: Exchange) -> web.StreamResponse:
+        self.request_count += 1
+        now = time.monotonic()
+        self.retry_budget.deposit(now)
+        if self.balancer.is_empty(now):
+            return error_response(503, f"no instance of {self.service} is ready")
+        try:
+            await exchange.body.buffer()
+            return await self._try_instances(exchange)
+        except RequestFailed as error:
+            response = error_response(error.status, str(error))
+            response.force_close()
+            return response
+
+    async def _try_instances(self, exchange: Exchange) -> web.StreamResponse:
+        """Tries one instance after another until one answers or no retry is allowed. Raises RequestFailed."""
+        tried: list[str] = []
+        reset_count = 0
+        last_failure = ""
+        while (upstream := self.balancer.pick(time.monotonic(), tried)) is not None:
+            instance_id = upstream.instance.id
+            tried.append(instance_id)
+            try:
+                return await self._try(exchange, upstream)
+            except UpstreamFailed as error:
+                last_failure = f"{instance_id}: {error.fault}: {error}"
+                reset_count += error.fault is Fault.RESET
+                method, is_replayable = exchange.request.method, exchange.body.is_replayable
+                is_retryable = may_retry(error.fault, method, is_body_replayable=is_replayable)
+                if not is_retryable or reset_count > MAX_RESETS:
+                    return self._failed(STATUS[error.fault], last_failure)
+                if not self.retry_budget.try_withdraw(time.monotonic()):
+                    return self._failed(STATUS[error.fault], f"{last_failure}; the retry budget is used up")
+        if not tried:
+            return error_response(503, f"no instance of {self.service} is ready")
+        return self._failed(503, f"none of {len(tried)} instances of {self.service} answered; {last_failure}")
+
+    async def _try(self, exchange: Exchange, upstream: Upstream) -> web.StreamResponse:
+        """Sends the request to one instance, and records the result. Raises UpstreamFailed and RequestFailed."""
+        sent_at = time.monotonic()
+
+        def answered(status: int) -> None:
+            upstream.answers[status // 100] += 1
+            if status in GATEWAY_ERRORS:
+                self._record_failure(upstream, f"status {status}", is_connected=True)
+            else:
+                self.balancer.record_success(upstream.instance.id, sent_at, time.monotonic())
+
+        upstream.in_flight_count += 1
+        try:
+            return await exchange.forward(upstream, answered)
+        except UpstreamFailed as error:
+            upstream.faults[error.fault] += 1
+            is_connected = error.fault is not Fault.CONNECT_FAILED
+            self._record_failure(upstream, f"{error.fault}: {error}", is_connected)
+            raise
+        finally:
+            upstream.end_request()
+
+    def _record_failure(self, upstream: Upstream, reason: str, is_connected: bool) -> None:
+        instance_id, now = upstream.instance.id, time.monotonic()
+        ejection_s = self.balancer.record_failure(instance_id, now, is_connected=is_connected)
+        if ejection_s is not None:
+            log.warning("%s is ejected for %g s: %s", instance_id, ejection_s, reason)
+
+    def _failed(self, status: int, text: str) -> web.Response:
+        log.warning("%d: %s", status, text)
+        return error_response(status, text)

@@ -1,0 +1,147 @@
+"""A set of sites and the responses that every proxy must give for them.
+
+A proxy's test starts the proxy without --service, and then calls check_matching() and check_adding_a_site().
+"""
+
+import asyncio
+import contextlib
+from collections import Counter
+from functools import partial
+
+import aiohttp
+from aiohttp import web
+from yarl import URL
+
+from kvstore.client import Client
+from kvstore.discovery import announce
+from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
+from tests.support.routing.instances import serving
+from tests.support.waiting import until
+
+SITES = {
+    "shop": ["shop.example", "www.shop.example"],
+    "api": ["shop.example/api", "only.test/api"],
+    "api.v2": ["shop.example/api/v2.0"],
+    "tenants": ["*.apps.example"],
+    "2024": ["*.apps.example/assets/img"],
+    "admin:ui": ["admin.apps.example/ui", "admin.apps.example/assets"],
+    "intruder": ["shop.example", "intruder.example"],  # announced last, so it loses shop.example
+}
+IDLE_ROUTES = ["idle.example", "shop.example/idle"]  # of a service without instances
+CASES = [
+    ("shop.example", "/", "shop"),
+    ("www.shop.example", "/api", "shop"),
+    ("SHOP.Example", "/api", "api"),
+    ("shop.example:8443", "/api", "api"),
+    ("shop.example.", "/api", "api"),
+    ("shop.example", "/api/", "api"),
+    ("shop.example", "/api/v1/items", "api"),
+    ("shop.example", "/api?next=/api/v2.0", "api"),
+    ("shop.example", "/?next=/api", "shop"),
+    ("shop.example", "/apiary", "shop"),
+    ("shop.example", "/API", "shop"),
+    ("shop.example", "/x/api", "shop"),
+    ("shop.example", "/api/v2.0", "api.v2"),
+    ("shop.example", "/api/v2.0/items", "api.v2"),
+    ("shop.example", "/api/v2x0", "api"),
+    ("only.test", "/api", "api"),
+    ("only.test", "/", 404),
+    ("a.apps.example", "/", "tenants"),
+    ("A.Apps.Example:80", "/assets/img/x.png", "2024"),
+    ("a.b.apps.example", "/", 404),
+    ("apps.example", "/", 404),
+    ("xapps.example", "/", 404),
+    ("admin.apps.example", "/ui", "admin:ui"),
+    ("admin.apps.example", "/assets/img/x.png", "admin:ui"),  # an exact host beats a longer path
+    ("admin.apps.example", "/other", "tenants"),
+    ("intruder.example", "/", "intruder"),
+    ("shopxexample", "/", 404),
+    ("shop.example.evil.test", "/", 404),
+    ("myshop.example", "/", 404),
+    ("unknown.example", "/api", 404),
+    ("idle.example", "/", 503),
+    ("shop.example", "/idle/x", 503),
+]
+SETTLE_S = 20.0
+
+
+@contextlib.asynccontextmanager
+async def site(client, service, routes):
+    """Runs a web server that responds with its service's name and the request's target. Yields once it is announced and
+    its routes are claimed."""
+
+    async def respond(request):
+        return web.Response(text=f"{service} {request.raw_path}")
+
+    async with (
+        serving(respond) as address,
+        announce(service, address=address, routes=routes, endpoints=client),
+    ):
+        for route in routes:
+            await until(
+                partial(client.value, claim_key(service, parse_route(route))), f"the claim to {route}"
+            )
+        yield
+
+
+@contextlib.asynccontextmanager
+async def all_sites(endpoint):
+    """Announces SITES and IDLE_ROUTES, and yields a client. Use a store without other routes."""
+    async with Client(endpoint) as client, contextlib.AsyncExitStack() as stack:
+        for service, routes in SITES.items():
+            await stack.enter_async_context(site(client, service, routes))
+        for route in IDLE_ROUTES:
+            await client.put(claim_key("idle", parse_route(route)), CLAIM_VALUE)
+        yield client
+
+
+async def responder(session, url, host, target, method="GET"):
+    """Returns the name of the service that responded, or the status if it is not 200, or the connection's error."""
+    try:
+        address = URL(url.rstrip("/") + target, encoded=True)
+        async with session.request(
+            method, address, headers={"Host": host}, allow_redirects=False
+        ) as response:
+            text = await response.text()
+    except aiohttp.ClientError as error:
+        return repr(error)
+    if response.status != 200:
+        return response.status
+    service, _, received = text.partition(" ")
+    return service if received == target else f"{service} received {received!r}"
+
+
+async def check_matching(url, cases=CASES):
+    """Waits until the proxy at `url` gives the expected response in every case, and fails if it never does."""
+    deadline = asyncio.get_running_loop().time() + SETTLE_S
+    async with aiohttp.ClientSession() as session:
+        while True:
+            results = [
+                (host, target, await responder(session, url, host, target)) for host, target, _ in cases
+            ]
+            if results == list(cases) or asyncio.get_running_loop().time() > deadline:
+                break
+            await asyncio.sleep(0.1)
+    assert results == list(cases), [(got, case[2]) for got, case in zip(results, cases) if got != case]
+
+
+async def check_adding_a_site(client, url, *, keep_alive=True):
+    """Adds three sites while clients send POST requests to an existing one, and fails if any request fails."""
+    outcomes = Counter()
+
+    async def load():
+        connector = aiohttp.TCPConnector(force_close=not keep_alive)
+        async with aiohttp.ClientSession(connector=connector) as session:
+            while True:
+                outcomes[await responder(session, url, "shop.example", "/api", "POST")] += 1
+                await asyncio.sleep(0.002)
+
+    async with asyncio.TaskGroup() as group, contextlib.AsyncExitStack() as stack:
+        clients = [group.create_task(load()) for _ in range(4)]
+        for number in range(3):
+            await stack.enter_async_context(site(client, f"new-{number}", [f"new-{number}.example"]))
+            await check_matching(url, [(f"new-{number}.example", "/", f"new-{number}")])
+            await asyncio.sleep(0.1)  # keeps the load running while a reload completes
+        for task in clients:
+            task.cancel()
+    assert outcomes.keys() == {"api"} and outcomes["api"] > 20, outcomes

@@ -1,0 +1,96 @@
+"""Parsing and matching of routes, and the choice of a route's owner."""
+
+import re
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvstore.shared.instance import Instance, InvalidInstance, decode, encode
+from kvstore.shared.routes import (
+    Claim,
+    InvalidRoute,
+    RouteTable,
+    claim_key,
+    parse_claim,
+    parse_route,
+    read_table,
+)
+
+hosts = st.lists(st.sampled_from(["a", "b", "ab"]), min_size=1, max_size=3).map(".".join)
+paths = st.lists(st.sampled_from(["/a", "/a.b", "/axb", "/A"]), max_size=3).map("".join)
+routes = st.tuples(st.sampled_from(["", "*."]), hosts, paths).map("".join).map(parse_route)
+claims = st.lists(
+    st.builds(Claim, st.sampled_from("xyz"), routes, st.integers(1, 5)), unique_by=lambda claim: claim[:2]
+)
+
+
+@pytest.mark.parametrize(
+    ("text", "canonical"),
+    [("Shop.Example./Api/", "shop.example/Api"), ("*.example/", "*.example"), ("10.0.0.1/.well-known",) * 2],
+)
+def test_a_route_is_normalized(text, canonical):
+    assert str(parse_route(text)) == canonical
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("https://shop.example", "omit the scheme"),
+        ("shop.example:8080", "omit the port"),
+        ("/api", "expected a host name"),
+        ("", "expected a host name"),
+        ("bücher.example", "Punycode"),
+        ("*", "only as the first label"),
+        ("a.*.example", "only as the first label"),
+        ("shop.example/api/*", "always a prefix"),
+        ("shop.example\n", "not a host name"),
+        ("a.example,b.example", "not a host name"),
+        ("shop.example/../x", "path segment"),
+        ("shop.example//x", "path segment"),
+        ("shop.example/{$HOME}", "path segment"),
+        ("shop.example/" + "x" * 255, "longer than"),
+    ],
+)
+def test_an_invalid_route_is_rejected_with_the_reason(text, reason):
+    with pytest.raises(InvalidRoute, match=reason):
+        parse_route(text)
+    with pytest.raises(InvalidInstance, match=reason):
+        encode(Instance("web", "a", "10.0.0.1:80", routes=(text,)))
+
+
+@given(st.sampled_from(["a.example", "a.example/x", "*.a/x/y"]), st.integers(0, 12), st.text(max_size=3))
+def test_no_key_yields_a_route_with_an_unsafe_character(text, position, inserted):
+    key = f"/kvstore/routes/web/{text[:position]}{inserted}{text[position:]}/".encode()
+    table, invalid = read_table([(key, 1)])
+    assert len(table.owners) + len(invalid) == 1
+    for route in table.owners:
+        assert re.fullmatch(r"(\*\.)?[a-z0-9._-]+(/[A-Za-z0-9._~-]+)*", str(route))
+
+
+@given(routes)
+def test_keys_and_instances_round_trip(route):
+    assert parse_claim(claim_key("web", route), 7) == Claim("web", route, 7)
+    instance = Instance("web", "a", "10.0.0.1:80", routes=(str(route),))
+    assert decode(instance.key, encode(instance)) == instance
+
+
+@given(claims, st.randoms())
+def test_the_oldest_claim_wins_in_any_order(claims, random):
+    table = RouteTable(random.sample(claims, len(claims)))
+    assert list(table.owners.items()) == list(RouteTable(claims).owners.items())
+    for route, owner in table.owners.items():
+        rivals = sorted((claim.revision, claim.service) for claim in claims if claim.route == route)
+        assert [owner, *table.conflicts.get(route, [])] == [service for _, service in rivals]
+
+
+@given(claims, hosts, paths, st.sampled_from(["/", "x", ""]))
+def test_matching_agrees_with_the_first_matching_regular_expression(claims, host, path, suffix):
+    """The built-in proxy uses match(), and other proxies use the ordered patterns."""
+    table, path = RouteTable(claims), (path or "/") + suffix
+    matching = (
+        service
+        for route, service in table.owners.items()
+        if re.fullmatch(route.host_pattern, host) and re.match(route.path_pattern, path)
+    )
+    assert table.match(f"{host.upper()}:80", path) == next(matching, None)
