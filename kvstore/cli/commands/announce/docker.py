@@ -1,4 +1,4 @@
-"""kvctl announce docker: registers the containers that have a kvstore.service label."""
+"""kvctl announce docker: registers the containers that have kvstore labels."""
 
 from __future__ import annotations
 
@@ -26,6 +26,14 @@ EXAMPLES = """\b
 Examples:
   kvctl announce docker
   docker run -d -p 8080:80 -l kvstore.service=web -l kvstore.port=80 nginx
+
+\b
+  # One label is enough for a website:
+  docker run -d -p 80 -l kvstore.route=shop.example nginx
+
+\b
+  # A container with two services, shop and admin:
+  docker run -d -P -l kvstore.shop.port=80 -l kvstore.admin.port=81 my-shop
 
 \b
   # Proxies reach published ports at this address:
@@ -61,10 +69,11 @@ Examples:
 @announce_options
 @click.pass_obj
 def docker(settings: Settings, /, **options: Any) -> int:
-    """Announce all containers with the label kvstore.service=NAME.
+    """Announce all containers with the label kvstore.service=NAME or kvstore.route=ROUTE.
 
     A container is announced while it runs and its health check, if it has one, passes. Other labels:
-    kvstore.port, .network, .id, .protocol, .weight, .zone, .tags, .check. While the Docker engine is
+    kvstore.port, .network, .id, .protocol, .weight, .zone, .tags, .check. The labels kvstore.NAME.port,
+    kvstore.NAME.route and so on declare further services. While the Docker engine is
     unavailable, the registrations stay unchanged.
     """
     console.configure(settings.debug)

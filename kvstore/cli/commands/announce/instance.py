@@ -27,6 +27,7 @@ from kvstore.shared.instance import (
     at_host,
     check,
     check_name,
+    check_routes,
     default_id,
 )
 
@@ -38,6 +39,10 @@ Examples:
 \b
   # Announce an application that is already running on this host:
   kvctl announce web --address :8080
+
+\b
+  # Receive the requests for a host name and for a path on another host:
+  kvctl announce shop --address :8080 --route shop.example --route www.example/shop
 
 \b
   # Announce an application that reports its state with systemd's notify protocol:
@@ -100,6 +105,13 @@ class Announce(Command):
     "Address at which proxies reach the instance. Without HOST: the address from which this host reaches "
     "the store, or its members if a member runs here.",
     required=True,
+)
+@flag(
+    "--route ROUTE",
+    "Requests that proxies send to the service: HOST, *.DOMAIN or HOST/PATH, such as shop.example/api; can be "
+    "repeated.",
+    to="routes",
+    multiple=True,
 )
 @flag(
     "--check CHECK",
@@ -183,6 +195,7 @@ def make_plan(settings: Settings, service: str, command: tuple[str, ...], option
             weight=options["weight"],
             zone=options["zone"],
             tags=options["tags"],
+            routes=check_routes(options["routes"], "--route"),
             host=socket.gethostname(),
         )
         check(at_host(instance))

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from kvstore.services.readiness.docker.labels import InvalidLabel, Labels
+from kvstore.services.readiness.docker.labels import InvalidLabel, Labels, label_name
 from kvstore.shared.instance import is_loopback, join_address
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class Site:
         host's address, with host networking; the published port; the container's IP address in its only network. If no
         address can be chosen, raises InvalidLabel with the remedy.
         """
-        port = labels.port or _only_port(container)
+        port = labels.port or _only_port(container, labels.prefix)
         if container.has_lost_network:
             raise InvalidLabel(
                 "the container whose network it uses was restarted: restart this container too"
@@ -73,7 +73,8 @@ class Site:
             if ip is None:
                 known = ", ".join(sorted(container.networks)) or "none"
                 raise InvalidLabel(
-                    f"kvstore.network: the container is not in the network {labels.network!r}, but in: {known}"
+                    f"{label_name(container.labels, labels.prefix, 'network')}: the container is not in the network "
+                    f"{labels.network!r}, but in: {known}"
                 )
             return f"{ip}:{port}"
         if container.shares_host:
@@ -125,8 +126,8 @@ class Site:
         return ip.is_loopback or any(ip in subnet for subnet in self._bridge_subnets)
 
 
-def _only_port(container: Container) -> int:
+def _only_port(container: Container, prefix: str) -> int:
     if len(container.exposed) == 1:
         return container.exposed[0]
     count = "no port" if not container.exposed else f"{len(container.exposed)} ports"
-    raise InvalidLabel(f"it exposes {count}: set the label kvstore.port")
+    raise InvalidLabel(f"it exposes {count}: set the label {prefix}port")

@@ -117,7 +117,7 @@ class ContainerPlans:
                 plans[key] = plan
             except InvalidCheck as error:
                 name = f"{labels.instance.service}/{labels.instance.id}"
-                lines.append(f"{name} is not announced: kvstore.{error}")
+                lines.append(f"{name} is not announced: {labels.prefix}{error}")
         for name, remarks in sorted(self._containers.unknown_labels().items()):
             lines += [f"container {name}: {line}" for line in remarks]
         for line in lines:

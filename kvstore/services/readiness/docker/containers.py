@@ -16,6 +16,8 @@ a version(), which its events increase, and a description for an earlier version
     running, unhealthy                         failed
     stopping, paused, not running              none
 
+A container has one instance for each of its services.
+
 A container that has received a stop signal has no instance until it is restarted, even if it keeps running.
 """
 
@@ -29,12 +31,14 @@ from datetime import datetime
 from typing import Any
 
 from kvstore.services.readiness.docker.address import Site
-from kvstore.services.readiness.docker.kinds import exclusion, runs_another_command
+from kvstore.services.readiness.docker.kinds import doubtful_services, exclusion
 from kvstore.services.readiness.docker.labels import (
-    SERVICE,
+    PREFIX,
     InvalidLabel,
     Labels,
+    label_name,
     read_labels,
+    service_prefixes,
     unknown_label_lines,
 )
 from kvstore.shared.instance import InvalidInstance, State, at_host, check, default_id
@@ -72,7 +76,9 @@ class Container:
     has_lost_network: bool  # that container restarted, leaving this one in the old network
     started_at: datetime
     exclusion: str  # why it is never announced; "": it may be a server
-    runs_another_command: bool  # it inherits its labels from an image but overrides the command
+    doubtful_services: frozenset[
+        str
+    ]  # label prefixes that it inherits from an image whose command it overrides
 
 
 def network_container(document: Mapping[str, Any]) -> str:
@@ -121,7 +127,7 @@ def read_container(
             has_lost_network=_started_at(state) < _started_at(network["State"]),
             started_at=_started_at(state),
             exclusion=exclusion(document),
-            runs_another_command=runs_another_command(document, image),
+            doubtful_services=doubtful_services(document, image),
         )
     except (KeyError, TypeError, AttributeError, ValueError) as error:
         raise ValueError(f"cannot parse the engine's description: {error!r}") from None
@@ -184,7 +190,7 @@ class Containers:
         known = self._containers.get(container_id)
         # The signal's number as text. Podman does not report the signal.
         number = str(attributes.get("signal", "")) if kind == "kill" else ""
-        if number and SERVICE in attributes:
+        if number and service_prefixes(attributes):
             self._signals.setdefault(container_id, set()).add(number)
         elif kind in ("die", "start", "destroy"):
             self._signals.pop(container_id, None)
@@ -198,7 +204,7 @@ class Containers:
         elif kind == "health_status" and rest in HEALTH and known is not None and known.state is not None:
             self._new_version(container_id)
             known.state = HEALTH[rest]
-        elif (kind in INSPECT_EVENTS or kind == "health_status") and SERVICE in attributes:
+        elif (kind in INSPECT_EVENTS or kind == "health_status") and service_prefixes(attributes):
             return self._new_version(container_id)
         return ""
 
@@ -248,7 +254,7 @@ class Containers:
         self._missed_events.discard(container_id)
         if self._is_stopping(container):
             container.state = None
-        if container.labels.get(SERVICE):  # an empty value overrides the image's label
+        if service_prefixes(container.labels):
             self._containers[container_id] = container
         else:
             self._containers.pop(container_id, None)
@@ -268,28 +274,35 @@ class Containers:
         by_key: dict[bytes, Labels] = {}
         holders: dict[tuple[str, str], str] = {}  # container names by service and address
         problems: dict[str, str] = {cid[:12]: problem for cid, problem in self._invalid.items()}
-        for container in sorted(self._containers.values(), key=lambda each: (each.created, each.id)):
+        oldest_first = sorted(self._containers.values(), key=lambda each: (each.created, each.id))
+        for container, prefix in (
+            (one, each) for one in oldest_first for each in service_prefixes(one.labels)
+        ):
             if container.state is None:
                 continue
+            subject = container.name + ("" if prefix == PREFIX else f" (labels {prefix}*)")
             try:
-                labels = self._desired_instance(container, container.state)
+                labels = self._desired_instance(container, prefix, container.state)
             except (InvalidLabel, InvalidInstance) as error:
-                problems[container.name] = str(error)
+                problems[subject] = str(error)
                 continue
             instance = labels.instance
             if other := by_key.get(instance.key):
-                problems[container.name] = (
+                problems[subject] = (
                     f"{instance.service}/{instance.id} is already container {other.instance.name}; "
-                    "set another name with the label kvstore.id"
+                    f"set another name with the label {prefix}id"
                 )
                 continue
             holder = holders.setdefault((instance.service, instance.address), container.name)
-            if holder != container.name and "kvstore.id" not in container.labels:
-                problems[container.name] = f"container {holder} is already announced at {instance.address}"
+            if (
+                holder != container.name
+                and label_name(container.labels, prefix, "id") not in container.labels
+            ):
+                problems[subject] = f"container {holder} is already announced at {instance.address}"
                 continue
             if objection := self.site.objection(container, instance.address):
                 # It is registered as failed, so that `kvctl services` shows the reason.
-                problems[container.name] = objection
+                problems[subject] = objection
                 labels = labels._replace(instance=replace(instance, state=State.FAILED, answer=objection))
             by_key[instance.key] = labels
         return by_key, problems
@@ -303,16 +316,16 @@ class Containers:
         }
         return {name: lines for name, lines in warnings.items() if lines}
 
-    def _desired_instance(self, container: Container, state: State) -> Labels:
+    def _desired_instance(self, container: Container, prefix: str, state: State) -> Labels:
         if container.exclusion:
             raise InvalidLabel(container.exclusion)
-        labels = read_labels(container.labels)
+        labels = read_labels(container.labels, prefix)
         address = self.site.address_of(container, labels)
         if state is State.STARTING and _check_is_conclusive(container, labels, address):
             state = State.READY  # subject to the check, like every instance that has one
-        if container.runs_another_command and "kvstore.check" not in container.labels:
+        if prefix in container.doubtful_services and prefix + "check" not in container.labels:
             labels = labels._replace(check="tcp")
-        if (container.name, address) in self.named_by_address:
+        if prefix == PREFIX and (container.name, address) in self.named_by_address:
             instance_id = default_id(address)
         else:
             instance_id = self.site.instance_id(container.name)

@@ -21,7 +21,7 @@ import aiohttp
 from aiodocker import Docker, DockerError
 
 from kvstore.services.readiness.docker.containers import Containers, network_container
-from kvstore.services.readiness.docker.labels import SERVICE
+from kvstore.services.readiness.docker.labels import service_prefixes
 from kvstore.services.readiness.own_address import is_own_address, resolve
 from kvstore.shared.backoff import Backoff
 from kvstore.transport.tls.verification import https_context, with_rules_of_go
@@ -151,8 +151,8 @@ class Engine:
     async def _list(self, docker: Docker, inspecting: asyncio.TaskGroup) -> None:
         await self._read_networks(docker)
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            found = await docker.containers.list(filters=json.dumps({"label": [SERVICE]}))
-        ids = [container.id for container in found]
+            found = await docker.containers.list()  # the engine cannot filter by the prefix of a label
+        ids = [container.id for container in found if _may_have_services(container)]
         self._containers.remove_all_but(ids)
         if len(ids) != self._logged_count:
             self._logged_count = len(ids)
@@ -198,6 +198,14 @@ async def _optional(request: Awaitable[Any]) -> Any:
         if error.status not in (403, 404):
             raise
         return None
+
+
+def _may_have_services(listed: Any) -> bool:
+    """Returns whether a container in the engine's list has to be inspected."""
+    try:
+        return bool(service_prefixes(listed["Labels"] or {}))
+    except KeyError:
+        return True
 
 
 def _addresses(listed: Any) -> list[str]:

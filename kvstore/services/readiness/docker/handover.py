@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from kvstore.client import Client, Compare, Op
 from kvstore.client.errors import PermissionDenied
 from kvstore.services.readiness.docker.containers import Containers
+from kvstore.services.readiness.docker.labels import PREFIX
 from kvstore.services.readiness.terms import LINGERING
 from kvstore.shared.instance import ROOT, InvalidInstance, at_host, decode, default_id, drain_key, prefix
 
@@ -22,9 +23,12 @@ async def take_over(client: Client, containers: Containers, own_host: str) -> No
     announced or drained under that ID, so that an upgrade does not cancel a drain. `own_host` is the address of this
     host. Raises ClientError.
     """
-    addresses = {one.instance.name: one.instance.address for one in containers.desired()[0].values()}
-    running = {one.instance.name: at_host(one.instance, own_host) for one in containers.desired()[0].values()}
-    stored = await _read(client, {one.service for one in running.values()})
+    desired = containers.desired()[0].values()
+    # Those releases announced only the service of the labels without a name.
+    unnamed = [one.instance for one in desired if one.prefix == PREFIX]
+    addresses = {one.name: one.address for one in unnamed}
+    running = {one.name: at_host(one, own_host) for one in unnamed}
+    stored = await _read(client, {one.instance.service for one in desired})
     instances = {}
     for key, value in stored.items():
         with contextlib.suppress(InvalidInstance):

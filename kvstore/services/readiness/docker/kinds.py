@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from kvstore.services.readiness.docker.labels import SERVICE
+from kvstore.services.readiness.docker.labels import declarations, service_prefixes
 
 _ANNOUNCER = re.compile(r"\bkvctl\b.*\bannounce\s+docker(\s|$)")
 
@@ -31,12 +31,18 @@ def exclusion(document: Mapping[str, Any]) -> str:
     return ""
 
 
-def runs_another_command(document: Mapping[str, Any], image: Mapping[str, Any] | None) -> bool:
-    """Returns whether the container inherits kvstore.service from its image but does not run the image's command, like
-    a shell, a migration or a worker. `image` is None if the image has been deleted."""
+def doubtful_services(document: Mapping[str, Any], image: Mapping[str, Any] | None) -> frozenset[str]:
+    """Returns the label prefixes of the services that the container inherits from its image although it does not run
+    the image's command, like a shell, a migration or a worker. `image` is None if the image has been deleted."""
     own, inherited = document["Config"], (image or {}).get("Config") or {}
-    service = (inherited.get("Labels") or {}).get(SERVICE)
-    return bool(service) and service == own["Labels"].get(SERVICE) and _command(own) != _command(inherited)
+    if _command(own) == _command(inherited):
+        return frozenset()
+    labels, image_labels = own.get("Labels") or {}, inherited.get("Labels") or {}
+    return frozenset(
+        prefix
+        for prefix in service_prefixes(labels)
+        if declarations(labels, prefix).items() <= image_labels.items()
+    )
 
 
 def _command(config: Mapping[str, Any]) -> list[str]:

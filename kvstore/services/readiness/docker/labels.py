@@ -1,30 +1,42 @@
 """Parses the labels that configure how a container is announced. Pure.
 
-    kvstore.service   name of the service; containers without this label are not announced
+    kvstore.service   name of the service; by default derived from the first route. If empty, nothing is announced
+    kvstore.route     routes of the service, separated by commas
     kvstore.port      port inside the container; optional if the container exposes exactly one port
     kvstore.network   network in which proxies reach the container, instead of a published port
     kvstore.id        name of the instance in the service; by default HOST:CONTAINER
     kvstore.protocol, kvstore.weight, kvstore.zone, kvstore.tags (separated by commas)
     kvstore.check     a check besides the engine's health check: tcp, /PATH, http://…, grpc…; not cmd, file, notify
 
-Any other label that begins with "kvstore." has no effect, and is logged.
+The label kvstore.NAME.port or kvstore.NAME.route declares a further service, NAME, whose other labels have the same
+prefix. Any other label that begins with "kvstore." has no effect, and is logged.
 """
 
 from __future__ import annotations
 
 import difflib
+import hashlib
+import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from kvstore.shared.instance import DEFAULT_WEIGHT, MAX_WEIGHT, Instance, InvalidInstance, check_name
+from kvstore.shared.instance import (
+    DEFAULT_WEIGHT,
+    MAX_WEIGHT,
+    Instance,
+    InvalidInstance,
+    check_name,
+    check_routes,
+)
+from kvstore.shared.routes import NAME
 
 PREFIX = "kvstore."
 SERVICE = PREFIX + "service"
-NAMES = tuple(
-    PREFIX + name
-    for name in "service port network id protocol weight zone tags check".split()  # as above
-)
+FIELDS = ("route", "port", "network", "id", "protocol", "weight", "zone", "tags", "check")
+INHERITED = ("network", "id", "weight", "zone", "tags")
+"""The fields that describe the container as a whole, so that kvstore.FIELD is the default of kvstore.NAME.FIELD."""
 LOCAL_CHECKS = ("cmd", "file", "notify")  # these would run on kvctl's host, not in the container
+_DECLARATION = re.compile(r"(kvstore\..+\.)(?:port|route)")
 
 
 class InvalidLabel(ValueError):
@@ -32,60 +44,118 @@ class InvalidLabel(ValueError):
 
 
 class Labels(NamedTuple):
-    """The parsed labels of a container. A missing text label is ""."""
+    """The parsed labels of one service of a container. A missing text label is ""."""
 
     instance: Instance  # without an address, and perhaps without an id
     port: int = 0  # 0: the label is missing
     network: str = ""
     check: str = ""
+    prefix: str = PREFIX  # of this service's labels
 
 
-def read_labels(labels: Mapping[str, str]) -> Labels:
-    """Parses a container's labels. Raises InvalidLabel."""
-    values = {name: labels[name].strip() for name in NAMES if name in labels}
+def service_prefixes(labels: Mapping[str, str]) -> list[str]:
+    """Returns the label prefix of each service of a container: "kvstore." or "kvstore.NAME.". An empty value cancels a
+    label of the image, and an empty kvstore.service cancels all services."""
+    if labels.get(SERVICE) == "":
+        return []
+    named = {found[1] for name, value in labels.items() if value and (found := _DECLARATION.fullmatch(name))}
+    return ([PREFIX] if labels.get(SERVICE) or labels.get(PREFIX + "route") else []) + sorted(named)
 
-    def text(name: str, default: str = "") -> str:
-        return values.get(PREFIX + name, default)
+
+def declarations(labels: Mapping[str, str], prefix: str) -> dict[str, str]:
+    """Returns the labels that cause the service with this prefix to be announced."""
+    if prefix == PREFIX:
+        names = [SERVICE if SERVICE in labels else PREFIX + "route"]
+    else:
+        names = [prefix + "port", prefix + "route"]
+    return {name: labels[name] for name in names if labels.get(name)}
+
+
+def label_name(labels: Mapping[str, str], prefix: str, field: str) -> str:
+    """Returns the name of the label that sets a field for the service with this prefix. The label may be missing."""
+    is_inherited = field in INHERITED and prefix + field not in labels
+    return (PREFIX if is_inherited else prefix) + field
+
+
+def service_of_route(route: str) -> str:
+    """Derives a service name from a canonical route: shop.example/api becomes shop.example:api.
+
+    Different routes get different names. A route contains no colon, so replacing its slashes loses nothing. If other
+    characters have to be dropped, a hash follows two colons, which no route produces.
+    """
+    name = route.replace("/", ":")
+    if NAME.fullmatch(name):
+        return name
+    readable = re.sub(r"^[^a-z0-9]+|~", "", name.replace("*", "wildcard"))[:100] or "route"
+    return f"{readable}::{hashlib.sha256(route.encode()).hexdigest()[:12]}"
+
+
+def read_labels(labels: Mapping[str, str], prefix: str = PREFIX) -> Labels:
+    """Parses the labels of the service with this prefix. Raises InvalidLabel."""
+
+    def text(field: str, default: str = "") -> str:
+        return labels.get(label_name(labels, prefix, field), default).strip()
+
+    def items(field: str) -> tuple[str, ...]:
+        return tuple(item.strip() for item in text(field).split(",") if item.strip())
+
+    def number(field: str, least: int, most: int, default: int) -> int:
+        name = label_name(labels, prefix, field)
+        return _number(name, text(field), least, most) if name in labels else default
 
     try:
-        check_name(SERVICE, text("service"))
+        routes = check_routes(items("route"), prefix + "route")
+        if prefix != PREFIX:
+            service = check_name(prefix + "*", prefix[len(PREFIX) : -1])
+        elif SERVICE in labels:
+            service = check_name(SERVICE, text("service"))
+        elif routes:
+            service = service_of_route(routes[0])
+        else:
+            raise InvalidLabel(f"{prefix}route: expected a route, such as shop.example/api")
     except InvalidInstance as error:
         raise InvalidLabel(str(error)) from None
     check = text("check")
     if check.partition(":")[0] in LOCAL_CHECKS:
         raise InvalidLabel(
-            f"{PREFIX}check: {check!r} would run outside the container; use a HEALTHCHECK in the image instead"
+            f"{prefix}check: {check!r} would run outside the container; use a HEALTHCHECK in the image instead"
         )
     instance = Instance(
-        service=text("service"),
+        service=service,
         id=text("id"),
         address="",
         protocol=text("protocol", "http"),
-        weight=_number(values, "weight", 0, MAX_WEIGHT, DEFAULT_WEIGHT),
+        weight=number("weight", 0, MAX_WEIGHT, DEFAULT_WEIGHT),
         zone=text("zone"),
-        tags=tuple(tag.strip() for tag in text("tags").split(",") if tag.strip()),
+        tags=items("tags"),
+        routes=routes,
     )
-    port = _number(values, "port", 1, 65535, 0)
-    return Labels(instance, port, text("network"), "" if check == "none" else check)
+    port = number("port", 1, 65535, 0)
+    return Labels(instance, port, text("network"), "" if check == "none" else check, prefix)
 
 
 def unknown_label_lines(labels: Mapping[str, str]) -> list[str]:
-    """A log line for each unknown label that begins with "kvstore."."""
+    """Returns a log line for each label that begins with "kvstore." and has no effect."""
+    prefixes = service_prefixes(labels)
+    known = {SERVICE, *(PREFIX + field for field in INHERITED)}
+    known |= {prefix + field for prefix in prefixes for field in FIELDS}
     lines = []
     for name in sorted(labels):
-        if name.startswith(PREFIX) and name not in NAMES:
-            words = [each.removeprefix(PREFIX) for each in NAMES]
-            near = difflib.get_close_matches(name.removeprefix(PREFIX), words, 1)
-            lines.append(
-                f"label {name} has no effect" + (f"; did you mean {PREFIX}{near[0]}?" if near else "")
-            )
+        if not name.startswith(PREFIX) or name in known or (not labels[name] and name.endswith(FIELDS)):
+            continue
+        start, _, field = name.rpartition(".")
+        fields = (*FIELDS, "service") if f"{start}." == PREFIX else FIELDS
+        if field in fields:
+            hint = f" without {SERVICE if 'service' in fields else start + '.port'} or {start}.route"
+        elif near := difflib.get_close_matches(field, fields, 1):
+            hint = f"; did you mean {start}.{near[0]}?"
+        else:
+            hint = ""
+        lines.append(f"label {name} has no effect{hint}")
     return lines
 
 
-def _number(labels: Mapping[str, str], name: str, least: int, most: int, default: int) -> int:
-    text = labels.get(PREFIX + name)
-    if text is None:
-        return default
+def _number(name: str, text: str, least: int, most: int) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 11 and least <= int(text) <= most):
-        raise InvalidLabel(f"{PREFIX}{name}: {text!r} is not a number from {least} to {most}")
+        raise InvalidLabel(f"{name}: {text!r} is not a number from {least} to {most}")
     return int(text)
