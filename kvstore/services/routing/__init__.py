@@ -11,9 +11,7 @@ The set of instances
 
 Proxies
   builtin/             the built-in HTTP proxy; proxy.py handles requests
-  haproxy.py           HAProxy, through its runtime API
-    haproxy_plan.py    pure: the commands that bring HAProxy to the desired state
-    haproxy_socket.py  sends commands to HAProxy
+  haproxy/             HAProxy, through its runtime API
   caddy.py             Caddy, through its admin API
     caddy_lookups.py   answers the DNS lookups of a Caddy with dynamic upstreams
   template.py          any proxy with a configuration file, such as nginx

@@ -8,9 +8,9 @@ import aiohttp
 import pytest
 
 from kvstore.client.compare import Op
-from kvstore.services.routing.haproxy import HaproxyUpdater
-from kvstore.services.routing.haproxy_plan import parse_state
-from kvstore.services.routing.haproxy_socket import ask
+from kvstore.services.routing.haproxy.backend import HaproxyUpdater
+from kvstore.services.routing.haproxy.plan import parse_state
+from kvstore.services.routing.haproxy.runtime_api import ask
 from kvstore.shared.instance import encode
 from tests.support.programs import free_ports
 from tests.support.routing.backends import Backend

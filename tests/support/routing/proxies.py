@@ -11,8 +11,8 @@ import aiohttp
 
 from kvstore.client import Client
 from kvstore.services.readiness.traefik_schema import Route, server_keys, shared_keys
-from kvstore.services.routing.haproxy_plan import PLACEHOLDER
-from kvstore.services.routing.haproxy_socket import ask
+from kvstore.services.routing.haproxy.plan import PLACEHOLDER
+from kvstore.services.routing.haproxy.runtime_api import ask
 from kvstore.services.routing.proxy_updater import ProxyError
 from tests.support.pages import ROOT, blocks
 from tests.support.programs import free_ports, need

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.services.routing.haproxy_plan import (
+from kvstore.services.routing.haproxy.plan import (
     IN_USE,
     PLACEHOLDER,
     Server,
@@ -18,7 +18,7 @@ from kvstore.services.routing.haproxy_plan import (
     targets,
     unwanted,
 )
-from kvstore.services.routing.haproxy_socket import ask
+from kvstore.services.routing.haproxy.runtime_api import ask
 from kvstore.services.routing.proxy_updater import ProxyError
 from kvstore.shared.instance import Instance, State
 

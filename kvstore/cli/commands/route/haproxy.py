@@ -32,7 +32,7 @@ from kvstore.cli.options import DURATION, Settings, duration, flag, setting
 @setting("--slots PREFIX", str, "kv", "Use the slots of `server-template PREFIX` before adding servers.")
 async def haproxy(settings: Settings, /, service: str, zone: str, keep_empty: float, **options: Any) -> int:
     """Update the servers of a running HAProxy (2.4 or later) through its stats socket, without a reload."""
-    from kvstore.services.routing.haproxy import HaproxyUpdater
+    from kvstore.services.routing.haproxy.backend import HaproxyUpdater
 
     updater = HaproxyUpdater(**options)
     return await run_updater(

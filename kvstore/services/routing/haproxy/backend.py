@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from kvstore.services.routing.haproxy_plan import (
+from kvstore.services.routing.haproxy.plan import (
     DEFAULT_SLOTS,
     IN_USE,
     Server,
@@ -34,7 +34,7 @@ from kvstore.services.routing.haproxy_plan import (
     targets,
     unwanted,
 )
-from kvstore.services.routing.haproxy_socket import Exchange, ask
+from kvstore.services.routing.haproxy.runtime_api import Exchange, ask
 from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater
 from kvstore.shared.instance import Instance
 
