@@ -66,9 +66,12 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "kvstore.cli.commands.announce.command",
         "Register an instance of a service while it is ready",
     ),
-    "services": ("kvstore.cli.commands.services", "Manage registered instances: list, watch, wait, shift"),
+    "services": (
+        "kvstore.cli.commands.services.command",
+        "Manage services: list, watch, wait, shift, routes, release",
+    ),
     "top": ("kvstore.cli.commands.top", "Show members and instances, live"),
-    "drain": ("kvstore.cli.commands.services", "Stop sending new requests to an instance"),
+    "drain": ("kvstore.cli.commands.services.drain", "Stop sending new requests to an instance"),
     "route": ("kvstore.cli.commands.route.command", "Route traffic to the instances that are ready"),
     "completion": ("kvstore.cli.commands.completion", "Print a shell completion script"),
 }

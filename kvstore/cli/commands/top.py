@@ -17,7 +17,7 @@ from typing import Final
 import click
 
 from kvstore import client as aio
-from kvstore.cli.commands.services import form_of
+from kvstore.cli.commands.services.options import form_of
 from kvstore.cli.commands.top_page import Member, Page, Sample, page_for, print_page, printable
 from kvstore.cli.lazy import methods, pb
 from kvstore.cli.options import Command, Settings, switch

@@ -8,7 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.cli.commands.services import COLOURS, cells, records
+from kvstore.cli.commands.services.records import records
+from kvstore.cli.commands.services.table import COLOURS, cells
 from kvstore.cli.lazy import pb
 from kvstore.cli.text import human_bytes
 from kvstore.shared.instance_table import InstanceTable

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -36,3 +38,48 @@ async def follow(client: Client, root: bytes, on_change: Callable[[InstanceTable
         async for changed in view.changes():
             instances.apply(Item(to_bytes(change.key), change.value) for change in changed)
             on_change(instances)
+
+
+async def follow_with_routes(
+    client: Client, root: bytes, on_change: Callable[[InstanceTable, RouteTable | None], None]
+) -> None:
+    """Works like follow(), and also calls on_change() when a claim changes. The route table is None if the user may not
+    read the claims."""
+    from kvstore.client.errors import PermissionDenied
+
+    instances: InstanceTable | None = None
+    routes: RouteTable | None = None
+    has_read_routes = asyncio.Event()
+
+    def set_routes(table: RouteTable | None) -> None:
+        nonlocal routes
+        routes = table
+        has_read_routes.set()
+        if instances is not None:
+            on_change(instances, routes)
+
+    def set_instances(table: InstanceTable) -> None:
+        nonlocal instances
+        instances = table
+        on_change(instances, routes)
+
+    async def follow_routes() -> None:
+        with contextlib.suppress(PermissionDenied):
+            async with client.view(ROUTES_ROOT) as view:
+
+                def table() -> RouteTable:
+                    return read_table((kv.key, kv.create_revision) for kv in map(view.entry, view) if kv)[0]
+
+                set_routes(table())
+                async for _ in view.changes():
+                    set_routes(table())
+        set_routes(None)
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            following = group.create_task(follow_routes())
+            await has_read_routes.wait()
+            await follow(client, root, set_instances)
+            following.cancel()
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None

@@ -2,7 +2,7 @@
 
 import re
 
-from kvstore.services.readiness.docker.labels import NAMES
+from kvstore.services.readiness.docker.labels import FIELDS, PREFIX, SERVICE
 from tests.support.containers import docker, until_announced
 from tests.support.pages import run
 from tests.support.programs import free_ports
@@ -42,4 +42,6 @@ async def test_an_image_of_ones_own_is_announced(cleared, env, tmp_path):
 
 
 def test_page_documents_every_label():
-    assert set(NAMES) <= set(re.findall(r"`(kvstore\.[a-z]+)`", PAGE.read_text()))
+    assert {SERVICE, *(PREFIX + field for field in FIELDS)} <= set(
+        re.findall(r"`(kvstore\.[a-z]+)`", PAGE.read_text())
+    )

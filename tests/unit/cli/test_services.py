@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from rich.console import Console
 
-from kvstore.cli.commands.services import print_table, table_of
+from kvstore.cli.commands.services.table import print_table, table_of
 from kvstore.cli.commands.top_page import Member, Page, Sample, page_for
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.overview_pb2 import ClientUsage

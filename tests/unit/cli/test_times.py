@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from kvstore.cli.commands.services import age
+from kvstore.cli.commands.services.table import age
 from kvstore.cli.options import SECONDS
 from kvstore.cli.text import format_duration, parse_duration_s
 from kvstore.cli.times import format_time, parse_time_ms

@@ -1,4 +1,4 @@
-"""Finds the instance that the argument of `kvctl drain` refers to."""
+"""Finds the instances that the argument of `kvctl drain` refers to."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from kvstore.shared.instance import (
 )
 
 
-def find_instance(wanted: str, stored: Mapping[bytes, bytes], *, undo: bool) -> tuple[bytes, list[str]]:
-    """Returns the key and the aliases of the instance that [SERVICE/]INSTANCE refers to.
+def find_instances(wanted: str, stored: Mapping[bytes, bytes], *, undo: bool) -> dict[bytes, list[str]]:
+    """Returns the aliases, by key, of the instances that [SERVICE/]INSTANCE refers to.
 
     An ID takes precedence over an alias, which is a container's name or address. `stored` holds all keys below ROOT.
-    With `undo`, drained instances are found even if they are not announced. Raises CommandFailed unless exactly one
-    instance matches.
+    With `undo`, drained instances are found even if they are not announced. Raises CommandFailed unless the
+    matches are one instance, or the services of one container.
     """
     service, _, name = wanted.rpartition("/")
     try:
@@ -34,12 +34,14 @@ def find_instance(wanted: str, stored: Mapping[bytes, bytes], *, undo: bool) -> 
         raise click.UsageError(str(error)) from None
     announced: dict[bytes, list[str]] = {}
     drained: dict[bytes, list[str]] = {}
+    hosts: dict[bytes, str] = {}
     for key, value in stored.items():
         if service and not key.startswith(f"{ROOT}{service}/".encode()):
             continue
         if (instance_key := drained_key(key)) is None:
             with contextlib.suppress(InvalidInstance):
                 instance = decode(key, value)
+                hosts[key] = instance.host
                 announced[key] = [instance.name, default_id(instance.address)] if instance.name else []
         elif undo:
             drained[instance_key] = _aliases(value)
@@ -50,8 +52,13 @@ def find_instance(wanted: str, stored: Mapping[bytes, bytes], *, undo: bool) -> 
         or [key for key in drained if name in drained[key]]
         or [key for key in announced if name in announced[key]]
     )
-    if len(matches) == 1:
-        return matches[0], known[matches[0]]
+    is_one_container = (
+        all(known[key] for key in matches)
+        and len({(id_from_key(key), known[key][0]) for key in matches}) == 1
+        and len({hosts[key] for key in matches if key in hosts}) <= 1
+    )
+    if len(matches) == 1 or is_one_container:
+        return {key: known[key] for key in sorted(matches)}
     if not matches:
         raise CommandFailed(f"no instance is named {wanted}; kvctl services lists the announced instances")
     names = " or ".join(key.decode().removeprefix(ROOT) for key in sorted(matches))

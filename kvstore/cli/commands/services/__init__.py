@@ -1,0 +1,1 @@
+"""`kvctl services` and `kvctl drain`."""

@@ -1,0 +1,42 @@
+"""Assembles `kvctl services` from its subcommands."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.cli.commands.services.listing import list_, show, watch
+from kvstore.cli.commands.services.routes import release, routes
+from kvstore.cli.commands.services.shift import shift
+from kvstore.cli.commands.services.wait import wait
+from kvstore.cli.options import CommandGroup
+from kvstore.shared.instance import (
+    ROOT,
+)
+
+if TYPE_CHECKING:
+    pass
+
+
+class Services(CommandGroup):
+    """The group `kvctl services`. Without a subcommand, it lists the instances instead of printing its help."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        return click.Group.invoke(self, ctx)
+
+
+@click.group(
+    "services",
+    cls=Services,
+    epilog="\b\nExamples:\n  kvctl services\n  kvctl services wait web --ready 3\n  kvctl services routes",
+)
+@click.pass_context
+def services(ctx: click.Context) -> None:
+    """List, watch or wait for announced instances, split traffic, or manage routes. The default command is list."""
+    if ctx.invoked_subcommand is None:
+        show(ctx.obj, ROOT.encode())
+
+
+for command in (list_, watch, wait, shift, routes, release):
+    services.add_command(command)

@@ -1,0 +1,86 @@
+"""kvctl drain: stops new requests to an instance."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import click
+
+from kvstore import client as aio
+from kvstore.cli.commands.services.drain_target import find_instances
+from kvstore.cli.options import DURATION, Command, Settings, flag, switch
+from kvstore.cli.run import with_client
+from kvstore.client import Op
+from kvstore.shared.instance import (
+    ROOT,
+    drain_key,
+    drain_value,
+)
+
+if TYPE_CHECKING:
+    pass
+
+
+DRAIN_EXAMPLES = """\b
+Examples:
+  # Before maintenance:
+  kvctl drain 10.0.0.5:8080
+
+\b
+  # A container, by its name:
+  kvctl drain web/site-web-2
+
+\b
+  # Drain for ten minutes, then cancel the drain early:
+  kvctl drain web/10.0.0.5:8080 --for 10m
+  kvctl drain web/10.0.0.5:8080 --undo"""
+
+
+@click.command("drain", cls=Command, epilog=DRAIN_EXAMPLES)
+@click.argument("instance", metavar="[SERVICE/]INSTANCE")
+@switch("--undo", "Send requests to the instance again.")
+@flag("--for", "End the drain after this time.", to="for_s", type=DURATION, default=None)
+@click.pass_obj
+def drain(settings: Settings, instance: str, undo: bool, for_s: float | None) -> None:
+    """Stop sending new requests to an instance until you run the command with --undo.
+
+    INSTANCE is the instance's ID, or the name or address of its container. The drain overrides the state that
+    the instance reports and survives its restarts. Requests in progress are finished. Without SERVICE, a container's
+    name refers to all of its services.
+    """
+    if undo and for_s is not None:
+        raise click.UsageError("--undo takes effect immediately: omit --for")
+    if for_s is not None and for_s < 1:
+        raise click.BadParameter("must be at least 1s", param_hint="'--for'")
+
+    async def do(client: aio.Client) -> str:
+        stored = (await client.get(ROOT.encode(), prefix=True)).kvs
+        found = find_instances(instance, {kv.key: kv.value for kv in stored}, undo=undo)
+        names = [key.decode().removeprefix(ROOT) for key in found]
+        if undo:
+            was_drained = {kv.key for kv in stored}
+            await client.txn([], [Op.delete(drain_key(key)) for key in found])
+            return "\n".join(
+                f"{name}: gets new requests again"
+                if drain_key(key) in was_drained
+                else f"{name}: was not draining"
+                for name, key in zip(names, found, strict=True)
+            )
+        lease = (await client.lease_grant(round(for_s))).id if for_s is not None else 0
+        now_ms = time.time_ns() // 1_000_000
+        await client.txn(
+            [],
+            [
+                Op.put(drain_key(key), drain_value(now_ms, aliases), lease=lease)
+                for key, aliases in found.items()
+            ],
+        )
+        return "\n".join(
+            f"{name}: drains for {for_s:g}s"
+            if for_s is not None
+            else f"{name}: drains, until: kvctl drain {name} --undo"
+            for name in names
+        )
+
+    click.echo(with_client(settings, do))

@@ -1,0 +1,39 @@
+"""The arguments and options that the subcommands of `kvctl services` share."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from kvstore.cli.failures import BAD_FEATURE, CommandFailed
+from kvstore.cli.options import Settings, flag
+from kvstore.shared.instance import (
+    ROOT,
+    InvalidInstance,
+    prefix,
+)
+
+if TYPE_CHECKING:
+    pass
+
+
+def service_root(_: click.Context, __: click.Parameter, value: str | None) -> bytes:
+    try:
+        return prefix(value) if value is not None else ROOT.encode()
+    except InvalidInstance as error:
+        raise click.BadParameter(error.reason) from None
+
+
+tag_option = flag("--tag", "Only instances that are announced with this tag.")
+
+
+def service_of(root: bytes) -> str:
+    """Returns the name of the service whose keys have this prefix."""
+    return root.decode().removeprefix(ROOT).rstrip("/")
+
+
+def form_of(settings: Settings) -> str:
+    if settings.write_out not in ("simple", "table", "json"):
+        raise CommandFailed("unsupported output format: expected simple, table or json", BAD_FEATURE)
+    return "json" if settings.write_out == "json" else "table"

@@ -1,0 +1,122 @@
+"""Describes instances as records for JSON, and their changes as lines of text."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.shared.instance import (
+    Instance,
+    id_from_key,
+)
+from kvstore.shared.instance_table import InstanceTable
+from kvstore.shared.routes import InvalidRoute, RouteTable, parse_route
+from kvstore.shared.shares import parts
+
+if TYPE_CHECKING:
+    pass
+
+
+ABSENT = "to drain, not there"  # the state shown for a drained instance that is not announced
+
+
+class Changes:
+    """Prints a line for each instance that has changed since the last call of show()."""
+
+    def __init__(self, form: str, tag: str, *, to_stderr: bool = False) -> None:
+        self._form = form
+        self._tag = tag
+        self._to_stderr = to_stderr
+        self._known: dict[tuple[str, str], dict[str, Any]] = {}
+
+    def show(self, instances: InstanceTable, routes: RouteTable | None = None) -> None:
+        found = records(instances, self._tag, routes)
+        for record in found:
+            record.pop("share", None)  # the percentage changes whenever another instance changes
+        known, self._known = self._known, {name_of(one): one for one in found}
+        changed = [record for name, record in self._known.items() if known.get(name) != record]
+        gone = [{**known[name], "state": "gone"} for name in known.keys() - self._known.keys()]
+        for record in [*changed, *sorted(gone, key=name_of)]:
+            if self._form == "json":
+                text = json.dumps(record, ensure_ascii=False)
+            else:
+                text = f"{datetime.now(UTC).strftime('%H:%M:%S.%f')[:-3]}Z {line_of(record)}"
+            click.echo(text, err=self._to_stderr)
+
+
+def line_of(record: dict[str, Any]) -> str:
+    reason = f": {record['reason']}" if record.get("reason") and record["state"] != "gone" else ""
+    routes = f" [{routes_text(record)}]" if record.get("routes") and record["state"] != "gone" else ""
+    return " ".join((*name_of(record), record["address"], record["state"])) + routes + reason
+
+
+def routes_text(record: dict[str, Any]) -> str:
+    """Lists the routes of a record, with a remark on each route whose requests the service does not receive."""
+    owners, texts = record.get("route_owners") or {}, []
+    for route in record.get("routes", ()):
+        owner = owners.get(route, record["service"])
+        remark = f" (owned by {owner})" if owner else " (not claimed)"
+        texts.append(route if owner == record["service"] else route + remark)
+    return ", ".join(texts)
+
+
+def _route_fields(instance: Instance, table: RouteTable | None) -> dict[str, Any]:
+    listed = []
+    for text in instance.routes:
+        with contextlib.suppress(InvalidRoute):  # any client may have written the instance
+            listed.append(parse_route(text))
+    owners = None if table is None else {str(route): table.owners.get(route) for route in listed}
+    return {"routes": [str(route) for route in listed], "route_owners": owners if listed else {}}
+
+
+def name_of(record: dict[str, Any]) -> tuple[str, str]:
+    return record["service"], record["instance"]
+
+
+def records(
+    instances: InstanceTable, tag: str = "", routes: RouteTable | None = None
+) -> list[dict[str, Any]]:
+    """Returns a record for each instance, or only for those with `tag`, sorted by service and ID. Instances that are
+    marked as draining but are not announced come last; their tags are unknown. `routes` is None if the owners of
+    routes are unknown."""
+    by_service: dict[str, list[Instance]] = {}
+    for _, instance in instances:
+        by_service.setdefault(instance.service, []).append(instance)
+    share_of: dict[bytes, float] = {}
+    for service, members in by_service.items():
+        share_of |= parts(members, instances.shares.get(service))
+    announced = [
+        {
+            "service": instance.service,
+            "instance": instance.id,
+            "address": instance.address,
+            "state": instance.state.value,
+            "since_ms": instance.since_ms,
+            "protocol": instance.protocol,
+            "weight": instance.weight,
+            "zone": instance.zone,
+            "tags": list(instance.tags),
+            "name": instance.name,
+            "reason": "" if instance.is_serving else instance.answer,
+            "share": round(100 * share_of.get(key, 0), 2),
+            **_route_fields(instance, routes),
+        }
+        for key, instance in instances
+        if not tag or tag in instance.tags
+    ]
+    if tag:
+        return sorted(announced, key=name_of)
+    absent = [
+        {
+            "service": key.split(b"/")[-2].decode(),
+            "instance": id_from_key(key),
+            "address": "",
+            "state": ABSENT,
+        }
+        for key in instances.absent
+    ]
+    return [*sorted(announced, key=name_of), *absent]

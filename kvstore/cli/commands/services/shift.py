@@ -1,0 +1,83 @@
+"""kvctl services shift: splits a service's traffic between two versions."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import TYPE_CHECKING
+
+import click
+
+from kvstore import client as aio
+from kvstore.cli.commands.services.options import service_of, service_root
+from kvstore.cli.options import PERCENT, Command, Settings, flag, switch
+from kvstore.cli.run import with_client
+from kvstore.services.readiness.stored import load
+from kvstore.services.routing.shift_warnings import shift_warnings
+from kvstore.shared.instance import (
+    Instance,
+)
+from kvstore.shared.shares import Share, decode_share, encode_share, share_key
+
+if TYPE_CHECKING:
+    pass
+
+
+@click.command(
+    "shift",
+    cls=Command,
+    epilog="\b\nExamples:\n"
+    "  kvctl services shift web --tag v2 --share 10%\n"
+    "  kvctl services shift web --tag v2 --share 0%\n"
+    "  kvctl services shift web --undo\n\n"
+    "Guide: docs/tutorials/deploy.md.",
+)
+@click.argument("root", metavar="SERVICE", callback=service_root)
+@flag("--tag", "Tag that identifies the instances of the version.")
+@flag(
+    "--share",
+    "Percentage of the service's requests that the tagged instances receive together.",
+    type=PERCENT,
+)
+@switch("--undo", "Remove the traffic split, and distribute requests by instance weight only.")
+@click.pass_obj
+def shift(settings: Settings, root: bytes, tag: str, share: float | None, undo: bool) -> None:
+    """Split traffic: send a percentage of a service's requests to one version, such as a canary.
+
+    All routers apply the split immediately. The other instances receive the remaining requests and stay ready, so a
+    rollback is just as fast. While only one side of the split has a ready instance, that side receives all requests.
+
+    A service has one split, which this command replaces. It warns on stderr if instances that were excluded from
+    traffic receive requests again, and if no instance has the tag.
+    """
+    if undo == bool(tag and share is not None) or (undo and (tag or share is not None)):
+        raise click.UsageError("give --tag and --share, or --undo alone")
+    service = service_of(root)
+
+    after = None if share is None else Share(tag, share)
+
+    async def do(client: aio.Client) -> tuple[list[Instance], Share | None]:
+        # The read comes before the write, so that a failed read cannot make the command report an error after the split
+        # has already changed.
+        instances = [one for _, one in (await load(client, root))[0]]
+        key = share_key(service)
+        if after is None:
+            replaced = next(iter((await client.delete(key, prev_kv=True)).prev_kvs), None)
+        else:
+            value = encode_share(after, time.time_ns() // 1_000_000)
+            replaced = (await client.put(key, value, prev_kv=True)).prev_kv
+        with contextlib.suppress(ValueError):  # routers ignore an invalid split as well
+            return instances, decode_share(replaced.value) if replaced else None
+        return instances, None
+
+    instances, before = with_client(settings, do)
+    if after is None:
+        click.echo(f"{service}: requests are distributed by weight")
+    elif any(tag in one.tags for one in instances if one.is_ready):
+        click.echo(f"{service}: {after.percent:g}% for {tag}, {100 - after.percent:g}% for the others")
+    else:
+        click.echo(
+            f"{service}: {after.percent:g}% for {tag}, once an instance with that tag is ready; none is ready yet"
+        )
+    for warning in shift_warnings(instances, before, after):
+        click.echo(f"Warning: {warning}", err=True)

@@ -1,0 +1,107 @@
+"""Formats instances as a table."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import TYPE_CHECKING, Any
+
+from kvstore.cli.commands.services.records import name_of, records, routes_text
+from kvstore.shared.instance import (
+    DEFAULT_WEIGHT,
+)
+from kvstore.shared.instance_table import InstanceTable
+from kvstore.shared.routes import RouteTable
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+
+COLUMNS = (
+    *("service", "instance", "address", "state", "for", "protocol", "weight", "zone", "tags", "reason"),
+    "share",  # the instance's percentage of the service's requests
+    "name",  # the container's name
+)
+DEFAULTS = {"protocol": "http", "weight": str(DEFAULT_WEIGHT)}
+FOLDED = {"zone", "tags"}  # columns that are wrapped if the terminal is too narrow
+FOLDED_WIDTH = 8  # the minimum width of a wrapped column
+COLOURS = {"ready": "green", "draining": "yellow", "starting": "cyan", "failed": "red"}
+PIPE_WIDTH = 100_000  # output width if stdout is not a terminal; large enough that no line wraps
+
+
+def cells(record: dict[str, Any]) -> dict[str, str]:
+    """Returns the text of each column for one record."""
+    since_ms, share = record.get("since_ms"), record.get("share")
+    return {name: str(record.get(name, "")) for name in COLUMNS} | {
+        "for": age(time.time() - since_ms / 1000) if since_ms else "",
+        "tags": " ".join(record.get("tags", ())),
+        "routes": routes_text(record),
+        "share": "" if share is None else f"{share:g}%",
+    }
+
+
+def table_of(
+    instances: InstanceTable, tag: str = "", routes: RouteTable | None = None, *, on_terminal: bool = False
+) -> Table:
+    """Returns the table of instances. Cells are never truncated, because users copy addresses. On a terminal, columns
+    with only empty or default values are omitted so that a row usually fits into 80 characters, and the reasons why
+    instances are not ready appear below the table, as do the routes."""
+    from rich import box
+    from rich.table import Table
+    from rich.text import Text
+
+    rows = [cells(record) for record in records(instances, tag, routes)]
+    if not on_terminal:
+        table, columns = Table(), list(COLUMNS)
+        if any(row["routes"] for row in rows):
+            columns.append("routes")
+    else:
+        notes = [
+            " ".join((*name_of(row), row["state"])) + f": {row['reason']}" for row in rows if row["reason"]
+        ]
+        notes += dict.fromkeys(
+            f"routes of {row['service']}: {row['routes']}" for row in rows if row["routes"]
+        )
+        columns = [name for name in COLUMNS if any(row[name] not in ("", DEFAULTS.get(name)) for row in rows)]
+        if all(row["instance"].endswith(row["name"]) for row in rows):  # a default ID ends with the name
+            columns = [name for name in columns if name != "name"]
+        columns = [name for name in columns if name != "reason" and (name != "share" or instances.shares)]
+        table = Table(box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0), caption_justify="left")
+        table.caption = Text("\n".join(notes)) if notes else None
+        widths = [max(len(name), *(len(row[name]) for row in rows)) for name in columns]
+        table.min_width = sum(
+            2 + (min(width, FOLDED_WIDTH) if name in FOLDED else width)
+            for name, width in zip(columns, widths, strict=True)
+        )
+    for name in columns:
+        table.add_column(name, overflow="fold", no_wrap=on_terminal and name not in FOLDED)
+    for row in rows:
+        table.add_row(
+            *(
+                Text(row[name], style=COLOURS.get(row[name], "") if name == "state" else "")
+                for name in columns
+            )
+        )
+    return table
+
+
+def age(seconds: float) -> str:
+    """Formats a duration in its two largest units, for example 1d9h."""
+    left = max(0, int(seconds))
+    parts = []
+    for unit, size in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
+        count, left = divmod(left, size)
+        if count:
+            parts.append(f"{count}{unit}")
+    return "".join(parts[:2]) or "0s"
+
+
+def print_table(table: Table, empty: str = "nothing is announced") -> None:
+    from rich.console import Console
+
+    console = Console(width=None if sys.stdout.isatty() else PIPE_WIDTH)
+    least = table.min_width or 0
+    if least > console.width:
+        table.padding, table.min_width = 0, least - len(table.columns)
+        table.width = max(table.min_width, console.width)  # the terminal wraps lines that are still too wide
+    console.print(table if table.row_count else empty, crop=False)
