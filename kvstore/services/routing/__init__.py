@@ -15,7 +15,9 @@ Proxies
   caddy.py             Caddy, through its admin API
     caddy_lookups.py   answers the DNS lookups of a Caddy with dynamic upstreams
   template.py          any proxy with a configuration file, such as nginx
+    template_directory.py  the variables for all services and routes
   dns_server.py        the sockets of a DNS server
     dns_zone.py        pure: builds its responses
+    dns_directory.py   the zone of all services
   xds/                 a control plane for Envoy and gRPC clients
 """

@@ -16,6 +16,7 @@ CNAME record cannot be used, because it cannot coexist with the records of other
 from __future__ import annotations
 
 import ipaddress
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
@@ -135,22 +136,45 @@ class Zone:
         self.services: dict[str, ServiceRecords] = {}
         self._by_name: dict[dns.name.Name, ServiceRecords] = {}
         self._by_srv_name: dict[dns.name.Name, ServiceRecords] = {}
+        # The number of descendants with records, for each name that has any. These names exist (RFC 8020).
+        self._descendants: Counter[dns.name.Name] = Counter()
         for service in dict.fromkeys(services):
-            if service.lower() in self.services:
-                raise ValueError(f"{service!r} is given twice: DNS ignores upper and lower case")
-            try:
-                name, srv_name = self._name(service), self._name(f"_{service}._tcp")
-                # Checks that ADDRESS.SERVICE.zone is not too long: 39 is the longest IPv6 address.
-                dns.name.from_text("x" * 39, name)
-            except dns.exception.DNSException as error:
-                raise ValueError(f"{service!r} is not a valid name in {origin}: {error}") from None
-            records = ServiceRecords(self, name, srv_name)
-            self.services[service.lower()] = self._by_name[name] = self._by_srv_name[srv_name] = records
-        label = next(each for each in ("ns", "ns1", "ns2") if each not in self.services)
-        self._name_server = self._name(label)
-        names = [self._name_server, *self._by_name, *self._by_srv_name]
-        # Empty non-terminals: names without records that have descendants with records.
-        self._empty_names = {above for name in names for above in self._parents(name)}
+            self.add(service)
+        self._name_server = self._name(self._name_server_label())
+        self._descendants.update(self._parents(self._name_server))
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the instances of all services have been received."""
+        return all(service.is_known for service in self.services.values())
+
+    def add(self, service: str) -> ServiceRecords:
+        """Adds a service without instances. Raises ValueError if its name is in use or is not valid in DNS."""
+        if service.lower() in self.services:
+            raise ValueError(f"{service!r} is given twice: DNS ignores upper and lower case")
+        try:
+            name, srv_name = self._names(service)
+            # Checks that ADDRESS.SERVICE.zone is not too long: 39 is the longest IPv6 address.
+            dns.name.from_text("x" * 39, name)
+        except dns.exception.DNSException as error:
+            zone = self.origin.to_text(omit_final_dot=True)
+            raise ValueError(f"{service!r} is not a valid name in {zone}: {error}") from None
+        records = ServiceRecords(self, name, srv_name)
+        self.services[service.lower()] = self._by_name[name] = self._by_srv_name[srv_name] = records
+        self._descendants.update([*self._parents(name), *self._parents(srv_name)])
+        return records
+
+    def remove(self, service: str) -> None:
+        """Removes a service, if the zone has it."""
+        if self.services.pop(service.lower(), None) is None:
+            return
+        name, srv_name = self._names(service)
+        del self._by_name[name], self._by_srv_name[srv_name]
+        for parent in (*self._parents(name), *self._parents(srv_name)):
+            self._descendants[parent] -= 1
+            if not self._descendants[parent]:
+                del self._descendants[parent]
+        self.serial += 1
 
     def answer(self, packet: bytes, asked_ip: str, is_tcp: bool) -> bytes | None:
         """Returns the reply to a packet sent to the address `asked_ip`, or None if the packet is not a query."""
@@ -191,7 +215,7 @@ class Zone:
         is_ours = question.rdclass == IN and question.name.is_subdomain(self.origin)
         if not is_ours or question.rdtype in TRANSFERS:
             return dns.rcode.REFUSED
-        if not all(service.is_known for service in self.services.values()):
+        if not self.is_known:
             # The instances are not known yet, and resolvers would cache an empty answer.
             return dns.rcode.SERVFAIL
         reply.flags |= dns.flags.AA
@@ -208,6 +232,10 @@ class Zone:
         if name == self._name_server:
             address = self.address(name, asked_ip)
             return ([address], ()) if kind in (address.rdtype, ANY) else NO_DATA
+        # SRV targets come first, so that a service named 10-0-0-5.web cannot take the traffic of web.
+        service = self._by_name.get(name.parent())
+        if service is not None and (found := service.target_answer(name.labels[0], kind)) is not None:
+            return found
         if name in self._by_name and kind == SRV:
             located, addresses = self._by_name[name].srv_answer(kind)
             return [dns.rrset.from_rdata_list(name, one.ttl, [*one]) for one in located], addresses
@@ -215,10 +243,7 @@ class Zone:
             return self._by_name[name].address_answer(kind)
         if name in self._by_srv_name:
             return self._by_srv_name[name].srv_answer(kind)
-        service = self._by_name.get(name.parent())
-        if service is not None and (found := service.target_answer(name.labels[0], kind)) is not None:
-            return found
-        return NO_DATA if name in self._empty_names else None
+        return NO_DATA if name in self._descendants else None
 
     def _origin_answer(self, kind: dns.rdatatype.RdataType, asked_ip: str) -> Answer:
         records = [self._soa()] if kind in (SOA, ANY) else []
@@ -236,6 +261,14 @@ class Zone:
 
     def _name(self, text: str) -> dns.name.Name:
         return dns.name.from_text(text, self.origin)
+
+    def _names(self, service: str) -> tuple[dns.name.Name, dns.name.Name]:
+        """Returns SERVICE.zone and _SERVICE._tcp.zone. Raises DNSException, also if `service` ends with a dot."""
+        srv_name = self._name(f"_{service}._tcp")
+        return self._name(service), srv_name
+
+    def _name_server_label(self) -> str:
+        return next(each for each in ("ns", "ns1", "ns2") if each not in self.services)
 
     def _parents(self, name: dns.name.Name) -> Iterable[dns.name.Name]:
         """Yields the ancestors of a name, excluding the zone's origin."""

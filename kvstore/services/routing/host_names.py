@@ -14,7 +14,9 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import hashlib
 import logging
+import re
 import socket
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -180,7 +182,15 @@ class HostNames:
 
     def _report_change(self) -> None:
         self._is_report_scheduled = False
-        self._changed()
+        if self._tasks:  # otherwise the names were removed meanwhile, and the owner may have been replaced
+            self._changed()
+
+
+def identifier(service: str) -> str:
+    """Returns a name for the service that is a valid DNS label and is safe in any configuration file. It consists of a
+    readable part and a digest, so it is unique even among names that differ only in case or punctuation."""
+    readable = re.sub(r"[^a-z0-9]+", "-", service.lower())[:24].strip("-")
+    return f"{readable}-{hashlib.sha256(service.encode()).hexdigest()[:20]}"
 
 
 @lru_cache(maxsize=8192)

@@ -8,10 +8,11 @@ import click
 
 from kvstore.cli.commands.route.shared import (
     following,
+    following_all,
     keep_empty_option,
     listen_address,
+    optional_services_option,
     route_command,
-    services_option,
     start_server,
 )
 from kvstore.cli.options import Parsed, Settings, flag, setting
@@ -25,11 +26,12 @@ def _ttl_s(text: str) -> int:
 @route_command(
     "dns",
     "\b\nExamples:\n"
+    "  kvctl route dns --zone kv.internal --listen 127.0.0.1:5353\n"
     "  kvctl route dns --service web --zone kv.internal --listen 127.0.0.1:5353\n"
     "  dig @127.0.0.1 -p 5353 web.kv.internal A\n"
     "  dig @127.0.0.1 -p 5353 _web._tcp.kv.internal SRV",
 )
-@services_option
+@optional_services_option
 @keep_empty_option
 @flag("--zone NAME", "DNS zone to serve. The DNS name of a service is SERVICE.NAME.", required=True)
 @flag("--listen HOST:PORT", "Address to listen on, UDP and TCP. Port 0: any free port.", required=True)
@@ -47,19 +49,25 @@ async def dns(
     While the store is unavailable, it answers with the last known instances. --listen 0.0.0.0:PORT listens on
     every IPv4 address of the host, and [::]:PORT on every IPv6 address as well.
     """
+    from kvstore.services.routing.dns_directory import DirectoryZone
     from kvstore.services.routing.dns_server import DnsServer
     from kvstore.services.routing.dns_zone import Zone
     from kvstore.services.routing.host_names import with_resolved
 
     host, port = listen_address("--listen", listen)
     try:
-        served = Zone(zone, service, ttl_s=ttl, random=random.SystemRandom())
+        if service:
+            served = Zone(zone, service, ttl_s=ttl, random=random.SystemRandom())
+            updates = {name: with_resolved(served.services[name.lower()].update) for name in service}
+            followed = following(settings, updates, keep_empty)
+        else:
+            served = DirectoryZone(zone, ttl_s=ttl, random=random.SystemRandom())
+            followed = following_all(settings, served.update, keep_empty)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     server = DnsServer(served.answer, host, port)
     try:
-        updates = {name: with_resolved(served.services[name.lower()].update) for name in service}
-        async with following(settings, updates, keep_empty) as stopped:
+        async with followed as stopped:
             await start_server(server, listen)
             await stopped.wait()
         return 0

@@ -1,0 +1,112 @@
+"""The DNS zone of all services. It has the names that dns_zone.py describes, and these:
+
+    IDENTIFIER._id.zone      SRV, A, AAAA    one service, whatever its name; see host_names.identifier()
+    ns._id.zone              A, AAAA         this server, because a service may be named ns
+
+Not every service name is valid in DNS or accepted by every resolver, and two names may differ only in case. The name
+under _id has none of these problems, and no other service can take it. Its SRV targets are always in this zone, so a
+client needs no other name server.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import replace
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING
+
+from kvstore.services.routing.dns_zone import Zone
+from kvstore.services.routing.host_names import identifier, numeric, with_resolved
+from kvstore.services.routing.proxy_updater import Update
+from kvstore.shared.instance import Instance
+
+if TYPE_CHECKING:
+    from kvstore.services.routing.directory import Directory
+
+ID_SUFFIX = "._id"
+
+log = logging.getLogger(__name__)
+
+
+class DirectoryZone(Zone):
+    """A zone in which a service exists while it has ready or draining instances."""
+
+    def __init__(self, origin: str, *, ttl_s: int, random: Random) -> None:
+        """Raises ValueError if the zone's name is invalid, or too long to hold the names of services."""
+        super().__init__(origin, (), ttl_s=ttl_s, random=random)
+        longest = identifier("x" * 128) + ID_SUFFIX
+        try:
+            self.add(longest)
+        except ValueError:
+            raise ValueError(f"{origin!r} is too long for a zone name: use at most 160 characters") from None
+        self.remove(longest)
+        self._is_known = False
+        self._updates: dict[str, Update] = {}
+        # The arguments of ServiceRecords.update(), by lowercase name and then by the exact name of the service.
+        self._spellings: dict[str, dict[str, tuple[Sequence[Instance], Mapping[str, str]]]] = {}
+
+    @property
+    def is_known(self) -> bool:
+        return self._is_known
+
+    def update(self, directory: Directory, changed: Set[str]) -> None:
+        for service in changed:
+            if instances := directory.services.get(service):
+                if service not in self._updates:
+                    self._add_service(service)
+                self._updates[service](instances)
+            elif service in self._updates:
+                self._remove_service(service)
+        self._is_known = True
+
+    def _add_service(self, service: str) -> None:
+        self._updates[service] = with_resolved(partial(self._set_instances, service))
+        self.add(identifier(service) + ID_SUFFIX)
+        name, problem = service.lower(), ""
+        spellings = self._spellings.setdefault(name, {})
+        if name.endswith(ID_SUFFIX):
+            problem = f"names that end with {ID_SUFFIX} are reserved"
+        elif spellings:
+            problem = f"DNS ignores upper and lower case, so {name} refers to {max(service, *spellings)}"
+        else:
+            try:
+                self.add(name)
+            except ValueError as error:
+                problem = str(error)
+        if problem:
+            unique = f"{identifier(service)}{ID_SUFFIX}.{self.origin}"
+            log.warning("%s: %s; the service is available as %s", service, problem, unique)
+
+    def _remove_service(self, service: str) -> None:
+        self._updates.pop(service)(())  # stops the lookups of its host names
+        self.remove(identifier(service) + ID_SUFFIX)
+        name = service.lower()
+        del self._spellings[name][service]
+        if self._spellings[name]:
+            self._publish(name)
+        else:
+            del self._spellings[name]
+            if not name.endswith(ID_SUFFIX):
+                self.remove(name)
+
+    def _set_instances(
+        self, service: str, instances: Sequence[Instance], resolved: Mapping[str, str]
+    ) -> None:
+        addresses = ((one, numeric(one.address) or resolved.get(one.address)) for one in instances)
+        self.services[identifier(service) + ID_SUFFIX].update(
+            [replace(one, address=address) for one, address in addresses if address]
+        )
+        self._spellings[service.lower()][service] = instances, resolved
+        self._publish(service.lower())
+
+    def _publish(self, name: str) -> None:
+        """Updates the records of a lowercase name. Of several spellings, the one that sorts last is used, which is the
+        lowercase one if it exists."""
+        if name in self.services and not name.endswith(ID_SUFFIX):
+            spellings = self._spellings[name]
+            self.services[name].update(*spellings[max(spellings)])
+
+    def _name_server_label(self) -> str:
+        return "ns" + ID_SUFFIX
