@@ -28,11 +28,12 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from typing import Any
 
 import jinja2
 
-from kvstore.services.routing.host_names import ResolvedAddresses
-from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater
+from kvstore.services.routing.host_names import ResolvedAddresses, identifier
+from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater, Reconciler, State, Update
 from kvstore.shared.instance import Instance, split_address
 from kvstore.shared.text_files import InvalidText, decode_text
 
@@ -51,6 +52,24 @@ class TemplateInstance(Instance):
     """An instance as it is passed to templates. `address` is the announced address, which may contain a host name."""
 
     ip_address: str = ""  # IP:PORT, for proxies that look up host names only when they start
+
+
+def with_ip_addresses(pass_on: Update) -> Update:
+    """Returns an update function that passes the instances on as TemplateInstances. Instances whose host name cannot be
+    resolved are left out, because many proxies reject the entire file for one such name."""
+    announced: dict[bytes, Instance] = {}
+
+    def set_resolved(resolved: Sequence[Instance]) -> None:
+        pass_on([TemplateInstance(**asdict(announced[one.key]), ip_address=one.address) for one in resolved])
+
+    resolver = ResolvedAddresses(set_resolved)
+
+    def update(instances: Sequence[Instance]) -> None:
+        nonlocal announced
+        announced = {one.key: one for one in instances}
+        resolver.update(instances)
+
+    return update
 
 
 class _Loader(jinja2.FileSystemLoader):
@@ -80,6 +99,7 @@ def load(path: str) -> jinja2.Template:
     environment.filters["host"] = lambda address: split_address(address)[0]
     environment.filters["port"] = lambda address: split_address(address)[1]
     environment.filters["parse_json"] = json.loads
+    environment.filters["identifier"] = identifier
     try:
         return environment.get_template(name)
     except jinja2.TemplateNotFound:
@@ -91,28 +111,22 @@ def load(path: str) -> jinja2.Template:
         raise TemplateFailed(f"{path}: {error}") from None
 
 
-def render(
-    template: jinja2.Template, services: Sequence[str], serving: Sequence[Instance], keys: Mapping[str, str]
-) -> str:
-    """Renders the template with the variables `instances` (the ready instances), `draining`, `services` (the ready
-    instances by service), `service` (the first service's name) and `keys`. Raises TemplateFailed."""
+def instance_variables(services: Sequence[str], serving: Sequence[Instance]) -> dict[str, Any]:
+    """Returns the variables `instances` (the ready instances), `draining` and `services` (the ready instances by
+    service)."""
     ready = [one for one in serving if one.is_ready]
-    variables = {
+    by_service: dict[str, list[Instance]] = {name: [] for name in services}
+    for one in ready:
+        by_service[one.service].append(one)
+    return {
         "instances": ready,
         "draining": [one for one in serving if not one.is_ready],
-        "services": {name: [one for one in ready if one.service == name] for name in services},
-        "service": next(iter(services), ""),
-        "keys": keys,
+        "services": by_service,
     }
-    try:
-        return template.render(variables)
-    except Exception as error:  # a template can call methods, which may raise anything
-        raise TemplateFailed(f"{template.name}: {error}") from None
 
 
-class TemplateUpdater(ProxyUpdater):
-    """Keeps a configuration file up to date from a template. Instances whose host name cannot be resolved are left out,
-    because many proxies reject the entire file for one such name."""
+class TemplateWriter(Reconciler[State]):
+    """Keeps a configuration file up to date from a template. A subclass supplies the variables other than `keys`."""
 
     retry_max_s = 30.0
     look_s = 1.0
@@ -122,7 +136,6 @@ class TemplateUpdater(ProxyUpdater):
         self,
         template: str,
         output: str,
-        services: Sequence[str] = (),
         prefixes: Sequence[str] = (),
         *,
         check: str = "",
@@ -138,28 +151,35 @@ class TemplateUpdater(ProxyUpdater):
         self._path = template
         self._shown_output = output
         self._output = os.path.realpath(output)  # a symbolic link is kept, and its target replaced
-        self._services = services
         self._prefixes = prefixes
         self._check = check
         self._reload = reload
         self._debounce_s = debounce
         self._next_write_at = 0.0
         self._template = load(template)
-        self._resolver = ResolvedAddresses(self._set_resolved)
-        self._announced: dict[bytes, Instance] = {}  # by key, with addresses as announced
-        if not services:
-            self.desired = ()  # there are no services to wait for
         self._keys: dict[str, Mapping[str, str]] = {}  # the keys received so far, by prefix
         self._needs_reload = True
 
-    def update(self, instances: Sequence[Instance]) -> None:
-        self._announced = {one.key: one for one in instances}
-        self._resolver.update(instances)
+    def variables(self) -> dict[str, Any]:
+        """Returns the template's variables. Before the instances are known, the lists are empty."""
+        raise NotImplementedError
 
-    def _set_resolved(self, resolved: Sequence[Instance]) -> None:
-        super().update(
-            [TemplateInstance(**asdict(self._announced[one.key]), ip_address=one.address) for one in resolved]
-        )
+    def set_empty(self) -> None:
+        """Sets a state without instances, which is written until the real state is known."""
+        raise NotImplementedError
+
+    def settled(self, at: float) -> None:
+        """Reports that the file has the latest instances at the event loop time `at`."""
+        self.on_settled(at)
+
+    def render(self) -> str:
+        """Renders the template with the current variables. Raises TemplateFailed."""
+        keys = {key: value for found in self._keys.values() for key, value in found.items()}
+        variables = self.variables()
+        try:
+            return self._template.render(variables, keys=keys)
+        except Exception as error:  # a template can call methods, which may raise anything
+            raise TemplateFailed(f"{self._template.name}: {error}") from None
 
     def set_keys(self, prefix: str, keys: Mapping[str, str]) -> None:
         self._keys[prefix] = keys
@@ -168,17 +188,17 @@ class TemplateUpdater(ProxyUpdater):
     @property
     def _is_known(self) -> bool:
         """Whether all instances and keys that the template needs have been received."""
-        return self.instances is not None and len(self._keys) >= len(self._prefixes)
+        return self.desired is not None and len(self._keys) >= len(self._prefixes)
 
     async def run(self) -> None:
-        if self.instances is None and not self._prefixes and not os.path.exists(self._output):
+        if self.desired is None and not self._prefixes and not os.path.exists(self._output):
             log.warning(
                 "%s does not exist; writing it without instances until they are known", self._shown_output
             )
-            self._set_resolved([])  # many proxies do not start without the file
+            self.set_empty()  # many proxies do not start without the file
         await super().run()
 
-    async def converge(self, instances: Sequence[Instance]) -> float:
+    async def converge(self, state: State, /) -> float:
         if self._is_known:  # otherwise the missing data sets `changed` when it arrives
             loop = asyncio.get_running_loop()
             # The first change is written immediately. Further changes within debounce_s are combined.
@@ -188,7 +208,7 @@ class TemplateUpdater(ProxyUpdater):
             await self._write()
             self.all_is_well()
             if not self.changed.is_set():
-                self.on_settled(loop.time())
+                self.settled(loop.time())
         return self.interval_s
 
     async def write_once(self) -> bool:
@@ -216,9 +236,8 @@ class TemplateUpdater(ProxyUpdater):
 
     async def _write(self) -> None:
         """Renders and writes the file, and reloads the proxy if necessary. Raises ProxyError."""
-        keys = {key: value for found in self._keys.values() for key, value in found.items()}
         try:
-            content = render(self._template, self._services, self.instances or (), keys).encode()
+            content = self.render().encode()
             if content != _read(self._output):
                 await self._write_checked(content)
                 self._needs_reload = True
@@ -271,6 +290,40 @@ class TemplateUpdater(ProxyUpdater):
             text = " / ".join((captured or b"").decode(errors="replace").split("\n")).strip(" /")
             reason = f": {text[-MAX_LOGGED_CHARACTERS:]}" if text else ""
             raise ProxyError(f"{what} {command!r} failed with status {process.returncode}{reason}")
+
+
+class TemplateUpdater(TemplateWriter[Sequence[Instance]], ProxyUpdater):
+    """Writes a file from the services that were named on the command line, or only from keys."""
+
+    def __init__(
+        self,
+        template: str,
+        output: str,
+        services: Sequence[str] = (),
+        prefixes: Sequence[str] = (),
+        **options: Any,
+    ) -> None:
+        """See TemplateWriter for the arguments other than `services`."""
+        super().__init__(template, output, prefixes, **options)
+        self._services = services
+        self._resolve = with_ip_addresses(self.set_desired)
+        if not services:
+            self.desired = ()  # there are no services to wait for
+
+    def update(self, instances: Sequence[Instance]) -> None:
+        self._resolve(instances)
+
+    def set_empty(self) -> None:
+        self.set_desired([])
+
+    def variables(self) -> dict[str, Any]:
+        variables = instance_variables(self._services, self.instances or ())
+        for name in ("routes", "hosts"):
+            hint = (
+                f"{name!r} is defined only for all services: omit --service, and add --all-services to --keys"
+            )
+            variables[name] = jinja2.StrictUndefined(hint)
+        return {**variables, "service": next(iter(self._services), "")}
 
 
 def _read(path: str) -> bytes | None:

@@ -13,8 +13,10 @@ import click
 from kvstore.cli.commands.route.shared import (
     check_services,
     following,
+    following_all,
     keep_empty_option,
     route_command,
+    run_directory_updater,
     run_updater,
     zone_option,
 )
@@ -27,7 +29,12 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 EPILOG = """\b
-Example, for nginx:
+Example, for nginx with all services and their routes:
+  kvctl route template deploy/nginx-routes.conf.j2 --output /etc/nginx/conf.d/routes.conf \\
+      --check 'nginx -t' --reload 'nginx -s reload'
+
+\b
+For one service:
   kvctl route template web.conf.j2 --output /etc/nginx/conf.d/web.conf --service web \\
       --check 'nginx -t' --reload 'nginx -s reload'
 
@@ -54,12 +61,22 @@ address in place of a host name. The filters `host` and `port` return the parts 
 `draining` is the list of draining instances: they should finish their requests and get no new ones. With several
 services, `services.web` or `services['web']` lists the instances of one service, and each has the field service.
 
+With all services, `routes` lists the routes in order of precedence, each with the fields host, path, service,
+host_pattern and path_pattern, and `hosts` lists their host names. The filter `identifier` turns a service's name into a
+unique name that is valid in any configuration file.
+
 `keys['app/url']` is the value of a key, and `keys.get('app/url', 'http://localhost')` has a default. The filter
 `parse_json` parses a JSON value."""
 
 
 @route_command("template", EPILOG)
-@flag("--service", "Service to write into the file; can be repeated.", multiple=True, callback=check_services)
+@flag(
+    "--service",
+    "Service to write into the file; can be repeated.  [default: all services, or none with --keys]",
+    multiple=True,
+    callback=check_services,
+)
+@switch("--all-services", "Follow all services and their routes even though --keys is given.")
 @keep_empty_option
 @zone_option
 @flag(
@@ -84,6 +101,7 @@ async def template(
     settings: Settings,
     /,
     service: tuple[str, ...],
+    all_services: bool,
     zone: str,
     keep_empty: float,
     prefixes: tuple[str, ...],
@@ -92,11 +110,12 @@ async def template(
     once: bool,
     **options: Any,
 ) -> int:
-    """Render a configuration file from a template whenever the ready instances or keys change, and run --reload."""
-    if not service and not prefixes:
-        raise click.UsageError("nothing to follow: give --service or --keys")
+    """Render a configuration file from a template whenever the instances, routes or keys change, and run --reload."""
+    if service and all_services:
+        raise click.UsageError("--service and --all-services cannot be used together: give one of them")
     try:
-        from kvstore.services.routing.template import TemplateFailed, TemplateUpdater, load, render
+        from kvstore.services.routing.template import TemplateFailed, TemplateUpdater
+        from kvstore.services.routing.template_directory import DirectoryTemplateUpdater
     except ImportError:
         raise CommandFailed("templates need Jinja2: pip install Jinja2") from None
     from kvstore.services.readiness.retry_backoff import RetryBackoff
@@ -107,10 +126,14 @@ async def template(
         raise CommandFailed(f"{output}: the directory {directory} does not exist")
     if not os.access(directory, os.W_OK) and not os.access(path, os.W_OK):
         raise CommandFailed(f"{output}: no permission to write it")
+    updater: TemplateUpdater | DirectoryTemplateUpdater
     try:
-        updater = TemplateUpdater(template_path, output, service, prefixes, **options)
+        if all_services or not (service or prefixes):
+            updater = DirectoryTemplateUpdater(template_path, output, prefixes, **options)
+        else:
+            updater = TemplateUpdater(template_path, output, service, prefixes, **options)
         if not prefixes:  # with --keys, a trial rendering would fail on the missing keys
-            render(load(template_path), service, [], {})  # reports template errors at startup
+            updater.render()  # reports template errors at startup
     except TemplateFailed as error:
         raise CommandFailed(str(error)) from None
 
@@ -127,9 +150,15 @@ async def template(
                 await backoff.failed(error)
 
     keys = [partial(follow_keys, prefix=prefix) for prefix in prefixes]
-    if not once:
+    if isinstance(updater, DirectoryTemplateUpdater):
+        if not once:
+            return await run_directory_updater(settings, updater, *keys, zone=zone, keep_empty=keep_empty)
+        followed = following_all(settings, updater.update, keep_empty, *keys, zone=zone)
+    elif not once:
         return await run_updater(settings, updater, *keys, service=service, zone=zone, keep_empty=keep_empty)
-    async with following(settings, merged(updater.update, service, zone), keep_empty, *keys) as stopped:
+    else:
+        followed = following(settings, merged(updater.update, service, zone), keep_empty, *keys)
+    async with followed as stopped:
         writing = asyncio.create_task(updater.write_once())
         return 0 if await until_any(writing, stopped) and writing.result() else 1
 

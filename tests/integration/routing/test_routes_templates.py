@@ -1,0 +1,186 @@
+"""`kvctl route template` and `kvctl route dns` without --service, with the templates in deploy/ and real proxies."""
+
+import asyncio
+import contextlib
+import ssl
+from functools import partial
+
+import aiohttp
+import pytest
+
+from kvstore.client import Client
+from kvstore.shared.instance import Instance, encode
+from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
+from tests.support.pages import ROOT
+from tests.support.programs import free_ports, need
+from tests.support.routing import sites
+from tests.support.routing.instances import named, serving
+from tests.support.waiting import until
+
+STORES = ("kvstore",)
+ODD_SITES = {
+    "Shop": ["upper.example"],
+    "a..b.": ["import", "10.1.2.3", "localhost"],
+    "x" * 128: [".".join(["y" * 60] * 4) + "/" + "z" * 250],
+    "unknown": ["default", "under_score.example/~a"],
+}
+ODD_CASES = [
+    *(
+        (route.host, route.path or "/", name)
+        for name in ODD_SITES
+        for route in map(parse_route, ODD_SITES[name])
+    ),
+    ("nodots", "/x.apps.example/", 404),
+]
+
+
+@pytest.fixture
+async def client(store):
+    async with Client(store.endpoint) as connected:
+        await connected.delete("/kvstore/", prefix=True)
+        yield connected
+
+
+@contextlib.asynccontextmanager
+async def odd_sites(client):
+    async with contextlib.AsyncExitStack() as stack:
+        for service, routes in ODD_SITES.items():
+            await stack.enter_async_context(sites.site(client, service, routes))
+        yield
+
+
+async def put_instance(client, service, address, **fields):
+    instance = Instance(service, address, address, **fields)
+    await client.put(instance.key, encode(instance))
+    return instance.key
+
+
+async def start_nginx(env, folder):
+    """Starts nginx with deploy/nginx-routes.conf.j2, and returns its URL."""
+    (port,) = free_ports(1)
+    text = (ROOT / "deploy/nginx-routes.conf.j2").read_text()
+    template, output = folder / "routes.j2", folder / "routes.conf"
+    template.write_text(text.replace("listen 8080", f"listen 127.0.0.1:{port}"))
+    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    paths = " ".join(f"{kind}_temp_path {folder};" for kind in kinds)
+    (folder / "nginx.conf").write_text(
+        f"daemon off; pid {folder}/pid; events {{}} http {{ access_log off; {paths} include {output}; }}"
+    )
+    nginx = f"{need('nginx')} -c {folder}/nginx.conf -e {folder}/error.log"
+    commands = [f"--check={nginx} -t", f"--reload={nginx} -s reload"]
+    router = await env.kvctl("router", "route", "template", str(template), f"--output={output}", *commands)
+    await router.wait_line("wrote ")
+    await env.programs.start("nginx", nginx.split())
+    return f"http://127.0.0.1:{port}"
+
+
+@contextlib.asynccontextmanager
+async def running_caddy(env, folder):
+    """Starts Caddy with deploy/https/Caddyfile.j2 and its own certificate authority. Yields the URL of a plaintext
+    relay to its HTTPS port, so that any Host header can be sent."""
+    caddy = need("caddy")
+    admin, dns, http, https = free_ports(4)
+    options = f"local_certs\ndefault_bind 127.0.0.1\nhttp_port {http}\nhttps_port {https}"
+    text = (ROOT / "deploy/https/Caddyfile.j2").read_text().replace("# email you@example.com", options)
+    assert "local_certs" in text, "Caddy must not contact a public certificate authority"
+    template, output = folder / "Caddyfile.j2", folder / "Caddyfile"
+    template.write_text(text.replace(":2019", f":{admin}").replace(":8053", f":{dns}"))
+    server = await env.kvctl("dns", "route", "dns", "--zone=kv.internal", f"--listen=127.0.0.1:{dns}")
+    reload = f"--reload={caddy} reload --config {output}"
+    router = await env.kvctl("router", "route", "template", str(template), f"--output={output}", reload)
+    await router.wait_line("wrote ")
+    await server.wait_line("listening on")
+    home = dict.fromkeys(("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(folder))
+    running = await env.programs.start("caddy", [caddy, "run", "--config", str(output)], home)
+    await running.wait_line("serving initial configuration")
+    context = ssl.create_default_context()
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+
+    async def copy(reader, writer):
+        with contextlib.closing(writer):
+            while data := await reader.read(65536):
+                writer.write(data)
+
+    async def relay(reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            far = await asyncio.open_connection(
+                "127.0.0.1", https, ssl=context, server_hostname="shop.example"
+            )
+            await asyncio.gather(copy(reader, far[1]), copy(far[0], writer), return_exceptions=True)
+
+    async with await asyncio.start_server(relay, "127.0.0.1", 0) as listener:
+        yield f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+
+
+@pytest.mark.smoke
+async def test_nginx_routes_by_host_and_path(env, client, tmp_path):
+    url = await start_nginx(env, tmp_path)
+    await sites.check_matching(url, [("shop.example", "/", 404)])
+    async with sites.all_sites(env.endpoint), odd_sites(client):
+        await sites.check_matching(url, sites.CASES + ODD_CASES)
+        # A reload closes idle connections, which can race with the next request on them.
+        await sites.check_adding_a_site(client, url, keep_alive=False)
+
+
+async def test_caddy_routes_by_host_and_path(env, client, tmp_path):
+    async with running_caddy(env, tmp_path) as url, sites.all_sites(env.endpoint), odd_sites(client):
+        await sites.check_matching(url, ODD_CASES)
+        await sites.check_matching(url)
+
+
+async def test_caddy_keeps_sessions_and_its_configuration_while_instances_change(env, client, tmp_path):
+    await client.put(claim_key("shop", parse_route("shop.example")), CLAIM_VALUE)
+    async with running_caddy(env, tmp_path) as url, serving(named("a")) as a, serving(named("b")) as b:
+        written = (tmp_path / "Caddyfile").stat().st_mtime_ns
+        keys = {"a": await put_instance(client, "shop", a)}
+        keys["b"] = await put_instance(client, "shop", b.replace("127.0.0.1", "localhost"))
+
+        async def answers(session, expected=None):
+            found = set()
+            for number in range(20):
+                async with session.post(f"{url}/{number}/x", headers={"Host": "shop.example"}) as response:
+                    found.add((await response.text()).strip())
+            return found if expected in (None, found) else None
+
+        async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
+            await until(partial(retried, answers, session, {"a", "b"}), "both instances respond")
+        async with aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True)) as session:
+            (chosen,) = await answers(session)
+            await client.delete(keys.pop(chosen))
+            await until(partial(answers, session, set(keys)), "the session moves to the other instance")
+        assert (tmp_path / "Caddyfile").stat().st_mtime_ns == written
+
+
+async def retried(function, *arguments):
+    """Returns None instead of raising if Caddy does not have its certificate yet."""
+    with contextlib.suppress(aiohttp.ClientError):
+        return await function(*arguments)
+
+
+async def test_keys_can_be_combined_with_all_services(env, client, tmp_path):
+    template, output = tmp_path / "template", tmp_path / "output"
+    template.write_text(
+        "{{ keys['app/a'] }} {{ services | list }} {{ services.gone }} {{ routes | join(',') }} {{ hosts }} "
+        "{{ services.web[0].address }} {{ instances[0].ip_address }}"
+    )
+    await client.put("app/a", "1")
+    await put_instance(client, "web", "localhost:9")
+    await client.put(claim_key("idle", parse_route("a.example/x")), CLAIM_VALUE)
+    words = ["route", "template", str(template), f"--output={output}", "--keys=app/", "--once"]
+    await (await env.kvctl("keys", *words)).wait_line("add --all-services to --keys|has no attribute")
+    assert not output.exists()
+    await (await env.kvctl("all", *words, "--all-services")).wait_line("wrote ")
+    assert output.read_text() == "1 ['idle', 'web'] [] a.example/x ['a.example'] localhost:9 127.0.0.1:9"
+    await (await env.kvctl("both", *words, "--all-services", "--service=web")).wait_line(
+        "cannot be used together"
+    )
+
+
+async def test_the_file_is_kept_while_the_store_is_unreachable(env, tmp_path):
+    template, output = tmp_path / "template", tmp_path / "output"
+    template.write_text("{{ hosts }}")
+    output.write_text("old")
+    words = ["route", "template", str(template), f"--endpoints=127.0.0.1:{free_ports(1)[0]}"]
+    await env.kvctl("existing", *words, f"--output={output}")
+    await (await env.kvctl("missing", *words, f"--output={tmp_path}/new")).wait_line("wrote ")
+    assert (output.read_text(), (tmp_path / "new").read_text()) == ("old", "[]")
