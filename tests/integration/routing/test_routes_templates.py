@@ -11,7 +11,8 @@ import pytest
 from kvstore.client import Client
 from kvstore.shared.instance import Instance, encode
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
-from tests.support.pages import ROOT
+from tests.support.certificates import Authority
+from tests.support.pages import ROOT, blocks
 from tests.support.programs import free_ports, need
 from tests.support.routing import sites
 from tests.support.routing.instances import named, serving
@@ -75,16 +76,16 @@ async def start_nginx(env, folder):
 
 
 @contextlib.asynccontextmanager
-async def running_caddy(env, folder):
+async def running_caddy(env, folder, more="", server_name="shop.example"):
     """Starts Caddy with deploy/https/Caddyfile.j2 and its own certificate authority. Yields the URL of a plaintext
-    relay to its HTTPS port, so that any Host header can be sent."""
+    relay to its HTTPS port, so that any Host header can be sent. `more` is appended to the template."""
     caddy = need("caddy")
     admin, dns, http, https = free_ports(4)
     options = f"local_certs\ndefault_bind 127.0.0.1\nhttp_port {http}\nhttps_port {https}"
     text = (ROOT / "deploy/https/Caddyfile.j2").read_text().replace("# email you@example.com", options)
     assert "local_certs" in text, "Caddy must not contact a public certificate authority"
     template, output = folder / "Caddyfile.j2", folder / "Caddyfile"
-    template.write_text(text.replace(":2019", f":{admin}").replace(":8053", f":{dns}"))
+    template.write_text(text.replace(":2019", f":{admin}").replace(":8053", f":{dns}") + more)
     server = await env.kvctl("dns", "route", "dns", "--zone=kv.internal", f"--listen=127.0.0.1:{dns}")
     reload = f"--reload={caddy} reload --config {output}"
     router = await env.kvctl("router", "route", "template", str(template), f"--output={output}", reload)
@@ -103,9 +104,7 @@ async def running_caddy(env, folder):
 
     async def relay(reader, writer):
         with contextlib.closing(writer), contextlib.suppress(OSError):
-            far = await asyncio.open_connection(
-                "127.0.0.1", https, ssl=context, server_hostname="shop.example"
-            )
+            far = await asyncio.open_connection("127.0.0.1", https, ssl=context, server_hostname=server_name)
             await asyncio.gather(copy(reader, far[1]), copy(far[0], writer), return_exceptions=True)
 
     async with await asyncio.start_server(relay, "127.0.0.1", 0) as listener:
@@ -149,6 +148,17 @@ async def test_caddy_keeps_sessions_and_its_configuration_while_instances_change
             await client.delete(keys.pop(chosen))
             await until(partial(answers, session, set(keys)), "the session moves to the other instance")
         assert (tmp_path / "Caddyfile").stat().st_mtime_ns == written
+
+
+async def test_caddy_serves_a_wildcard_with_the_site_block_of_the_tutorial(env, client, tmp_path):
+    Authority(tmp_path).issue("apps", hosts=["*.apps.example"])
+    page = (ROOT / "docs/tutorials/https.md").read_text()
+    (block,) = (each.text for each in blocks(page) if each.language == "caddyfile")
+    async with (
+        running_caddy(env, tmp_path, block.replace("/data", str(tmp_path)), "a.apps.example") as url,
+        sites.site(client, "tenants", ["*.apps.example"]),
+    ):
+        await sites.check_matching(url, [("a.apps.example", "/", "tenants")])
 
 
 async def retried(function, *arguments):

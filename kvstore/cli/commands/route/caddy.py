@@ -14,7 +14,8 @@ from kvstore.cli.options import Settings, duration, flag, setting
     "  kvctl route caddy --service web --admin http://127.0.0.1:2019 --id web-upstreams\n"
     "  kvctl route caddy --service web --admin unix:///run/caddy/admin.sock --id web-upstreams\n\n"
     'Caddy\'s configuration needs `"@id": "web-upstreams"` in the reverse_proxy handler that kvctl updates. '
-    "Only JSON configurations can have it; `caddy adapt` converts a Caddyfile.",
+    "Only JSON configurations can have it; `caddy adapt` converts a Caddyfile.\n\n"
+    "To serve all services over HTTPS, see docs/tutorials/https.md.",
 )
 @proxy_options
 @setting(
