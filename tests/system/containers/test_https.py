@@ -20,7 +20,6 @@ from tests.support.waiting import wait_for
 from tests.system.containers.engine import running_engine
 from tests.system.containers.hosts import _namespaces
 from tests.system.containers.image import BASE, ROOT, build_all
-from tests.system.containers.test_compose import _program
 
 NEW_SITE_S = 10.0  # the promised time from `docker run` to the first response over HTTPS
 LOAD = """
@@ -60,6 +59,8 @@ class Host:
 
     def __init__(self, engine, enter, folder):
         self.engine, self._enter, self._folder = engine, enter, folder
+        has_plugin = engine.tried("compose", "version").returncode == 0
+        self._compose = "docker compose" if has_plugin else need("docker-compose")
         self._environment = {
             **{name: value for name, value in engine.environment.items() if "proxy" not in name.lower()},
             "DOCKER_SOCKET": engine.url.removeprefix("unix://"),
@@ -68,7 +69,7 @@ class Host:
         }
 
     def shell(self, script, check=True):
-        script = script.replace("docker compose", " ".join(_program()))
+        script = script.replace("docker compose", self._compose)
         script = script.replace("curl ", "curl --cacert root.pem --connect-to :443:127.0.0.1:443 ")
         done = subprocess.run(
             [*self._enter, "bash", "-ec", script],
