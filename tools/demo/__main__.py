@@ -16,7 +16,7 @@ from rich.table import Table
 from kvstore.client import Client
 from tools.cluster import LocalCluster, server_program
 from tools.demo.hops import HOPS
-from tools.demo.scenario import Demo
+from tools.demo.scenario import SECOND_SITE, Demo
 from tools.programs import ProgramFailed, Programs
 
 
@@ -70,14 +70,14 @@ async def _main(console: Console, keep: bool, server: str) -> int:
 
 def _print_tables(console: Console, demo: Demo) -> bool:
     """Returns whether all checks passed."""
-    hops = Table(title=f"from ready to the first answer, median of {len(demo.instances)}")
+    hops = Table(title=f"from ready to the first response, median of {len(demo.instances)}")
     for name in ("proxy", *HOPS):
         hops.add_column(name)
     for proxy_row in demo.hops.rows():
         hops.add_row(*proxy_row)
     console.print(hops)
     table = Table(title="results")
-    for name in ("", "figure", "passed"):
+    for name in ("check", "result", "passed"):
         table.add_column(name)
     marks = {None: "", True: "[green]yes[/green]", False: "[red]NO[/red]"}
     for row in demo.rows:
@@ -91,6 +91,7 @@ def _print_commands(console: Console, demo: Demo) -> None:
     lines = [
         "The demo runs until Ctrl-C. In another terminal:",
         f"  curl {demo.url}",
+        f"  curl -H 'Host: {SECOND_SITE}' {demo.url}",
         f"  export KVCTL_ENDPOINTS={endpoints}",
         "  kvctl endpoint status -w table",
         "  kvctl get --prefix /kvstore/services/demo/",

@@ -27,6 +27,7 @@ class RequestLoad:
     url: str
     client_count: int = 4
     pause_s: float = 0.002
+    host: str = ""  # replaces the host of the URL in the Host header
     ok_count: int = 0
     failures: list[str] = field(default_factory=list)
     first_answers: dict[str, float] = field(default_factory=dict)  # instance -> Unix time
@@ -59,7 +60,9 @@ class RequestLoad:
             is_counted = self._is_counting
             failure = ""
             try:
-                async with session.get(self.url) as response:
+                async with session.get(
+                    self.url, headers={"Host": self.host} if self.host else None
+                ) as response:
                     name = (await response.text()).strip()
                     if response.status != 200:
                         failure = f"status {response.status}: {name}"

@@ -19,6 +19,7 @@ from tools.programs import Program, Programs, free_ports
 
 KVCTL = (sys.executable, "-m", "kvstore.cli.main")
 SERVICE = "demo"
+ROUTE = "127.0.0.1"  # the host in the URL of each proxy
 
 
 @dataclass(slots=True)
@@ -33,7 +34,7 @@ class Proxy:
 
 async def start_builtin(programs: Programs, environment: Mapping[str, str], _: Path) -> Proxy:
     (port,) = free_ports(1)
-    command = [*KVCTL, "route", "builtin", f"--service={SERVICE}", f"--listen=127.0.0.1:{port}"]
+    command = [*KVCTL, "route", "builtin", f"--listen=127.0.0.1:{port}"]
     router = await programs.start("builtin", command, environment)
     await router.wait_line("listening on")
     return Proxy("builtin", f"http://127.0.0.1:{port}/", router)

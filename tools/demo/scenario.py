@@ -21,10 +21,11 @@ from kvstore.shared.shares import Share, encode_share, share_key
 from tools.cluster import LocalCluster, MemberProcess
 from tools.demo.hops import Hops, time_of_line
 from tools.demo.load import RequestLoad, WriteLoad, stored_writes
-from tools.demo.proxies import KVCTL, SERVICE, Proxy, start_all
+from tools.demo.proxies import KVCTL, ROUTE, SERVICE, Proxy, start_all
 from tools.programs import Program, Programs, free_ports
 
 WEB_COUNT = 4
+SECOND_SITE = "blog.example"
 START_DELAY_S = 0.3  # until a web server of the demo is ready
 WRITE_TIMEOUT_S = 1.0  # then the outcome of a write is unknown
 
@@ -67,13 +68,14 @@ class Demo:
         async with self._load(client_count=1) as requests:
             await self._announce_all(requests)
         async with self._load() as requests:
+            await self._add_site(requests)
             await self._deploy(requests)
             await self._kill_instance(requests)
             await self._kill_leader(requests)
 
     async def _start_proxies(self) -> None:
         self.proxies = await start_all(self.programs, self._environment(), self.cluster.folder)
-        self.say(f"a proxy listens on {self.url}; nobody is ready, so it answers 503")
+        self.say(f"a proxy listens on {self.url}; it has no routes yet, so it responds with 404")
         for other in self.proxies[1:]:
             self.say(f"{other.name} on {other.url} is driven from the same store")
         self.say(
@@ -90,7 +92,7 @@ class Demo:
             ]
 
     async def _announce_all(self, requests: list[RequestLoad]) -> None:
-        """Measures the time from an instance being ready to its first answer through the proxy."""
+        """Measures the time from an instance being ready to its first response through the proxy."""
         for number in range(1, WEB_COUNT + 1):
             web = await self._announce(f"web-{number}")
             answered = {
@@ -100,10 +102,25 @@ class Demo:
             announced_ms, *_, answered_ms = self.hops.took_ms[self.proxies[0].name]
             self.say(
                 f"{web.name}: ready → put acknowledged {announced_ms[-1]:.1f} ms"
-                f" → first answer through the proxy {answered_ms[-1]:.1f} ms"
+                f" → first response through the proxy {answered_ms[-1]:.1f} ms"
             )
         figure = ", ".join(f"{one:.1f}" for one in answered_ms) + " ms"
         self.rows.append(Row(f"ready → first request answered by it, {WEB_COUNT} times", figure))
+
+    async def _add_site(self, requests: list[RequestLoad]) -> None:
+        """Starts a second site behind the built-in proxy, which is neither edited nor restarted."""
+        with _counting(requests):
+            blog = await self._announce("blog-1", service="blog", route=SECOND_SITE)
+            self.instances.remove(blog)  # it is not an instance of the first service
+            async with _running(RequestLoad(self.url, 1, host=SECOND_SITE)) as visitor:
+                await visitor.first_answer(blog.name)
+        sites = f"{ROUTE} → {SERVICE}, {SECOND_SITE} → blog"
+        self.say(f"{blog.name} announced the route {SECOND_SITE}; the same proxy now serves {sites}")
+        is_separate = (
+            visitor.first_answers.keys() == {blog.name} and blog.name not in requests[0].first_answers
+        )
+        self.rows.append(Row("two sites behind one proxy", sites, is_separate))
+        self._add_failures("  requests that failed meanwhile", requests)
 
     async def _deploy(self, requests: list[RequestLoad]) -> None:
         """Gives all requests to a new version, and takes it back."""
@@ -111,7 +128,7 @@ class Demo:
         await self.client.put(key, encode_share(Share("v2", 0), 0))
         new = await self._announce("web-v2", "--tag=v2")
         await new.announcer.wait_line("announced .*ready")
-        self.say("version 2 is ready beside the others, and gets no requests yet")
+        self.say("version 2 is ready alongside the others, and gets no requests yet")
         with _counting(requests):
             for percent in (100, 0):
                 seen, put_at = len(router.lines), time()
@@ -128,9 +145,18 @@ class Demo:
         self.instances.remove(new)
         await new.announcer.stop()
 
-    async def _announce(self, name: str, *options: str) -> WebInstance:
+    async def _announce(
+        self, name: str, *options: str, service: str = SERVICE, route: str = ROUTE
+    ) -> WebInstance:
         port = free_ports(1)[0]
-        command = [*KVCTL, "announce", SERVICE, f"--id={name}", f"--address=127.0.0.1:{port}"]
+        command = [
+            *KVCTL,
+            "announce",
+            service,
+            f"--route={route}",
+            f"--id={name}",
+            f"--address=127.0.0.1:{port}",
+        ]
         command += [f"--check=http://127.0.0.1:{port}/", "--ttl=2s", *options, "--"]
         command += [sys.executable, "-m", "kvstore.demo.webserver", name, str(port), str(START_DELAY_S)]
         announcer = await self.programs.start(name, command, self._environment())

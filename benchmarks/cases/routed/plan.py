@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from benchmarks.cases.routed import announcing, dying, ready
+from benchmarks.cases.routed import announcing, dying, many, ready
 from benchmarks.cases.routed import crowd as crowds
 from benchmarks.cases.routed.proxies import Driver
 from benchmarks.cases.routed.rows import Row
@@ -17,6 +17,7 @@ KINDS = {
     "announce": "announce → event at a watcher on another member",
     "ready": "READY=1 → first response through each proxy, every hop",
     "dead": "SIGKILL → last request sent there",
+    "many": "READY=1 → first response, and memory, with 1,000 services in one router",
     "crowd": "5,000 instances, 100 routers: age of the events, memory",
 }
 BOTH = (KVSTORE, ETCD)
@@ -80,6 +81,14 @@ def steps(
                 partial(dying.measure, driver=one, rounds=dead_rounds),
             )
             for one in (http[:1] if sizes.is_smoke else http)
+        ],
+        "many": [
+            Step(
+                "1,000 services",
+                2 * (rounds + ready.WARM_UP),
+                (KVSTORE,),
+                partial(many.measure, rounds=rounds),
+            )
         ],
         "crowd": [Step("crowd", len(few), few, partial(crowds.measure, crowd=sizes.crowd))],
     }

@@ -17,6 +17,7 @@ from tests.support.programs import program_path, run_kvctl
 
 PAGES_WITH_PROXIES = (
     "deploy",
+    "routes",
     "route-builtin",
     "route-caddy",
     "route-dns",

@@ -46,8 +46,8 @@ async def test_a_command_that_ends_is_started_again(env, tmp_path):
         f"service: {env.service}\naddress: :1\ncheck: none\ncommand: sh -c 'echo begins; sleep 0.2; exit 3'"
     )
     announcer = await env.kvctl("agent", "announce", "folder", str(tmp_path))
-    for pause in ("1", "2"):
-        await announcer.wait_line(rf"{env.service}/:1: restarting the command in {pause} s")
+    for pause in (r"0\.\d+|1", r"1\.\d|2"):  # the pause doubles, less some jitter
+        await announcer.wait_line(rf"{env.service}/:1: restarting the command in ({pause}) s")
     assert await announcer.stop() == 0
 
 

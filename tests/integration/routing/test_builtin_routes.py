@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 
 import pytest
 
@@ -9,7 +10,9 @@ from kvstore.client import Client
 from kvstore.services.readiness.route_claims import RouteClaims
 from kvstore.shared.instance import Instance, encode
 from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT
-from tests.support.programs import free_ports
+from tests.support.members import running_cluster
+from tests.support.pages import ROOT
+from tests.support.programs import free_ports, run_kvctl
 from tests.support.routing import sites
 from tests.support.waiting import until
 
@@ -113,3 +116,20 @@ async def test_a_full_disk_under_the_access_log_fails_no_request(env, client):
 async def test_requests_get_503_until_the_routes_are_loaded(env):
     _, url = await start_proxy(env, f"--endpoints=127.0.0.1:{free_ports(1)[0]}")
     await sites.check_matching(url, [("shop.example", "/", 503)])
+
+
+async def test_permissions_limit_which_routes_a_user_may_claim(env):
+    with running_cluster(flags=["--bcrypt-cost=4"]) as cluster:
+        env.endpoint = cluster.members[0].endpoint
+        page = (ROOT / "docs/how-to/routes.md").read_text()
+        commands = re.findall(r"^kvctl (role .*)", page, re.MULTILINE)
+        commands += ["user add shop:secret", "user grant-role shop shop", "user add root:secret"]
+        for words in (*commands, "user grant-role root root", "auth enable"):
+            assert (await asyncio.to_thread(run_kvctl, ["--endpoints", env.endpoint, *words.split()]))[0] == 0
+        env.service = "shop"
+        routes = ("--route=shop.example.org", "--route=shop.example/cart")
+        announcer = await env.announce("a", "--user=shop:secret", *routes)
+        await announcer.wait_line("cannot claim the route shop.example.org: this user may not write")
+        async with Client(env.endpoint, user="root", password="secret") as root:
+            await until(lambda: root.value(f"{ROUTES_ROOT}shop/shop.example/cart/"))
+            assert len((await root.get(ROUTES_ROOT, prefix=True)).kvs) == 1

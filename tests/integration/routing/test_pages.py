@@ -18,6 +18,7 @@ BIN = Path(sys.executable).parent
     ("page", "programs"),
     [
         ("deploy", ["curl"]),
+        ("routes", ["curl"]),
         ("route-builtin", ["curl", "openssl"]),
         ("route-caddy", ["caddy"]),
         ("route-envoy", [str(BIN / "envoy")]),
