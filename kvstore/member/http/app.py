@@ -8,20 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import gzip
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
 from aiohttp import web
 
 from kvstore import log
 from kvstore.member.http.access import AccessControl, host_refusal, origin_refusal
-from kvstore.member.http.gateway import Gateway, failed
+from kvstore.member.http.gateway import Gateway, Refused, failed
 from kvstore.member.http.pages import CONSOLE, TEXT, Page, PageHandler
 from kvstore.member.http.paths import ROOT, canonical
 from kvstore.rpc import Status
 from kvstore.transport.tls.certificates import common_name
 
 LOGIN = ROOT + "/auth/authenticate"
+TARGETS = "/prometheus/targets"
 _NO_SNIFFING = {"X-Content-Type-Options": "nosniff"}
 COMPRESSED_FROM_BYTES = 4 << 10
 """Smaller pages cost more to compress than to send."""
@@ -37,12 +38,13 @@ CERTIFICATE_TEXT = (
 @dataclass(eq=False, repr=False)
 class App:
     """Checks access and dispatches HTTP requests to the pages and the gateway. `users_by_certificate` returns whether a
-    certificate's common name currently identifies the user over gRPC."""
+    certificate's common name currently identifies the user over gRPC. `targets` serves the Prometheus targets."""
 
     pages: Mapping[str, PageHandler]
     access: AccessControl
     gateway: Gateway | None
     users_by_certificate: Callable[[], bool] = lambda: False
+    targets: Callable[[web.Request], Awaitable[web.Response]] | None = None
 
     def application(self) -> web.Application:
         application = web.Application()
@@ -72,6 +74,8 @@ class App:
         try:
             if path.startswith(ROOT + "/") and self.gateway is not None:
                 return await self._call(self.gateway, request, path)
+            if path == TARGETS:
+                return await self._targets(request, host)
             return await self._page(request, path)
         except web.RequestPayloadError as error:
             return failed(Status.INVALID_ARGUMENT, f"the body cannot be read: {error}")
@@ -99,6 +103,22 @@ class App:
             body = await asyncio.get_running_loop().run_in_executor(None, gzip.compress, body, GZIP_LEVEL)
             headers["Content-Encoding"] = "gzip"
         return web.Response(body=body, status=page.status, headers=headers)
+
+    async def _targets(self, request: web.Request, host: str) -> web.Response:
+        if self.targets is None:
+            return _text(404, "404 page not found\n")
+        if request.method not in ("GET", "HEAD"):
+            return _text(405, "Method Not Allowed\n", allow="GET, HEAD")
+        # This GET reads keys, so it needs the gateway's protection against DNS rebinding. A browser omits Origin from a
+        # GET to the page's own host, but a script cannot remove Accept-Language, which Prometheus does not send.
+        if "Accept-Language" in request.headers:
+            origin = request.headers.get("Origin", f"{request.scheme}://{host.lower()}")
+            if not self.access.origin_allowed(origin, host, secure=request.secure):
+                return failed(Status.PERMISSION_DENIED, origin_refusal(origin))
+        try:
+            return await self.targets(request)
+        except Refused as refusal:
+            return failed(refusal.status, refusal.text, refusal.http)
 
     async def _call(self, gateway: Gateway, request: web.Request, path: str) -> web.StreamResponse:
         binding = gateway.binding(path)

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from typing import TYPE_CHECKING, TypeVar
 
 from aiohttp import web
+from google.protobuf.message import Message
 
 from kvstore import log
 from kvstore.member.http.calls import HttpCall, StreamHttpCall, UnaryHttpCall, WriteLine, encoded
@@ -119,6 +120,21 @@ class Gateway:
                 await socket.send_str(error_body(refusal.status, refusal.text))
         await socket.close()
         return socket
+
+    async def call(self, request: web.Request, path: str, message: Message, token: str | None) -> bytes:
+        """Calls a unary method on behalf of the request's client, and returns the encoded response. Raises Refused."""
+        binding = self._bindings[path]
+        method = self._method(binding)
+        assert isinstance(method, UnaryMethod)
+        call = UnaryHttpCall({} if token is None else {"token": token}, None, request.transport)
+        self._describe(call, request, binding)
+        _call_service(lambda: method.handler(call, message.SerializeToString()))
+        answer = await call.answer()
+        call.usage.calls += 1
+        if answer.parts is None:
+            raise Refused(answer.status, answer.text)
+        call.usage.sent_bytes += sum(map(len, answer.parts))
+        return b"".join(answer.parts)
 
     def _method(self, binding: Binding) -> UnaryMethod | StreamMethod:
         method = self._methods.get(binding.method)

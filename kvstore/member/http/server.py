@@ -99,6 +99,7 @@ class HttpServer(LazyHttp):
     def make_app(self) -> App:
         from kvstore.member.http.app import App
         from kvstore.member.http.gateway import Gateway
+        from kvstore.member.http.prometheus_sd import PrometheusTargets
 
         config = self._context.config
         gateway = None
@@ -115,6 +116,7 @@ class HttpServer(LazyHttp):
             access,
             gateway,
             users_by_certificate=lambda: self._context.certificates and self._context.guard.enabled,
+            targets=PrometheusTargets(gateway).serve if gateway is not None else None,
         )
 
     def _member_origins(self) -> list[str]:

@@ -1,0 +1,153 @@
+"""Lists the announced instances in the format of Prometheus's HTTP service discovery (http_sd).
+
+The keys are read with the same RPCs as any client's, so the caller's permissions apply. Every failure is an HTTP error
+and never a shorter list, because Prometheus keeps its targets after an error but drops those that a list omits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+from base64 import b64decode
+
+from aiohttp import web
+
+from kvstore import errors
+from kvstore.member.http.gateway import Gateway, Refused, metadata_of
+from kvstore.member.http.pages import JSON
+from kvstore.member.http.paths import ROOT as API
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.rpc import Status
+from kvstore.shared.instance import ROOT, Instance, InvalidInstance, prefix
+from kvstore.shared.instance_table import InstanceTable, Item
+
+PAGE_KEYS = 1000
+STEP_KEYS = 50
+"""The number of instances that are converted before other requests get to run. This takes about a millisecond."""
+MAX_BYTES = 32 << 20
+"""The limit on the keys and values that one request reads. It is enough for about 100,000 instances."""
+MAX_SERVICES = 100  # in one request's filter
+MAX_READERS = 2  # further requests wait
+MAX_TOKENS = 64
+TIMEOUT_S = 10.0
+_NEEDS_LOGIN = {errors.NoUserName.text, errors.InvalidAuthToken.text, errors.AuthStoreOld.text}
+
+
+class PrometheusTargets:
+    """Serves the list of targets. Prometheus cannot renew a token, so it may use basic authentication instead."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+        self._readers = asyncio.Semaphore(MAX_READERS)
+        # By the hash of the credentials. Without this cache, every refresh would hash a password and write to the log.
+        self._tokens: dict[bytes, str] = {}
+
+    async def serve(self, request: web.Request) -> web.Response:
+        """Returns the targets. Raises Refused."""
+        prefixes = _prefixes(request)
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                body = await self._as_user(request, prefixes)
+        except TimeoutError:
+            raise Refused(
+                Status.UNAVAILABLE, f"the instances could not be read within {TIMEOUT_S:g} s"
+            ) from None
+        except Refused as refusal:
+            if refusal.text in _NEEDS_LOGIN or refusal.text == errors.AuthenticationFailed.text:
+                raise Refused(
+                    Status.UNAUTHENTICATED, f"{refusal.text}; check basic_auth in Prometheus"
+                ) from None
+            if refusal.status == Status.PERMISSION_DENIED:
+                needed = ", ".join(each.decode() for each in prefixes)
+                raise Refused(
+                    refusal.status, f"{refusal.text}; the user must be able to read {needed}"
+                ) from None
+            raise
+        return web.Response(body=body, content_type=JSON, headers={"Cache-Control": "no-store"})
+
+    async def _as_user(self, request: web.Request, prefixes: list[bytes]) -> bytes:
+        scheme, _, credentials = request.headers.get("Authorization", "").partition(" ")
+        if scheme.lower() != "basic":
+            return await self._targets(request, prefixes, metadata_of(request).get("token"))
+        digest = hashlib.sha256(credentials.encode(errors="replace")).digest()
+        try:
+            return await self._targets(request, prefixes, self._tokens.get(digest))
+        except Refused as refusal:
+            if refusal.text not in _NEEDS_LOGIN:
+                raise
+        self._tokens.pop(digest, None)
+        reply = await self._gateway.call(request, API + "/auth/authenticate", _login(credentials), None)
+        token = self._tokens[digest] = pb.AuthenticateResponse.FromString(reply).token
+        if len(self._tokens) > MAX_TOKENS:
+            del self._tokens[next(iter(self._tokens))]
+        return await self._targets(request, prefixes, token)
+
+    async def _targets(self, request: web.Request, prefixes: list[bytes], token: str | None) -> bytes:
+        async with self._readers:
+            groups = []
+            for number, (_, instance) in enumerate(await self._read(request, prefixes, token), 1):
+                groups.append(json.dumps(target_group(instance), separators=(",", ":")))
+                if number % STEP_KEYS == 0:
+                    await asyncio.sleep(0)
+            return f"[{','.join(groups)}]".encode()
+
+    async def _read(self, request: web.Request, prefixes: list[bytes], token: str | None) -> InstanceTable:
+        """Reads the instances under all prefixes at one revision."""
+        table, revision, size = InstanceTable(), 0, 0
+        for start in prefixes:
+            key, end = start, start.removesuffix(b"/") + b"0"  # "0" follows "/"
+            while key:
+                asked = pb.RangeRequest(key=key, range_end=end, limit=PAGE_KEYS, revision=revision)
+                reply = await self._gateway.call(request, API + "/kv/range", asked, token)
+                if (size := size + len(reply)) > MAX_BYTES:
+                    raise Refused(
+                        Status.RESOURCE_EXHAUSTED,
+                        f"the instances exceed {MAX_BYTES >> 20} MiB; select fewer services with ?service=NAME",
+                    )
+                page = pb.RangeResponse.FromString(reply)
+                revision = revision or page.header.revision
+                for first in range(0, len(page.kvs), STEP_KEYS):
+                    table.apply(Item(kv.key, kv.value) for kv in page.kvs[first : first + STEP_KEYS])
+                    await asyncio.sleep(0)
+                key = page.kvs[-1].key + b"\0" if page.more else b""
+        return table
+
+
+def target_group(instance: Instance) -> dict[str, object]:
+    """Returns the target of an instance. Attributes that may change while it runs, such as the state, are meta labels,
+    which Prometheus does not attach to time series."""
+    labels = {
+        "service": instance.service,
+        "instance": instance.id,
+        "zone": instance.zone,
+        "tags": f",{','.join(sorted(instance.tags))}," if instance.tags else "",
+        "__meta_kvstore_state": instance.state.value,
+        "__meta_kvstore_protocol": instance.protocol,
+        "__meta_kvstore_host": instance.host,
+        "__meta_kvstore_container": instance.name,
+    }
+    return {"targets": [instance.address], "labels": {name: text for name, text in labels.items() if text}}
+
+
+def _prefixes(request: web.Request) -> list[bytes]:
+    """Returns the key prefixes that the query selects. Raises Refused."""
+    if unknown := sorted(set(request.query) - {"service"}):
+        raise Refused(Status.INVALID_ARGUMENT, f"unknown parameter {unknown[0]!r}: expected service=NAME")
+    services = sorted(set(request.query.getall("service", ())))
+    if len(services) > MAX_SERVICES:
+        raise Refused(
+            Status.INVALID_ARGUMENT, f"{len(services)} services were given, but the limit is {MAX_SERVICES}"
+        )
+    try:
+        return [prefix(service) for service in services] or [ROOT.encode()]
+    except InvalidInstance as error:
+        raise Refused(Status.INVALID_ARGUMENT, str(error)) from None
+
+
+def _login(credentials: str) -> pb.AuthenticateRequest:
+    with contextlib.suppress(ValueError):
+        name, password = b64decode(credentials.strip(), validate=True).decode().split(":", 1)
+        return pb.AuthenticateRequest(name=name, password=password)
+    raise Refused(Status.UNAUTHENTICATED, "invalid basic authentication: expected USER:PASSWORD in base64")

@@ -1,0 +1,107 @@
+"""A member's endpoint for Prometheus's HTTP service discovery."""
+
+import asyncio
+import json
+from base64 import b64encode
+
+import pytest
+
+from kvstore.client import Op
+from kvstore.client.sync import Client
+from kvstore.member.http.prometheus_sd import PAGE_KEYS
+from kvstore.shared.instance import Instance, drain_key, encode
+from tests.support.http import ask
+from tests.support.members import running_cluster
+from tests.support.programs import run_kvctl
+from tests.support.prometheus import discovering
+from tests.support.routing.programs import environment
+from tests.support.waiting import wait_for
+
+WEB = Instance("web", "a", "127.0.0.1:1", zone="z1", tags=("v2", "blue"))
+
+
+@pytest.fixture
+def endpoint():
+    with running_cluster() as cluster:
+        yield cluster.members[0].endpoint
+
+
+def targets(endpoint, query="", login="", **headers):
+    if login:
+        headers["Authorization"] = f"Basic {b64encode(login.encode()).decode()}"
+    status, text = ask(f"http://{endpoint}/prometheus/targets{query}", **headers)
+    return status, json.loads(text)
+
+
+def kvctl(endpoint, *lines):
+    for line in lines:
+        assert run_kvctl([f"--endpoints={endpoint}", *line.split()])[0] == 0, line
+
+
+def test_instances_are_listed_and_filtered(endpoint):
+    assert targets(endpoint) == (200, [])
+    many = [Instance("web2", f"i{number}", "127.0.0.1:2") for number in range(PAGE_KEYS + 100)]
+    with Client(endpoint) as client:
+        for first in range(0, len(many), 100):
+            client.txn([], [Op.put(one.key, encode(one)) for one in many[first : first + 100]])
+        client.put(WEB.key, encode(WEB))
+        client.put(drain_key(WEB.key), b"{}")
+        client.put(WEB.key + b"-invalid", b"not JSON")
+    labels = {"service": "web", "instance": "a", "zone": "z1", "tags": ",blue,v2,"}
+    labels |= {"__meta_kvstore_state": "draining", "__meta_kvstore_protocol": "http"}
+    assert targets(endpoint, "?service=web") == (200, [{"targets": [WEB.address], "labels": labels}])
+    for query in ("", "?service=web&service=web2&service=web"):
+        listed = [group["labels"]["instance"] for group in targets(endpoint, query)[1]]
+        assert sorted(listed) == sorted(one.id for one in (WEB, *many))
+    assert [targets(endpoint, query)[0] for query in ("?service=a/b", "?service=", "?servce=web")] == [
+        400
+    ] * 3
+
+
+def test_browser_needs_a_trusted_host_name(endpoint):
+    browser = {"Accept-Language": "en"}
+    assert targets(endpoint, **browser)[0] == 200
+    assert targets(endpoint, Host="other.example")[0] == 200
+    assert targets(endpoint, Host="other.example", **browser)[0] == 403
+
+
+def test_permissions_apply(endpoint):
+    assert (
+        targets(endpoint, login="app:a")[0] == 200
+    )  # Prometheus can be configured before authentication is enabled
+    kvctl(endpoint, "user add root:r", "user grant-role root root", "user add app:a", "role add app")
+    kvctl(
+        endpoint, "role grant-permission app read /kvstore/services/web/ --prefix", "user grant-role app app"
+    )
+    kvctl(endpoint, "auth enable")
+    assert [targets(endpoint, "?service=web", login)[0] for login in ("", "app:b", "app")] == [401] * 3
+    assert targets(endpoint, "?service=web", "app:a") == (200, [])
+    for query in ("", "?service=web&service=web2"):
+        status, error = targets(endpoint, query, "app:a")
+        assert status == 403
+        assert "must be able to read /kvstore/services/" in error["message"]
+    login = ask(f"http://{endpoint}/v3/auth/authenticate", b'{"name": "root", "password": "r"}')[1]
+    assert targets(endpoint, Authorization=f"Bearer {json.loads(login)['token']}") == (200, [])
+    with Client(endpoint, user="root", password="r") as root:
+        root.user_change_password("app", "b")
+    assert [targets(endpoint, "?service=web", login)[0] for login in ("app:a", "app:b")] == [401, 200]
+
+
+@pytest.mark.deep
+def test_loss_of_quorum_is_an_error_and_not_an_empty_list():
+    with running_cluster(size=2) as cluster:
+        cluster.members[1].kill()
+        assert targets(cluster.members[0].endpoint)[0] in (503, 504)
+
+
+@pytest.mark.deep
+async def test_prometheus_follows_the_start_and_exit_of_an_instance(endpoint, tmp_path):
+    setup = ("user add root:r", "user grant-role root root", "auth enable")
+    await asyncio.to_thread(kvctl, endpoint, *setup)
+    expected = {"job": "services", "service": "web", "instance": "a", "zone": "z1", "tags": ",v2,"}
+    with discovering(tmp_path, endpoint, basic_auth={"username": "root", "password": "r"}) as active:
+        async with environment("web", endpoint) as env:
+            announcer = await env.announce("a", "--zone=z1", "--tag=v2", "--user=root:r")
+            await asyncio.to_thread(wait_for, lambda: active() == [expected], "the new target")
+            await announcer.stop()
+            await asyncio.to_thread(wait_for, lambda: active() == [], "the removal of the target")
