@@ -252,7 +252,7 @@ function input({ name, type = "text", value = "", required = false, options = []
     return h(
       "select",
       { name, required, value },
-      options.map((option) => h("option", { selected: option === value }, option)),
+      options.map((option) => h("option", { value: option, selected: option === value }, option)),
     );
   }
   if (type === "textarea") return h("textarea", { name, required, value, rows: 8, spellcheck: "false" });

@@ -23,10 +23,10 @@ export const STATES = {
 };
 
 export class Instances {
-  /** key -> instance: {key, service, id, state, since, address, protocol, weight, zone, tags, host, name, check, answer,
-   *  heldUntil, drained, problem}; since in milliseconds, null where it is not known */
+  /** key -> instance: {key, service, id, state, since, address, protocol, weight, zone, tags, routes, host, name, check,
+   *  answer, heldUntil, drained, problem}; since in milliseconds, null where it is not known */
   all = new Map();
-  /** service -> {tag, percent}: the traffic split set by `kvctl services shift` */
+  /** service -> {tag, percent, modified}: the traffic split set by `kvctl services shift` */
   shares = new Map();
   /** The last changes, the newest first: {key, service, id, what, at, since} */
   changes = [];
@@ -108,7 +108,8 @@ export class Instances {
     const service = name.slice(ROOT.length, -SHARE.length);
     if (!name.endsWith(SHARE) || service.includes("/")) return false;
     const share = deleted ? null : fields(kv.value);
-    if (!past && share) this.shares.set(service, { tag: String(share.tag), percent: Number(share.percent) });
+    if (!past && share)
+      this.shares.set(service, { tag: String(share.tag), percent: Number(share.percent), modified: kv.modified });
     else if (!past) this.shares.delete(service);
     return true;
   }
@@ -165,6 +166,7 @@ function read(name, kv) {
     weight: Number(value.weight ?? 100),
     zone: String(value.zone ?? ""),
     tags: Array.isArray(value.tags) ? value.tags.map(String) : [],
+    routes: Array.isArray(value.routes) ? value.routes.map(String) : [],
     host: String(value.host ?? ""),
     name: String(value.name ?? ""),
     check: String(value.check ?? ""),

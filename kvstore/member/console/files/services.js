@@ -1,8 +1,12 @@
-// The Services page: announced instances and their states, drains, and recent changes.
+// The Services page: announced instances and their states, routes, traffic splits, drains, and recent changes.
 
 import { ago, ask, duration, h, icon, number, sheet, show, Table, time, toast } from "./dom.js";
 import { drainKey, Instances, ROOT, STATES } from "./instances.js";
 import { drawVersions, versionsOf } from "./versions.js";
+
+// After an upgrade, a member that has not been restarted serves only the file names that it found at startup. The page
+// then works without routes and split controls.
+const [routing, splitting] = await Promise.all([import("./routes.js"), import("./split.js")]).catch(() => []);
 
 const ALL = "*"; // the URL segment that selects the instances of all services
 const PAST = 5000; // revisions that are searched for changes when the page is opened
@@ -13,6 +17,8 @@ const DRAINS = { "until I end it": 0, "for 10 minutes": 600, "for 1 hour": 3600,
 export function mount(element, context) {
   const { store, overview } = context;
   const instances = new Instances();
+  const claims = routing && new routing.Claims();
+  let settled = []; // the result of claims.settled()
   let filter = "all";
   let words = [];
   let pending = 0;
@@ -22,7 +28,7 @@ export function mount(element, context) {
   const search = h("input", {
     type: "search",
     "aria-label": "Search instances",
-    placeholder: "Name, address, zone, tag or host",
+    placeholder: "Name, address, route, tag or host",
     oninput: searched,
   });
   const choice = h(
@@ -44,6 +50,9 @@ export function mount(element, context) {
   );
   const title = h("h2", {});
   const versions = h("div", { class: "releases", role: "group", "aria-label": "Versions" });
+  const conflicts = h("div", { class: "notices conflicts", role: "status" });
+  const routes = h("div", { class: "service-bar", role: "group", "aria-label": "Routes" });
+  const split = h("div", { class: "service-bar", role: "group", "aria-label": "Traffic split" });
   const services = new Table({
     name: "services",
     label: "Services",
@@ -85,6 +94,7 @@ export function mount(element, context) {
   element.append(
     h("header", { class: "page-head" }, h("h1", {}, "Services"), summary),
     problem,
+    conflicts,
     h(
       "div",
       { class: "services" },
@@ -100,6 +110,8 @@ export function mount(element, context) {
           h("div", { class: "search" }, icon("search"), search),
           choice,
         ),
+        routes,
+        split,
         versions,
         table.element,
       ),
@@ -131,6 +143,8 @@ export function mount(element, context) {
       if (one.state === "ready") group.ready += 1;
       if (one.state === "ready") ready += 1;
     }
+    for (const { service: name } of settled) // a claim outlives the service's instances
+      if (!groups.has(name)) groups.set(name, { name, count: 0, ready: 0 });
     const sorted = [...groups.values()].sort((one, other) => one.name.localeCompare(other.name));
     const count = sorted.reduce((sum, group) => sum + group.count, 0);
     services.set([{ name: "", count, ready }, ...sorted]);
@@ -147,11 +161,18 @@ export function mount(element, context) {
     table.set(shown);
     changes.set(service ? instances.changes.filter((one) => one.service === service) : instances.changes);
     title.textContent = service || "All services";
-    const members = service ? [...instances.all.values()].filter((one) => one.service === service) : [];
-    const found = versionsOf(members, instances.shares.get(service));
-    const seen = JSON.stringify(found);
-    if (seen !== versions.seen) versions.replaceChildren(...drawVersions(found, chosenVersion)); // an unnecessary redraw would lose the focus
-    versions.seen = seen;
+    const members = () => (service ? [...instances.all.values()].filter((one) => one.service === service) : []);
+    const share = instances.shares.get(service);
+    const found = versionsOf(members(), share);
+    redraw(versions, found, () => drawVersions(found, chosenVersion));
+    const canSplit = splitting?.splitTags(members(), share).length > 0;
+    redraw(split, [service, share, canSplit], () => (canSplit ? splitting.drawSplit(store, service, share, members) : []));
+    const own = settled.filter((one) => one.service === service);
+    redraw(routes, own, () => routing?.drawRoutes(own) ?? []);
+    const lost = settled.filter(
+      (one) => one.owner !== one.service && (!service || [one.service, one.owner].includes(service)),
+    );
+    redraw(conflicts, lost, () => routing?.drawConflicts(lost) ?? []);
     if (loaded)
       summary.textContent = `${number(ready)} of ${number(count)} instances ready in ${number(sorted.length)} ${sorted.length === 1 ? "service" : "services"}`;
     if (loaded && !count)
@@ -168,7 +189,7 @@ export function mount(element, context) {
     if (filter === "unready" && one.state === "ready") return false;
     if (filter === "drained" && !one.drained) return false;
     return words.every((word) =>
-      [one.service, one.id, one.name, one.address, one.zone, one.host, ...one.tags].some((each) =>
+      [one.service, one.id, one.name, one.address, one.zone, one.host, ...one.tags, ...(one.routes ?? [])].some((each) =>
         each?.toLowerCase().includes(word),
       ),
     );
@@ -309,6 +330,7 @@ export function mount(element, context) {
         fact("Weight", one.weight),
         fact("Zone", one.zone),
         fact("Tags", one.tags.join(", ")),
+        fact("Routes", one.routes?.join(", ")),
         fact("Container", one.name),
         fact("Host", one.host),
         fact("Check", one.check),
@@ -374,6 +396,21 @@ export function mount(element, context) {
       },
     },
   );
+  const claimed = (apply) => (found) => {
+    apply(found);
+    settled = claims.settled();
+    soon();
+  };
+  // A user who may not read the claims still sees the instances, so a failure only empties the list of claims.
+  const closeClaims = routing && store.follow(
+    { prefix: routing.ROUTES_ROOT },
+    {
+      keysOnly: true,
+      list: claimed((kvs) => claims.list(kvs)),
+      changes: claimed((events) => claims.take(events)),
+      failed: claimed(() => claims.list([])),
+    },
+  );
   const told = () => changes.redraw();
   overview.addEventListener("change", told);
   const forgetting = setInterval(() => instances.forget() && soon(), 10_000);
@@ -381,9 +418,17 @@ export function mount(element, context) {
   draw();
   return () => {
     close();
+    closeClaims?.();
     clearInterval(forgetting);
     overview.removeEventListener("change", told);
   };
+}
+
+/** Replaces an element's children only if `data` has changed, because a redraw loses the keyboard focus. */
+function redraw(element, data, children) {
+  const seen = JSON.stringify(data);
+  if (seen !== element.seen) element.replaceChildren(...children());
+  element.seen = seen;
 }
 
 /** Returns the sort rank of a state. Instances that may need attention come first. */
