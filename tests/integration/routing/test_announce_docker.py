@@ -104,3 +104,29 @@ async def test_container_keeps_the_id_under_which_an_earlier_version_drained_it(
     await docker.client.put(drain_key(docker.root + b"127.0.0.1:8001"), b"{}")
     await docker.announcer()
     assert list(await docker.stored()) == ["127.0.0.1:8001", "127.0.0.1:8001/drain", "alpha:b"]
+
+
+async def test_every_service_of_a_container_survives_a_restart_and_is_drained(docker):
+    service = f"{docker.env.service}-admin"
+    admin = prefix(service) + b"alpha:a"
+    docker.containers[0]["Config"]["Labels"] |= {"kvstore.port": "80", f"kvstore.{service}.port": "81"}
+    docker.containers[0]["NetworkSettings"]["Ports"]["81/tcp"] = [{"HostIp": "0.0.0.0", "HostPort": "8003"}]
+
+    async def announcer():
+        started = await docker.announcer()
+        await started.wait_line("announced .*:8003 ")
+        return started
+
+    await (await announcer()).stop()
+    (before,) = (await docker.client.get(admin)).kvs
+    second = await announcer()
+    assert (await docker.client.get(admin)).kvs[0].create_revision == before.create_revision
+
+    await (await docker.env.kvctl("drain", "drain", "a")).wait_line(f"{service}/alpha:a: drains")
+    assert "alpha:a/drain" in await docker.stored()
+    assert (await docker.client.get(drain_key(admin))).kvs
+
+    await second.stop()
+    docker.containers.pop(0)
+    await docker.announcer()
+    assert not (await docker.client.get(admin)).kvs

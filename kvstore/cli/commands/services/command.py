@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -11,12 +11,7 @@ from kvstore.cli.commands.services.routes import release, routes
 from kvstore.cli.commands.services.shift import shift
 from kvstore.cli.commands.services.wait import wait
 from kvstore.cli.options import CommandGroup
-from kvstore.shared.instance import (
-    ROOT,
-)
-
-if TYPE_CHECKING:
-    pass
+from kvstore.shared.instance import ROOT
 
 
 class Services(CommandGroup):

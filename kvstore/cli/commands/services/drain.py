@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
 
 import click
 
@@ -12,15 +11,7 @@ from kvstore.cli.commands.services.drain_target import find_instances
 from kvstore.cli.options import DURATION, Command, Settings, flag, switch
 from kvstore.cli.run import with_client
 from kvstore.client import Op
-from kvstore.shared.instance import (
-    ROOT,
-    drain_key,
-    drain_value,
-)
-
-if TYPE_CHECKING:
-    pass
-
+from kvstore.shared.instance import ROOT, drain_key, drain_value
 
 DRAIN_EXAMPLES = """\b
 Examples:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
-from typing import TYPE_CHECKING
 
 import click
 
@@ -19,9 +18,6 @@ from kvstore.client.errors import PermissionDenied
 from kvstore.services.readiness.stored import follow_with_routes, load, load_routes
 from kvstore.shared.instance_table import InstanceTable
 from kvstore.shared.routes import RouteTable
-
-if TYPE_CHECKING:
-    pass
 
 
 @click.command(

@@ -2,20 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import click
 
 from kvstore.cli.failures import BAD_FEATURE, CommandFailed
 from kvstore.cli.options import Settings, flag
-from kvstore.shared.instance import (
-    ROOT,
-    InvalidInstance,
-    prefix,
-)
-
-if TYPE_CHECKING:
-    pass
+from kvstore.shared.instance import ROOT, InvalidInstance, prefix
 
 
 def service_root(_: click.Context, __: click.Parameter, value: str | None) -> bytes:

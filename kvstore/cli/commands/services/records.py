@@ -5,21 +5,14 @@ from __future__ import annotations
 import contextlib
 import json
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-from kvstore.shared.instance import (
-    Instance,
-    id_from_key,
-)
+from kvstore.shared.instance import Instance, id_from_key
 from kvstore.shared.instance_table import InstanceTable
 from kvstore.shared.routes import InvalidRoute, RouteTable, parse_route
 from kvstore.shared.shares import parts
-
-if TYPE_CHECKING:
-    pass
-
 
 ABSENT = "to drain, not there"  # the state shown for a drained instance that is not announced
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import time
-from typing import TYPE_CHECKING
 
 import click
 
@@ -14,13 +13,8 @@ from kvstore.cli.options import PERCENT, Command, Settings, flag, switch
 from kvstore.cli.run import with_client
 from kvstore.services.readiness.stored import load
 from kvstore.services.routing.shift_warnings import shift_warnings
-from kvstore.shared.instance import (
-    Instance,
-)
+from kvstore.shared.instance import Instance
 from kvstore.shared.shares import Share, decode_share, encode_share, share_key
-
-if TYPE_CHECKING:
-    pass
 
 
 @click.command(

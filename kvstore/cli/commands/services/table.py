@@ -7,9 +7,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from kvstore.cli.commands.services.records import name_of, records, routes_text
-from kvstore.shared.instance import (
-    DEFAULT_WEIGHT,
-)
+from kvstore.shared.instance import DEFAULT_WEIGHT
 from kvstore.shared.instance_table import InstanceTable
 from kvstore.shared.routes import RouteTable
 

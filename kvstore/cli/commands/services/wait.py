@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,9 +18,6 @@ from kvstore.cli.run import with_client
 from kvstore.services.readiness.checks.stability import Stability
 from kvstore.services.readiness.waiting import Waiter
 from kvstore.shared.instance_table import InstanceTable
-
-if TYPE_CHECKING:
-    pass
 
 
 @click.command(

@@ -1,0 +1,102 @@
+"""Setting routes with `kvctl announce`, and showing and releasing them with `kvctl services`."""
+
+import asyncio
+import json
+
+import pytest
+
+from kvstore.client.sync import Client
+from kvstore.shared.instance import Instance, encode
+from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
+from tests.support.members import running_cluster
+from tests.support.programs import run_kvctl
+from tests.support.routing.programs import environment
+
+ROUTE = "shop.example/api"
+
+
+@pytest.fixture
+def endpoint():
+    """A store in which `old` owns ROUTE and `new` competes for it. Only `new` has an instance."""
+    with running_cluster() as cluster, Client(cluster.members[0].endpoint) as client:
+        for service in ("old", "new"):
+            client.put(claim_key(service, parse_route(ROUTE)), CLAIM_VALUE)
+        instance = Instance("new", "a", "10.0.0.1:80", routes=(ROUTE,))
+        client.put(instance.key, encode(instance))
+        yield cluster.members[0].endpoint
+
+
+def kvctl(endpoint, line, status=0):
+    """Returns stdout followed by stderr."""
+    code, *streams = run_kvctl([f"--endpoints={endpoint}", *line.split()])
+    text = "".join(each.decode() if isinstance(each, bytes) else each for each in streams)
+    assert code == status, text
+    return text
+
+
+def test_conflict_is_shown_and_released(endpoint):
+    assert f"{ROUTE} (owned by old)" in kvctl(endpoint, "services")
+    assert json.loads(kvctl(endpoint, "services list -w json"))[0]["route_owners"] == {ROUTE: "old"}
+    assert json.loads(kvctl(endpoint, "services routes -w json")) == [
+        {"route": ROUTE, "service": "old", "ready": 0, "competing": ["new"]}
+    ]
+    assert "no service claims the route shop.example;" in kvctl(endpoint, "services release shop.example", 1)
+
+    released = kvctl(endpoint, "services release SHOP.example/api/")
+    assert released == f"{ROUTE}: released by old\n{ROUTE}: now owned by new\n"
+    assert "owned by" not in kvctl(endpoint, "services")
+    assert ROUTE in kvctl(endpoint, "services routes")
+
+    released = kvctl(endpoint, f"services release {ROUTE}")
+    assert "no service owns it now" in released
+    assert "running instances of new list the route and will claim it again" in released
+    assert f"{ROUTE} (not claimed)" in kvctl(endpoint, "services")
+    assert kvctl(endpoint, "services routes") == "no route is claimed\n"
+
+
+@pytest.mark.deep
+async def test_watch_reports_a_new_owner_and_an_announced_route(endpoint):
+    async with environment("web", endpoint) as env:
+        watch = await env.kvctl("watch", "services", "watch")
+        await watch.wait_line(rf"new a .* ready \[{ROUTE} \(owned by old\)\]$")
+        await asyncio.to_thread(kvctl, endpoint, f"services release {ROUTE}")
+        await watch.wait_line(rf"new a .* ready \[{ROUTE}\]$")
+        await env.announce("b", "--route=WWW.example", f"--route={ROUTE}")
+        await watch.wait_line(rf"web b .* ready \[www.example, {ROUTE} \(owned by new\)\]$")
+
+
+@pytest.mark.deep
+async def test_user_who_may_read_only_the_services(endpoint):
+    for line in (
+        *("user add root:r", "user grant-role root root", "user add app:a", "role add app"),
+        *(
+            "role grant-permission app read /kvstore/services/ --prefix",
+            "user grant-role app app",
+            "auth enable",
+        ),
+    ):
+        await asyncio.to_thread(kvctl, endpoint, line)
+    (record,) = json.loads(await asyncio.to_thread(kvctl, endpoint, "--user=app:a services list -w json"))
+    assert (record["routes"], record["route_owners"]) == ([ROUTE], None)
+    denied = await asyncio.to_thread(kvctl, endpoint, "--user=app:a services routes", 1)
+    assert "needs read permission on /kvstore/routes/" in denied
+    async with environment("web", endpoint) as env:
+        watch = await env.kvctl("watch", "--user=app:a", "services", "watch")
+        await watch.wait_line(rf"new a .* ready \[{ROUTE}\]$")
+
+    grant = "--user=root:r role grant-permission app read /kvstore/routes/ --prefix"
+    await asyncio.to_thread(kvctl, endpoint, grant)
+    denied = await asyncio.to_thread(kvctl, endpoint, f"--user=app:a services release {ROUTE}", 1)
+    assert f"may not write /kvstore/routes/old/{ROUTE}/" in denied
+
+
+def test_invalid_route_is_rejected(tmp_path):
+    file = tmp_path / "web.yaml"
+    file.write_text("service: web\naddress: :80\nroutes: [a.example, b.example/api]\n")
+    kvctl("127.0.0.1:1", f"announce folder {tmp_path} --validate")
+    file.write_text("service: web\naddress: :80\nroutes: [a.example, 'b.example:80']\n")
+    error = kvctl("127.0.0.1:1", f"announce folder {tmp_path} --validate", 1)
+    assert "web.yaml:3: route: 'b.example:80' is not a route" in error
+    status, _, error = run_kvctl(["announce", "web", "--address=127.0.0.1:80", "--route=http://a.example"])
+    assert status == run_kvctl(["announce", "--no-such-flag"])[0] != 0
+    assert "omit the scheme" in str(error)

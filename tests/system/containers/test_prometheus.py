@@ -1,0 +1,37 @@
+"""A real Prometheus follows a container that is announced by its labels."""
+
+import asyncio
+
+from tests.support.containers import docker
+from tests.support.programs import free_ports
+from tests.support.prometheus import discovering
+from tests.support.waiting import wait_for
+
+
+async def test_prometheus_follows_the_start_and_exit_of_a_container(env, cleared, tmp_path):
+    site, metrics = free_ports(2)
+    labels = {"route": "shop.example", "port": site, "shop-metrics.port": metrics, "zone": "z1"}
+    options = [f"--label=kvstore.{name}={value}" for name, value in labels.items()]
+    announcer = await env.kvctl("announcer", "announce", "docker", f"--engine={cleared.url}", "--linger=0")
+    await announcer.wait_line("the Docker engine runs")
+    with discovering(tmp_path, env.endpoint) as active:
+
+        def services():
+            found = active()
+            return None if found is None else {(each["service"], each["zone"]) for each in found}
+
+        words = ["run", "--detach", "--name=shop", "--network=host", "--no-healthcheck", *options]
+        await docker(cleared, *words, "kvstore", "sleep", "300")
+        expected = {("shop.example", "z1"), ("shop-metrics", "z1")}
+        await asyncio.to_thread(wait_for, lambda: services() == expected, "both targets")
+
+        await announcer.stop()  # the next announcer has to find the container in the engine's list
+        announcer = await env.kvctl(
+            "announcer", "announce", "docker", f"--engine={cleared.url}", "--linger=0"
+        )
+        await announcer.wait_line("announced shop.example/")
+        await announcer.wait_line("announced shop-metrics/")
+        await asyncio.to_thread(wait_for, lambda: services() == expected, "both targets")
+
+        await docker(cleared, "kill", "shop")
+        await asyncio.to_thread(wait_for, lambda: services() == set(), "the removal of the targets")

@@ -1,0 +1,103 @@
+"""The labels that set a container's routes, and containers that provide several services."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvstore.services.readiness.docker.labels import service_of_route, unknown_label_lines
+from kvstore.shared.routes import NAME, parse_route
+from tests.support.fixtures.docker import document, event, holding
+
+TWO = {"route": "shop.example", "port": "80", "admin.v1.port": "81", "zone": "z1", "check": "/up"}
+
+
+def container(labels):
+    made = document()
+    made["Config"]["Labels"] = {f"kvstore.{name}": value for name, value in labels.items()}
+    return made
+
+
+def services(containers):
+    return {one.instance.service: one for one in containers.desired()[0].values()}
+
+
+@pytest.mark.parametrize(
+    ("labels", "expected"),
+    [
+        (
+            {"route": "Shop.example/api/, *.shop.example"},
+            {"shop.example:api": ("shop.example/api", "*.shop.example")},
+        ),
+        ({"route": "shop.example", "service": "web"}, {"web": ("shop.example",)}),
+        ({"a.route": "a.example", "b.port": "81"}, {"a": ("a.example",), "b": ()}),
+        ({"route": "shop.example", "a.port": "81", "service": ""}, {}),
+        ({"route": "", "a.port": "", "b.zone": "z"}, {}),
+    ],
+)
+def test_services_and_their_routes(labels, expected):
+    containers = holding(container(labels))
+    assert {name: one.instance.routes for name, one in services(containers).items()} == expected
+    assert containers.desired()[1] == {}
+
+
+@given(
+    st.lists(
+        st.tuples(
+            st.sampled_from(
+                ["a", "*.a", "wildcard.a", "_a", "_", "a.b", "a-b", "a." * 90 + "a", "a." * 90 + "b"]
+            ),
+            st.sampled_from(["", "/b", "/B", "/~b", "/b/c", "/b.c", "/b-c"]),
+        ).map("".join),
+        unique=True,
+        min_size=20,
+    )
+)
+def test_different_routes_get_different_valid_names(routes):
+    names = {service_of_route(str(parse_route(route))) for route in routes}
+    assert len(names) == len(routes)
+    assert all(map(NAME.fullmatch, names))
+
+
+def test_named_service_inherits_only_the_labels_of_the_whole_container():
+    admin = services(holding(container(TWO)))["admin.v1"]
+    assert (admin.instance.address, admin.instance.zone) == ("172.18.0.2:81", "z1")
+    assert (admin.instance.routes, admin.check) == ((), "")
+
+
+def test_invalid_service_does_not_affect_the_others():
+    containers = holding(container({**TWO, "admin.v1.route": "a b"}))
+    assert list(services(containers)) == ["shop.example"]
+    assert (
+        "kvstore.admin.v1.route: 'a b' is not a route"
+        in containers.desired()[1]["a (labels kvstore.admin.v1.*)"]
+    )
+
+
+def test_events_apply_to_every_service():
+    made = container(TWO)
+    containers = holding(made)
+    start, kill = event("start"), event("kill", signal="15")
+    start["Actor"]["Attributes"] = made["Config"]["Labels"]
+    kill["Actor"]["Attributes"] = {**made["Config"]["Labels"], "signal": "15"}
+    assert containers.apply_event(start) == made["Id"]
+    assert len(services(containers)) == 2
+    containers.apply_event(kill)
+    containers.apply_description(made["Id"], made, containers.version(made["Id"]))
+    assert services(containers) == {}
+
+
+def test_services_inherited_from_an_image_with_another_command_are_checked():
+    made, containers = container({"route": "shop.example", "admin.port": "81"}), holding()
+    image = {"Config": {"Cmd": ["serve"], "Labels": {"kvstore.route": "shop.example"}}}
+    containers.apply_description(made["Id"], made, 0, image=image)
+    assert {name: one.check for name, one in services(containers).items()} == {
+        "shop.example": "tcp",
+        "admin": "",
+    }
+
+
+def test_labels_without_effect_are_reported():
+    assert unknown_label_lines(container({**TWO, "b.prot": "1", "c.check": "/"})["Config"]["Labels"]) == [
+        "label kvstore.b.prot has no effect; did you mean kvstore.b.port?",
+        "label kvstore.c.check has no effect without kvstore.c.port or kvstore.c.route",
+    ]
