@@ -4,23 +4,36 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.cli.commands.route.shared import proxy_options, route_command, run_updater
+import click
+
+from kvstore.cli.commands.route.shared import (
+    keep_empty_option,
+    optional_service_option,
+    route_command,
+    run_directory_updater,
+    run_updater,
+    zone_option,
+)
 from kvstore.cli.options import DURATION, Settings, duration, flag, setting
 
 
 @route_command(
     "haproxy",
     "\b\nExamples:\n"
+    "  kvctl route haproxy --socket /run/haproxy/admin.sock\n"
     "  kvctl route haproxy --service web --socket /run/haproxy/admin.sock --backend web\n"
     "  kvctl route haproxy --service web --socket /run/haproxy/admin.sock --backend web "
     "--server-options 'check inter 1s'\n\n"
-    "HAProxy needs `stats socket PATH level admin` and a backend with a dynamic balance algorithm (roundrobin, "
-    "leastconn, random). The backend may be empty, because kvctl adds servers when they are needed. If it has "
-    "slots, they are used first: `server-template kv 1-20 0.0.0.0:0 check inter 1s disabled`.",
+    "Without --service, HAProxy (2.6 or later) needs the configuration in docs/how-to/route-haproxy.md. With "
+    "--service, it needs `stats socket PATH level admin` and a backend with a dynamic balance algorithm "
+    "(roundrobin, leastconn, random). The backend may be empty, because kvctl adds servers when they are needed. "
+    "If it has slots, they are used first: `server-template kv 1-20 0.0.0.0:0 check inter 1s disabled`.",
 )
-@proxy_options
+@keep_empty_option
+@optional_service_option
+@zone_option
 @flag("--socket PATH", "HAProxy's stats socket.", to="socket_path", required=True)
-@flag("--backend", "HAProxy backend to update. kvctl adds and deletes servers in it.", required=True)
+@flag("--backend", "HAProxy backend for --service, which requires it. kvctl adds and deletes servers in it.")
 @duration("--interval", "1s", "How often HAProxy's servers are checked and corrected.")
 @flag(
     "--drain",
@@ -33,7 +46,18 @@ from kvstore.cli.options import DURATION, Settings, duration, flag, setting
 async def haproxy(settings: Settings, /, service: str, zone: str, keep_empty: float, **options: Any) -> int:
     """Update the servers of a running HAProxy (2.4 or later) through its stats socket, without a reload."""
     from kvstore.services.routing.haproxy.backend import HaproxyUpdater
+    from kvstore.services.routing.haproxy.plan import DEFAULT_SLOTS
+    from kvstore.services.routing.haproxy.pool import PoolUpdater
 
+    if not service:
+        if options.pop("backend") or options.pop("slots") != DEFAULT_SLOTS:
+            raise click.UsageError(
+                "--backend and --slots are for one service: add --service, or omit them to serve all services"
+            )
+        pool = PoolUpdater(**options)
+        return await run_directory_updater(settings, pool, zone=zone, keep_empty=keep_empty, needs_ip=True)
+    if not options["backend"]:
+        raise click.MissingParameter(param_hint="'--backend'", param_type="option")
     updater = HaproxyUpdater(**options)
     return await run_updater(
         settings, updater, service=service, zone=zone, keep_empty=keep_empty, needs_ip=True

@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -34,7 +33,7 @@ from kvstore.services.routing.haproxy.plan import (
     targets,
     unwanted,
 )
-from kvstore.services.routing.haproxy.runtime_api import Exchange, ask
+from kvstore.services.routing.haproxy.runtime_api import Exchange, ask, socket_identity
 from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater
 from kvstore.shared.instance import Instance
 
@@ -81,7 +80,7 @@ class HaproxyUpdater(ProxyUpdater):
         self._settled_state: dict[str, Server] | None = None  # HAProxy's state once it has converged
         self._early: tuple[Sequence[str], Exchange] | None = None  # commands that update() has sent
         self._early_at: float | None = None  # when update() sent those commands
-        self._identity: tuple[int, ...] = ()  # the last result of _socket_identity()
+        self._identity: tuple[int, ...] = ()  # the last result of socket_identity()
         self._delete_retry_s = DELETE_RETRY_S
 
     @property
@@ -120,7 +119,7 @@ class HaproxyUpdater(ProxyUpdater):
 
     async def converge(self, instances: Sequence[Instance]) -> float:
         """Repeatedly queries HAProxy's state and sends the commands planned from it, until no more are needed."""
-        if (identity := self._socket_identity()) != self._identity:
+        if (identity := socket_identity(self._socket_path)) != self._identity:
             self._identity, self.failures = identity, 0
             self._unusable.clear()
         self._settled_state = None
@@ -228,12 +227,4 @@ class HaproxyUpdater(ProxyUpdater):
 
     def is_outdated(self) -> bool:
         """Whether HAProxy's socket was replaced."""
-        return self._socket_identity() != self._identity
-
-    def _socket_identity(self) -> tuple[int, ...]:
-        """Returns a value that differs for each HAProxy process, or () if the socket does not exist."""
-        try:
-            status = os.stat(self._socket_path)
-        except OSError:
-            return ()
-        return (status.st_dev, status.st_ino, status.st_ctime_ns)
+        return socket_identity(self._socket_path) != self._identity

@@ -1,0 +1,245 @@
+"""Keeps an HAProxy with a pool of backends (pool_plan.py) in sync with all services and routes.
+
+If only instances have changed, only the backends of their services are compared. Everything is compared when a route
+changes, when HAProxy has restarted, and every interval_s seconds.
+
+Three rules keep requests from reaching the wrong service:
+
+- A comparison uses one connection, so commands reach the process whose state they were planned from, even during a
+  reload.
+- A comparison holds a lock, so two kvctl processes cannot give one backend to different services.
+- A backend is assigned only if it is not in the map, and has no enabled server and no request in progress. A request
+  that enters a backend after its release is rejected by the configuration.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import logging
+import os
+from collections.abc import AsyncIterator, Mapping, Sequence, Set
+
+from kvstore.services.routing.directory import Directory, DirectoryUpdater
+from kvstore.services.routing.haproxy.plan import (
+    Server,
+    UnreadableState,
+    parse_state,
+    plan,
+    refusal,
+    targets,
+    unwanted,
+)
+from kvstore.services.routing.haproxy.pool_plan import (
+    MAP,
+    READY_KEY,
+    RELEASE_WAITING,
+    assignments,
+    backend_key,
+    needing_backends,
+    parse_idle,
+    parse_map,
+    parse_pool,
+    plan_map,
+    split_states,
+)
+from kvstore.services.routing.haproxy.runtime_api import (
+    ANSWER_TIMEOUT_S,
+    Connection,
+    connected,
+    socket_identity,
+)
+from kvstore.services.routing.proxy_updater import ProxyError
+from kvstore.shared.instance import Instance
+from kvstore.shared.routes import RouteTable
+
+NO_SLOTS = "/"  # a slot prefix that no server's name can have
+LOCK_POLL_S = 0.002
+MAX_LOGGED = 10  # commands or services in one log line
+CONFIGURATION_HINT = "without --service, HAProxy needs the configuration in docs/how-to/route-haproxy.md"
+
+log = logging.getLogger(__name__)
+
+
+class PoolUpdater(DirectoryUpdater):
+    """Updates the map and the backends of one HAProxy. Instances must have IP addresses."""
+
+    look_s = 0.1
+    works_again = "HAProxy answers again"
+
+    def __init__(
+        self, socket_path: str, *, interval: float = 1.0, drain: float | None = None, server_options: str = ""
+    ) -> None:
+        """The parameters are those of HaproxyUpdater."""
+        super().__init__(interval)
+        self._socket_path = socket_path
+        self._drain_s = drain
+        self._server_options = server_options
+        self._identity: tuple[int, ...] = ()
+        # The results of the last full comparison.
+        self._routes: RouteTable | None = None
+        self._owners: Set[str] = frozenset()
+        self._backends: Mapping[str, str] = {}  # by service
+        self._unserved: Sequence[str] = ()  # services with instances for which no backend was free
+        self._compare_all_at = 0.0
+        self._unwanted_since: dict[str, dict[str, float]] = {}  # by backend and server
+        self._has_refusals = False
+
+    def is_outdated(self) -> bool:
+        """Whether HAProxy's socket was replaced."""
+        return socket_identity(self._socket_path) != self._identity
+
+    async def converge(self, directory: Directory) -> float:
+        loop = asyncio.get_running_loop()
+        routes, self._routes = self._routes, None  # after a failure, everything is compared
+        if self.is_outdated():
+            self._identity, self.failures, routes = socket_identity(self._socket_path), 0, None
+        changed, self.dirty = self.dirty & self._owners, set()
+        is_partial = routes is directory.routes and loop.time() < self._compare_all_at
+        if changed or not is_partial:
+            try:
+                async with _locked(self._socket_path), connected(self._socket_path) as haproxy:
+                    if not (is_partial and await self._compare_services(haproxy, directory, changed)):
+                        routes = await self._compare_all(haproxy, directory)
+                        self._compare_all_at = loop.time() + self.interval_s
+            except UnreadableState as error:
+                raise ProxyError(f"HAProxy says: {error} ({CONFIGURATION_HINT})") from None
+        self._routes = routes
+        if not self.changed.is_set():
+            self.on_settled(loop.time())
+        return self._compare_all_at - loop.time()
+
+    async def _compare_services(self, haproxy: Connection, directory: Directory, services: Set[str]) -> bool:
+        """Updates the servers of some services. Returns False if a service does not have its expected backend."""
+        if not services <= self._backends.keys():
+            return False
+        for service in services:
+            backend = self._backends[service]
+            queries = [f"get map {MAP} {backend_key(service)}", f"show servers state {backend}"]
+            entry, state = await haproxy.ask(queries)
+            if f'key="{backend_key(service)}", value="{backend}"' not in entry:
+                return False
+            instances = directory.services.get(service, ())
+            await self._set_servers(haproxy, {backend: parse_state(state, NO_SLOTS)}, {backend: instances})
+        return True
+
+    async def _compare_all(self, haproxy: Connection, directory: Directory) -> RouteTable:
+        """Updates the map and all backends. Returns the routes that HAProxy now has."""
+        self._has_refusals = False
+        names, content, states = await haproxy.ask(["show backend", f"show map {MAP}", "show servers state"])
+        entries, pool = parse_map(content), parse_pool(names)
+        if not pool:
+            raise ProxyError(f"HAProxy has no backends named kv-1, kv-2 and so on ({CONFIGURATION_HINT})")
+        servers = {name: parse_state(text, NO_SLOTS) for name, text in split_states(states, pool).items()}
+        routes, services = directory.routes, dict(directory.services)
+        wanted, before = needing_backends(routes, services, len(pool)), assignments(entries, pool)
+        backends = {service: before[service] for service in wanted if service in before}
+        if waiting := [service for service in wanted if service not in before]:
+            unused = parse_idle(*await haproxy.ask(["show stat -1 2 -1"])) - set(before.values())
+            free = [name for name in pool if name in unused and not _has_enabled(servers[name])]
+            backends.update(zip(waiting, free))
+        # A backend gets its servers before the map leads to it, and loses them only afterwards.
+        instances = {backend: services.get(service, ()) for service, backend in backends.items()}
+        await self._set_servers(haproxy, servers, instances)
+        await self._change_map(haproxy, plan_map(entries, routes, backends))
+        if READY_KEY not in entries:
+            await self._change_map(haproxy, [f"add map {MAP} {READY_KEY} yes"])
+        await haproxy.ask([RELEASE_WAITING])  # repeated, in case another kvctl exited just before this step
+        await self._set_servers(haproxy, servers, {name: () for name in pool if name not in instances})
+        self._owners, self._backends = set(routes.owners.values()), backends
+        self._report_unserved([one for one in waiting if one not in backends and one in services], len(pool))
+        if not self._has_refusals:
+            self.all_is_well()
+        return routes
+
+    async def _change_map(self, haproxy: Connection, commands: Sequence[str]) -> None:
+        for command, answer in zip(commands, await haproxy.ask(commands), strict=True):
+            if reason := refusal(command, answer):
+                raise ProxyError(f"HAProxy refused {command!r}: {reason}")
+        _log_commands(commands)
+
+    async def _set_servers(
+        self,
+        haproxy: Connection,
+        servers: Mapping[str, Mapping[str, Server]],
+        instances: Mapping[str, Sequence[Instance]],
+    ) -> None:
+        """Gives each backend in `instances` its servers. `servers` has the current servers by backend."""
+        plans = {backend: self._plan(backend, servers[backend], own) for backend, own in instances.items()}
+        await self._send(haproxy, [command for commands in plans.values() for command in commands])
+        if not self._server_options:
+            return
+        # The checks of a server can be enabled only after it has been added.
+        grown = [name for name, commands in plans.items() if any(c.startswith("add ") for c in commands)]
+        states = await haproxy.ask([f"show servers state {backend}" for backend in grown])
+        further: list[str] = []
+        for backend, state in zip(grown, states, strict=True):
+            further += self._plan(backend, parse_state(state, NO_SLOTS), instances[backend])
+        await self._send(haproxy, [command for command in further if command.startswith("enable ")])
+
+    def _plan(self, backend: str, current: Mapping[str, Server], instances: Sequence[Instance]) -> list[str]:
+        desired, now = targets(instances), asyncio.get_running_loop().time()
+        before = self._unwanted_since.get(backend, {})
+        since = self._unwanted_since[backend] = {n: before.get(n, now) for n in unwanted(current, desired)}
+        expired = [
+            name for name, at in since.items() if self._drain_s is not None and now - at >= self._drain_s
+        ]
+        return plan(backend, current, desired, expired=expired, options=self._server_options)
+
+    async def _send(self, haproxy: Connection, commands: Sequence[str]) -> None:
+        """Sends commands from plan(). A rejected command is logged, and does not hold up the other services."""
+        done = []
+        for command, answer in zip(commands, await haproxy.ask(commands), strict=True):
+            if reason := refusal(command, answer):
+                self._has_refusals = True
+                self.warn_once(f"HAProxy refused {command!r}: {reason}")
+            elif not command.startswith(("del ", "shutdown ")):  # these are repeated while a server is in use
+                done.append(command)
+        _log_commands(done)
+
+    def _report_unserved(self, services: Sequence[str], pool_size: int) -> None:
+        if services and services != self._unserved:
+            log.warning(
+                "all %d backends of HAProxy's pool are in use, so requests for %s get 503; add the line "
+                "`backend kv-%d` and further ones to its configuration, and reload HAProxy",
+                *(pool_size, _abridged(services, ", "), pool_size + 1),
+            )
+        elif self._unserved and not services:
+            log.info("every service has a backend again")
+        self._unserved = services
+
+
+def _has_enabled(servers: Mapping[str, Server]) -> bool:
+    return any(server.is_enabled for server in servers.values())
+
+
+def _log_commands(commands: Sequence[str]) -> None:
+    if commands:
+        log.info("HAProxy: %s", _abridged(commands, "; "))
+
+
+def _abridged(items: Sequence[str], separator: str) -> str:
+    more = len(items) - MAX_LOGGED
+    return separator.join(items[:MAX_LOGGED]) + (f" and {more} more" if more > 0 else "")
+
+
+@contextlib.asynccontextmanager
+async def _locked(socket_path: str) -> AsyncIterator[None]:
+    """Locks the socket's directory, because a socket cannot be locked. Raises ProxyError."""
+    path = os.path.dirname(os.path.realpath(socket_path))
+    with contextlib.ExitStack() as stack:
+        try:
+            descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+            stack.callback(os.close, descriptor)
+            async with asyncio.timeout(ANSWER_TIMEOUT_S):
+                while True:
+                    with contextlib.suppress(BlockingIOError):
+                        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                        break
+                    await asyncio.sleep(LOCK_POLL_S)
+        except TimeoutError:
+            raise ProxyError(f"{path} is locked by another process, probably a suspended kvctl") from None
+        except OSError as error:
+            raise ProxyError(f"cannot lock the directory of {socket_path}: {error.strerror}") from None
+        yield
