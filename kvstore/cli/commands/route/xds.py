@@ -11,15 +11,17 @@ import click
 from kvstore.cli.commands.route.shared import (
     check_key_pair,
     following,
+    following_all,
     keep_empty_option,
     listen_address,
+    optional_services_option,
     refuse,
     route_command,
-    services_option,
     start_server,
 )
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Settings, flag, switch
+from kvstore.shared.routes import NAME
 
 if TYPE_CHECKING:
     from kvstore.services.routing.xds.resources import EnvoyListener
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 MISSING = "this command requires xds-protos: pip install grpcio xds-protos"
 EPILOG = """\b
 Examples:
+  kvctl route xds --listen 127.0.0.1:18000 --envoy-listener 0.0.0.0:80
   kvctl route xds --service web --listen 127.0.0.1:18000 --envoy-listener web=127.0.0.1:10000
   kvctl route xds-bootstrap envoy --server 127.0.0.1:18000 > envoy.json
   envoy -c envoy.json
@@ -41,13 +44,13 @@ log = logging.getLogger("kvstore.services.routing.xds")
 
 
 @route_command("xds", EPILOG)
-@services_option
+@optional_services_option
 @keep_empty_option
 @flag("--listen HOST:PORT", "Address for xDS clients. Port 0: any free port.", required=True)
 @flag(
-    "--envoy-listener SERVICE=[tcp://]HOST:PORT",
+    "--envoy-listener [SERVICE=[tcp://]]HOST:PORT",
     "Give every Envoy a listener for the service at this address: for HTTP, or with tcp:// for any protocol. "
-    "Can be repeated.",
+    "Without SERVICE, the listener routes by host and path. Can be repeated.",
     to="listeners",
     multiple=True,
 )
@@ -72,10 +75,16 @@ async def xds(settings: Settings, /, **options: Any) -> int:
     except ImportError:
         raise CommandFailed(MISSING) from None
     from kvstore.services.routing.host_names import ResolvedAddresses
+    from kvstore.services.routing.xds.directory_catalogue import DirectoryCatalogue
     from kvstore.services.routing.xds.server import Tls, XdsServer
 
     names = options["service"]
-    catalogue = Catalogue(names, _listeners(options, names), prefers_zone=options["prefer_zone"])
+    listeners, prefers_zone = _listeners(options, names), options["prefer_zone"]
+    catalogue = (
+        Catalogue(names, listeners, prefers_zone=prefers_zone)
+        if names
+        else DirectoryCatalogue(listeners, prefers_zone=prefers_zone)
+    )
     tls = None
     if options["cert_file"]:
         tls = Tls(options["cert_file"], options["key_file"], options["client_ca_file"])
@@ -83,13 +92,19 @@ async def xds(settings: Settings, /, **options: Any) -> int:
     # The server starts first, so that clients can connect while the store is unreachable.
     await start_server(server, options["listen"])
     try:
-        updates = {name: ResolvedAddresses(partial(catalogue.put, name)).update for name in names}
-        async with following(settings, updates, options["keep_empty"]) as stopped:
-            if catalogue.unknown_services:
+        if isinstance(catalogue, Catalogue):
+            updates = {name: ResolvedAddresses(partial(catalogue.put, name)).update for name in names}
+            followed = following(settings, updates, options["keep_empty"])
+        else:
+            followed = following_all(settings, catalogue.update, options["keep_empty"], needs_ip=True)
+        async with followed as stopped:
+            if catalogue.snapshot() is None:
                 log.warning(
                     "the instances of %s are not known yet; until then clients get no response and keep their "
                     "current configuration",
-                    ", ".join(catalogue.unknown_services),
+                    ", ".join(catalogue.unknown_services)
+                    if isinstance(catalogue, Catalogue)
+                    else "the services",
                 )
             await stopped.wait()
         return 0
@@ -103,14 +118,16 @@ def _listeners(options: dict[str, Any], services: list[str]) -> list[EnvoyListen
     by_address: dict[str, EnvoyListener] = {}  # by address
     for text in options["listeners"]:
         try:
-            listener = parse_listener(text)
+            listener = parse_listener(text, has_routes=not services)
         except ValueError as error:
             refuse("--envoy-listener", str(error))
         address = listener.name.partition("@")[2]
-        if listener.service not in services:
+        if not services and listener.service and not NAME.fullmatch(listener.service):
+            refuse("--envoy-listener", f"{text!r}: {listener.service!r} is not the name of a service")
+        if services and listener.service not in services:
             refuse("--envoy-listener", f"{text!r}: there is no --service {listener.service}")
         if address in by_address:
-            other = by_address[address].service
+            other = by_address[address].service or "all routes"
             refuse("--envoy-listener", f"{text!r}: {address} is already the listener of {other}")
         by_address[address] = listener
     return list(by_address.values())

@@ -62,7 +62,7 @@ def assignment(service: str, found: Iterable[Endpoint], near: str = "") -> bytes
     message = endpoint_pb2.ClusterLoadAssignment(cluster_name=service)
     for (priority, zone, sub_zone), members in sorted(localities.items()):
         locality = message.endpoints.add(priority=priority)
-        locality.locality.zone = zone
+        locality.locality.zone = zone.encode(errors="replace").decode()  # protobuf rejects lone surrogates
         locality.locality.sub_zone = sub_zone
         locality.load_balancing_weight.value = max(sum(endpoint.weight for endpoint in members), 1)
         for endpoint in members:

@@ -7,13 +7,17 @@ versions, and a client that reconnects after a restart of the control plane is s
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import islice
+from typing import Protocol
 
 _TYPE = "type.googleapis.com/envoy.config."
 EVERYTHING = "*"  # the name that subscribes to all resources of a kind
 MAX_NAMES = 10_000  # names that a client may subscribe to, per kind and stream
+JOURNAL_LENGTH = 1024  # changes; a client that is further behind is compared with all resources
 
 
 class Kind(StrEnum):
@@ -60,12 +64,57 @@ def version_of(resources: Iterable[Resource], removed: Iterable[str] = ()) -> st
 Snapshot = Mapping[Kind, Mapping[str, Resource]]  # has every kind; resources are by name
 
 
+class Source(Protocol):
+    """Provides the resources that a server sends."""
+
+    listeners: set[Callable[[], None]]  # called when snapshots have changed
+
+    def snapshot(self, zone: str = "") -> Snapshot | None:
+        """Returns the resources for a client in this zone, or None while they are not known."""
+
+
+class Journal:
+    """The names of the resources of one kind that have changed most recently."""
+
+    def __init__(self) -> None:
+        self.position = 0  # the number of changes so far
+        self._names: deque[str] = deque(maxlen=JOURNAL_LENGTH)
+
+    def add(self, name: str) -> None:
+        self.position += 1
+        self._names.append(name)
+
+    def since(self, position: int) -> set[str] | None:
+        """Returns the names that have changed since a position, or None if the journal no longer has them all."""
+        count = self.position - position
+        return set(islice(reversed(self._names), count)) if count <= len(self._names) else None
+
+
+class JournaledResources(Mapping[str, Resource]):
+    """Resources by name, with a journal that saves subscriptions from comparing them all."""
+
+    def __init__(self, resources: Mapping[str, Resource], journal: Journal) -> None:
+        self._resources = resources
+        self.journal = journal
+
+    def __getitem__(self, name: str) -> Resource:
+        return self._resources[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._resources)
+
+    def __len__(self) -> int:
+        return len(self._resources)
+
+
 @dataclass(frozen=True, slots=True)
 class Nack:
     """A client has rejected a reply."""
 
     kind: Kind
-    names: tuple[str, ...]  # the resources that changed in the rejected reply; () unless it is the latest reply
+    names: tuple[
+        str, ...
+    ]  # the resources that changed in the rejected reply; () unless it is the latest reply
     error: str
     pause_s: float  # time until the client gets another version of this kind
 

@@ -4,11 +4,15 @@ They are all named after the service: the listener `web` refers to the route `we
 and its endpoints `web`. A gRPC client that dials xds:///web subscribes to the listener `web`. Envoy subscribes to
 all listeners, and gets those that open a port. These listeners are named SERVICE@ADDRESS, which cannot be the name of a
 service. An Envoy with static listeners can refer to the routes and clusters by name.
+
+The route configuration ALL_ROUTES routes by host and path. Its listeners never change, so a new site drains no
+connection.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import logging
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,6 +28,7 @@ from google.protobuf import any_pb2, message
 
 from kvstore.services.routing.xds.kinds import Resource, resource
 from kvstore.shared.instance import join_address
+from kvstore.shared.routes import RouteTable
 
 HTTP2 = frozenset(("h2c", "h2", "http2", "grpc"))  # values of an instance's protocol that mean HTTP/2
 OPTIONS = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
@@ -37,29 +42,41 @@ RETRIES = 3
 # Envoy's circuit breakers for each service. By default they allow 1024 concurrent requests and 3 concurrent retries.
 # The limits are raised because many requests are retried at the same moment when an instance dies.
 UNLIMITED, MAX_CONCURRENT_RETRIES = 1_000_000, 1024
+ALL_ROUTES = "routes@kvstore"  # "@" keeps the name apart from services
+MAX_WILDCARD_LABELS = 12
+"""Envoy rejects all routes if one regular expression has more than 100 instructions. The expression for a wildcard
+grows with its number of labels."""
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class EnvoyListener:
     """A port that every Envoy opens for a service."""
 
-    service: str
+    service: str  # "": all services, by their routes
     host: str  # an IP address
     port: int
     is_tcp: bool = False  # forwards connections without interpreting HTTP
 
     @property
     def name(self) -> str:
-        return f"{self.service}@{join_address(self.host, self.port)}"
+        return f"{self.service or '*'}@{join_address(self.host, self.port)}"
 
 
-def parse_listener(text: str) -> EnvoyListener:
-    """Parses SERVICE=[tcp://]HOST:PORT, where HOST is an IP address (IPv6 in brackets). Raises ValueError."""
+def parse_listener(text: str, *, has_routes: bool = False) -> EnvoyListener:
+    """Parses SERVICE=[tcp://]HOST:PORT, where HOST is an IP address (IPv6 in brackets). If `has_routes` is true,
+    HOST:PORT alone is a listener for all routes. Raises ValueError."""
     service, equals, address = text.partition("=")
+    is_routed = has_routes and not equals
+    if is_routed:
+        service, address = "", text
     is_tcp = address.startswith("tcp://")
     host, _, port = address.removeprefix("tcp://").rpartition(":")
-    if not equals or not service or not port.isdigit() or not 1 <= int(port) <= 65535:
-        raise ValueError(f"{text!r} is not SERVICE=HOST:PORT")
+    if not (is_routed or (equals and service)) or not port.isdigit() or not 1 <= int(port) <= 65535:
+        raise ValueError(f"{text!r} is not {'[SERVICE=]' if has_routes else 'SERVICE='}HOST:PORT")
+    if is_routed and is_tcp:
+        raise ValueError(f"{text!r}: routes apply only to HTTP; name a service, as in db={text}")
     try:
         ip = str(ipaddress.ip_address(host.removeprefix("[").removesuffix("]")))
     except ValueError:
@@ -90,10 +107,38 @@ def cluster(service: str, *, is_http2: bool) -> Resource:
 def route(service: str) -> Resource:
     config = route_pb2.RouteConfiguration(name=service)
     host = config.virtual_hosts.add(name=service, domains=["*"])
+    _rules(host, service)
+    return resource(service, _encoded(config))
+
+
+def all_routes(table: RouteTable) -> Resource:
+    """Returns the route configuration that selects a service by host and path."""
+    config = route_pb2.RouteConfiguration(name=ALL_ROUTES, ignore_port_in_host_matching=True)
+    for name in table.hosts:
+        is_wildcard, dots = name.startswith("*."), name.count(".")
+        if is_wildcard and dots >= MAX_WILDCARD_LABELS:
+            log.warning(
+                "Envoy cannot serve %s: a wildcard may have at most %d labels", name, MAX_WILDCARD_LABELS
+            )
+            continue
+        host = config.virtual_hosts.add(name=name, domains=[name, f"{name}."])
+        # Envoy tries only one virtual host, so an exact host repeats the routes of its wildcard.
+        for matched, service in table.for_host(name):
+            for rule in _rules(host, service):
+                if matched.path:
+                    rule.match.path_separated_prefix = matched.path
+                if is_wildcard:  # Envoy's * also matches several labels, so they are counted
+                    label = "[!-,/-~-]+"  # ASCII without the dot, which needs fewer instructions than [^.]
+                    labels = rule.match.headers.add(name=":authority").string_match.safe_regex
+                    labels.regex = f"{label}(?:[.]{label}){{{dots}}}(?:[.](?::[0-9]*)?)?"
+    return resource(ALL_ROUTES, _encoded(config))
+
+
+def _rules(host: route_pb2.VirtualHost, service: str) -> list[Any]:
+    """Adds one rule for safe methods and one for all other methods. Both match every path."""
     safe = _rule(host, service, RETRY_ON_SAFE)
     safe.match.headers.add(name=":method").string_match.safe_regex.regex = SAFE_METHODS
-    _rule(host, service, RETRY_ON)
-    return resource(service, _encoded(config))
+    return [safe, _rule(host, service, RETRY_ON)]
 
 
 def _rule(host: route_pb2.VirtualHost, service: str, retry_on: str) -> Any:
@@ -131,12 +176,12 @@ def envoy_listener(wanted: EnvoyListener) -> Resource:
         chain.name = "envoy.filters.network.tcp_proxy"
         chain.typed_config.CopyFrom(_any(proxy))
     else:
-        manager = _http(wanted.service)
+        manager = _http(wanted.service or ALL_ROUTES)
         manager.use_remote_address.value = True
         manager.upgrade_configs.add(upgrade_type="websocket")
         # nginx and simple health checks use HTTP/1.0 by default, which does not require a Host header.
         manager.http_protocol_options.accept_http_10 = True
-        manager.http_protocol_options.default_host_for_http_10 = wanted.service
+        manager.http_protocol_options.default_host_for_http_10 = wanted.service or "unknown.invalid"
         chain.name = "envoy.filters.network.http_connection_manager"
         chain.typed_config.CopyFrom(_any(manager))
     return resource(wanted.name, _encoded(listener))

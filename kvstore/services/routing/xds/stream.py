@@ -17,6 +17,9 @@ from kvstore.services.routing.xds.kinds import Kind, Nack, Snapshot
 from kvstore.services.routing.xds.subscriptions import Subscription
 
 MAX_ERROR_CHARACTERS = 2000
+MAX_WARMING_S = 1.0
+"""How long routes are held back until Envoy has the endpoints of a new cluster. Envoy responds with 503 to requests for
+such a cluster. The limit matters only if Envoy rejects the cluster."""
 
 
 class Stream:
@@ -28,6 +31,8 @@ class Stream:
         self.variant = variant
         self._subscriptions: dict[Kind, Subscription] = {}
         self._reply_count = 0
+        self._warming: set[str] = set()  # new clusters whose endpoints have not been sent
+        self._warming_until = 0.0
 
     def receive(self, request: Any, now: float) -> Nack | None:
         """Returns a Nack if the request rejects a reply. Raises TooManyNames."""
@@ -60,6 +65,9 @@ class Stream:
         for kind in Kind:
             if (subscription := self._subscriptions.get(kind)) is None:
                 continue
+            if kind is Kind.ROUTE and subscription.nonce and self._is_warming(now):
+                self.deadline = min(self.deadline or self._warming_until, self._warming_until)
+                continue
             reply = subscription.next_reply(snapshot[kind], now)
             if subscription.held_until is not None:
                 self.deadline = min(self.deadline or subscription.held_until, subscription.held_until)
@@ -68,7 +76,17 @@ class Stream:
             if kind is Kind.CLUSTER and Kind.ENDPOINTS in self._subscriptions:
                 # After a cluster changes, Envoy waits for the cluster's endpoints, even if they are unchanged.
                 self._subscriptions[Kind.ENDPOINTS].send_again(subscription.changed)
+            if kind is Kind.CLUSTER and subscription.is_wildcard and subscription.nonce:
+                self._warming.update(name for name in subscription.changed if name in snapshot[kind])
+                self._warming_until = now + MAX_WARMING_S
             self._reply_count += 1
             reply.nonce = subscription.nonce = str(self._reply_count)
             replies.append(reply)
         return replies
+
+    def _is_warming(self, now: float) -> bool:
+        if now >= self._warming_until:
+            self._warming.clear()
+        elif (endpoints := self._subscriptions.get(Kind.ENDPOINTS)) is not None:
+            self._warming = {name for name in self._warming if name not in endpoints.sent}
+        return bool(self._warming)

@@ -29,7 +29,15 @@ from typing import Any, ClassVar
 from envoy.service.discovery.v3 import discovery_pb2
 from google.protobuf import any_pb2
 
-from kvstore.services.routing.xds.kinds import EVERYTHING, MAX_NAMES, Kind, Resource, TooManyNames, version_of
+from kvstore.services.routing.xds.kinds import (
+    EVERYTHING,
+    MAX_NAMES,
+    JournaledResources,
+    Kind,
+    Resource,
+    TooManyNames,
+    version_of,
+)
 from kvstore.shared.backoff import delay_s
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 30.0
@@ -76,6 +84,7 @@ class Subscription(ABC):
     changed: Sequence[str] = ()  # names that the last reply added, changed or removed
     held_until: float | None = None  # when a held-back update may be sent; None: there is none
     backoff: PushBackoff = field(default_factory=PushBackoff)
+    position: int | None = None  # in the journal, at the last comparison; None: compare all resources
 
     def begin(self, request: Any) -> None:
         """Applies the first request. Raises TooManyNames."""
@@ -97,7 +106,7 @@ class Subscription(ABC):
         """Raises TooManyNames."""
         if not added and not removed and is_wildcard == self.is_wildcard:
             return
-        self.is_wildcard = is_wildcard
+        self.is_wildcard, self.position = is_wildcard, None
         self.names = (self.names | added) - removed
         if len(self.names) > MAX_NAMES:
             raise TooManyNames
@@ -114,6 +123,9 @@ class Subscription(ABC):
 
     def next_reply(self, resources: Mapping[str, Resource], now: float) -> Any:
         """Returns the reply to send now, without a nonce, and records it as sent. Returns None if no reply is due."""
+        touched = self._touched(resources)
+        if touched is not None and not (touched and self.kind.is_whole):
+            return self._partial_reply(resources, touched & self.names)
         wanted = dict.fromkeys(self.sent.keys() | self.requested, ABSENT)  # name -> version
         wanted |= {name: resources[name].version if name in resources else ABSENT for name in self.names}
         if self.is_wildcard:
@@ -131,6 +143,25 @@ class Subscription(ABC):
         existing = [resources[name] for name in sorted(wanted) if wanted[name] != ABSENT]
         gone = [name for name in sorted(changed) if wanted[name] == ABSENT]
         return self.make_reply([one for one in existing if one.name in changed], gone, existing)
+
+    def _touched(self, resources: Mapping[str, Resource]) -> set[str] | None:
+        """Returns the only names that can differ from what was sent, or None if all names must be compared."""
+        if not isinstance(resources, JournaledResources):
+            return None
+        position, self.position = self.position, resources.journal.position
+        if position is None or self.requested or self.is_reply_due or self.backoff.until or self.held_until:
+            return None
+        return resources.journal.since(position)
+
+    def _partial_reply(self, resources: Mapping[str, Resource], names: set[str]) -> Any:
+        """Like next_reply(), but compares only these names. The reply must not be one that lists all resources."""
+        versions = {name: resources[name].version if name in resources else ABSENT for name in sorted(names)}
+        versions = {name: version for name, version in versions.items() if self.sent.get(name) != version}
+        if not versions:
+            return None
+        self.sent |= versions
+        changed = [resources[name] for name, version in versions.items() if version != ABSENT]
+        return self.make_reply(changed, [name for name in versions if versions[name] == ABSENT], changed)
 
     @property
     def answers_with_all(self) -> bool:
