@@ -19,5 +19,7 @@ Proxies
   dns_server.py        the sockets of a DNS server
     dns_zone.py        pure: builds its responses
     dns_directory.py   the zone of all services
+  traefik.py           Traefik, through the keys that it reads from the store
+    traefik_plan.py    pure: derives those keys
   xds/                 a control plane for Envoy and gRPC clients
 """

@@ -1,12 +1,20 @@
-"""The keys that kvctl announce --traefik stores in kvstore and in etcd, and what Traefik makes of them."""
+"""The keys that `kvctl announce --traefik` and `kvctl route traefik` store, and what Traefik makes of them."""
 
 import os
 import signal
+from functools import partial
+
+import aiohttp
+import pytest
 
 from kvstore.client import Client
 from kvstore.services.readiness.traefik_schema import ROOT, Route, server_keys, shared_keys
-from kvstore.shared.instance import Instance
+from kvstore.services.routing.traefik import WRITER_KEY
+from kvstore.shared.instance import Instance, drain_key, drain_value, encode
+from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT
+from kvstore.shared.shares import Share, encode_share, share_key
 from tests.support.programs import free_ports
+from tests.support.routing import sites
 from tests.support.routing.programs import sending_requests
 from tests.support.routing.proxies import Traefik
 from tests.support.waiting import until
@@ -99,3 +107,114 @@ async def test_traefik_entry_points_and_weights(env, tmp_path):
         await strangers.until_failing_with("404 404 page not found")
         env.kill_web("a")
         await answers.until_failing_with("503 no available server")
+
+
+@pytest.fixture
+async def client(store):
+    async with Client(store.endpoint) as connected:
+        for prefix in ("/kvstore/", "traefik"):
+            await connected.delete(prefix, prefix=True)
+        yield connected
+
+
+async def stored(client, prefix="traefik/"):
+    return {kv.key.decode(): kv.value.decode() for kv in (await client.get(prefix, prefix=True)).kvs}
+
+
+async def until_weights(client, expected):
+    """Waits until the servers of `web` have these weights, by port."""
+
+    async def holds():
+        found = await stored(client, "traefik/http/services/_kv-web/")
+        urls = {key.removesuffix("url"): url for key, url in found.items() if key.endswith("/url")}
+        return {
+            int(url.rpartition(":")[2]): int(found[f"{key}weight"]) for key, url in urls.items()
+        } == expected
+
+    await until(holds, f"the weights are {expected}")
+
+
+@pytest.mark.smoke
+async def test_route_traefik_routes_by_host_and_path(env, client, tmp_path):
+    traefik = Traefik(env, tmp_path)
+    await traefik.start()
+    await client.delete("traefik/", prefix=True)  # the catch-all router of other tests
+    await env.kvctl("router", "route", "traefik", "--entrypoint=web")
+    async with (
+        sites.all_sites(env.endpoint),
+        sites.site(client, "SHOP", ["upper.example", "shop.example/Api"]),
+    ):
+        more = [
+            ("upper.example", "/", "SHOP"),
+            ("shop.example", "/Api", "SHOP"),
+            ("a.apps.example.", "/", "tenants"),
+        ]
+        await sites.check_matching(traefik.url, sites.CASES + more)
+        await sites.check_matching(traefik.other_url, [("shop.example", "/", 404)])
+        await sites.check_adding_a_site(client, traefik.url)
+
+
+async def test_it_coexists_with_the_keys_of_an_announcer(env, client, tmp_path):
+    traefik = Traefik(env, tmp_path)
+    await traefik.start()
+    await client.delete("traefik/", prefix=True)  # the catch-all router of other tests
+    await env.kvctl("router", "route", "traefik")
+    await env.announce("a", "--traefik=Host(`old.example`)", "--route=new.example")
+
+    async def serves(host):
+        return str(await sites.responder(session, traefik.url, host, "/")).split()[0] == "a"
+
+    async with aiohttp.ClientSession() as session:
+        for host in ("new.example", "old.example"):
+            await until(partial(serves, host), f"{host} is served")
+
+
+async def test_drains_and_traffic_splits_change_the_servers(env, client):
+    await env.kvctl("router", "route", "traefik")
+    old, new = Instance("web", "a", "127.0.0.1:1"), Instance("web", "b", "127.0.0.1:2", tags=("v2",))
+    for instance in (old, new):
+        await client.put(instance.key, encode(instance))
+    await until_weights(client, {1: 100, 2: 100})
+    await client.put(drain_key(old.key), drain_value(0))
+    await until_weights(client, {2: 100})
+    await client.delete(drain_key(old.key))
+    await client.put(share_key("web"), encode_share(Share("v2", 0), 0))
+    await until(lambda: only_port(client, 1))
+
+
+async def only_port(client, port):
+    return [url for key, url in (await stored(client)).items() if key.endswith("/url")] == [
+        f"http://127.0.0.1:{port}"
+    ]
+
+
+async def test_another_copy_takes_over_and_removes_only_its_own_stale_keys(env, client):
+    foreign = {
+        "traefik/http/routers/mine/rule": "Path(`/`)",
+        "traefik/http/services/_kv-s0/loadbalancer/sticky": "",
+    }
+    for key, value in foreign.items():
+        await client.put(key, value)
+    for number in range(60):  # several transactions
+        await client.put(f"{ROUTES_ROOT}s{number}/s{number}.example/", CLAIM_VALUE)
+
+    async def has_keys(count):
+        return len(await stored(client)) == len(foreign) + 1 + count
+
+    first = await env.kvctl("first", "route", "traefik")
+    await until(partial(has_keys, 60 * 5))
+    written = (await client.get("traefik/", prefix=True)).kvs
+    second = await env.kvctl("second", "route", "traefik")
+    await second.wait_line("standing by")
+    await first.kill()
+    await second.wait_line("writing Traefik's keys")
+    await client.put(f"{ROUTES_ROOT}last/last.example/", CLAIM_VALUE)
+    await until(partial(has_keys, 61 * 5))
+    assert (
+        await client.get("traefik/", prefix=True, max_mod_revision=max(kv.mod_revision for kv in written))
+    ).kvs == written
+    await client.delete(ROUTES_ROOT, prefix=True)
+    await until(partial(has_keys, 0))
+    assert foreign.items() < (await stored(client)).items()
+    await second.stop()
+    assert await client.value(WRITER_KEY) is None

@@ -19,6 +19,7 @@ COMMANDS = (
     "dns",
     "haproxy",
     "template",
+    "traefik",
     "xds",
     "xds-bootstrap",
 )

@@ -1,0 +1,33 @@
+"""kvctl route traefik: writes the keys that Traefik's etcd provider reads."""
+
+from __future__ import annotations
+
+from kvstore.cli.commands.route.shared import keep_empty_option, refuse, route_command, run_directory_updater
+from kvstore.cli.options import Settings, flag
+
+
+@route_command(
+    "traefik",
+    "\b\nExamples:\n"
+    "  kvctl route traefik\n"
+    "  kvctl route traefik --entrypoint web --entrypoint websecure\n\n"
+    "Guide: docs/how-to/route-traefik.md.",
+)
+@keep_empty_option
+@flag(
+    "--entrypoint NAME",
+    "Serve the routes on this entry point of Traefik; can be repeated.  [default: Traefik's default entry points]",
+    to="entrypoints",
+    multiple=True,
+)
+async def traefik(settings: Settings, /, keep_empty: float, entrypoints: tuple[str, ...]) -> int:
+    """Write all services and routes to the keys that Traefik's etcd provider reads.
+
+    Several copies may run. One of them writes, and another takes over when it exits.
+    """
+    from kvstore.services.routing.traefik import TraefikUpdater
+
+    if "" in entrypoints:
+        refuse("--entrypoint", "the name is empty; expected the name of an entry point, such as web")
+    updater = TraefikUpdater(entrypoints)
+    return await run_directory_updater(settings, updater, updater.use_client, zone="", keep_empty=keep_empty)

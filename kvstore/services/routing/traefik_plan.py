@@ -1,0 +1,129 @@
+"""Derives Traefik's keys from services and routes, and plans the transactions that store them. Pure.
+
+    traefik/http/middlewares/_kv-retry/retry/attempts
+    traefik/http/services/_kv-SERVICE/loadbalancer/passhostheader
+    traefik/http/services/_kv-SERVICE/loadbalancer/servers/ID/{url,weight}
+    traefik/http/routers/_kv-ROUTE/{rule,priority,service,middlewares/99,entrypoints/N}
+
+No service's name begins with an underscore, so these keys never collide with those of `kvctl announce --traefik`
+(readiness/traefik_schema.py). Other keys under the same names, such as a router's TLS settings, belong to the user.
+
+Keys are grouped into objects: a middleware, a service, a server or a router. Traefik reads the keys after every
+transaction, so an object is never split between transactions.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from kvstore.services.readiness.traefik_schema import ATTEMPTS, ROOT
+from kvstore.shared.instance import Instance
+from kvstore.shared.routes import Route, RouteTable
+
+Objects = dict[str, dict[str, str]]
+"""The keys and values of each object, by the object's key prefix."""
+Change = Mapping[str, str | None]
+"""The new values of one object's keys. None deletes a key."""
+
+NAME_PREFIX = "_kv-"
+PREFIXES = tuple(f"{ROOT}/{kind}/{NAME_PREFIX}" for kind in ("middlewares", "services", "routers"))
+_MIDDLEWARES, _SERVICES, _ROUTERS = PREFIXES
+# Traefik's default priority is the length of the rule. The length of a route's path, at most 255, is added to these.
+WILDCARD_PRIORITY, EXACT_PRIORITY = 1000, 2000
+_SCHEMES = {"https": "https", "h2c": "h2c", "h2": "h2c", "http2": "h2c", "grpc": "h2c"}  # otherwise http
+_OWN_KEY = re.compile(
+    rf"({_MIDDLEWARES}retry/)retry/attempts"
+    rf"|({_SERVICES}[^/]+/)loadbalancer/passhostheader"
+    rf"|({_SERVICES}[^/]+/loadbalancer/servers/[^/]+/)(?:url|weight)"
+    rf"|({_ROUTERS}[^/]+/)(?:rule|priority|service|middlewares/99|entrypoints/\d+)"
+)
+
+
+def safe_name(text: str) -> str:
+    """Returns a distinct name for each text. Traefik ignores case in names, so an unusual text gets a hash."""
+    plain = re.sub(r"[^a-z0-9-]", "-", text.lower())
+    suffix = "" if plain == text else "_" + hashlib.sha256(text.encode()).hexdigest()[:12]
+    return NAME_PREFIX + plain + suffix
+
+
+def service_prefix(service: str) -> str:
+    return f"{ROOT}/services/{safe_name(service)}/"
+
+
+def service_objects(service: str, instances: Iterable[Instance]) -> Objects:
+    """Returns a service and its servers. Traefik cannot drain a server, so draining instances are left out."""
+    prefix = service_prefix(service)
+    weights: Counter[str] = Counter()
+    for one in instances:
+        if one.is_ready and one.weight:
+            weights[f"{_SCHEMES.get(one.protocol.lower(), 'http')}://{one.address}"] += one.weight
+    objects = {prefix: {f"{prefix}loadbalancer/passhostheader": "true"}}
+    for url, weight in weights.items():
+        server = f"{prefix}loadbalancer/servers/{safe_name(url)}/"
+        objects[server] = {f"{server}url": url, f"{server}weight": str(weight)}
+    return objects
+
+
+def all_objects(services: Mapping[str, Objects], routes: RouteTable, entrypoints: Sequence[str]) -> Objects:
+    """Returns the objects of `services` together with the middleware and the routers. Each object comes after those
+    that it refers to, and routers are in order of precedence."""
+    objects = {f"{_MIDDLEWARES}retry/": {f"{_MIDDLEWARES}retry/retry/attempts": str(ATTEMPTS)}}
+    for service in sorted(services):
+        objects |= services[service]
+    for route, service in routes.owners.items():
+        fields = {
+            "rule": _rule(route),
+            "priority": str((WILDCARD_PRIORITY if route.is_wildcard else EXACT_PRIORITY) + len(route.path)),
+            "service": safe_name(service),
+            "middlewares/99": f"{NAME_PREFIX}retry",
+        } | {f"entrypoints/{number}": name for number, name in enumerate(entrypoints)}
+        router = f"{ROOT}/routers/{safe_name(str(route))}/"
+        objects[router] = {router + field: value for field, value in fields.items()}
+    return objects
+
+
+def _rule(route: Route) -> str:
+    host = f"HostRegexp(`^{route.host_pattern}[.]?$`)" if route.is_wildcard else f"Host(`{route.host}`)"
+    return f"{host} && (Path(`{route.path}`) || PathPrefix(`{route.path}/`))" if route.path else host
+
+
+def stored_objects(keys: Iterable[tuple[str, str]]) -> Objects:
+    """Groups stored keys and values into objects, and leaves out the keys that belong to the user."""
+    objects: Objects = {}
+    for key, value in keys:
+        if found := _OWN_KEY.fullmatch(key):
+            objects.setdefault(found[found.lastindex or 0], {})[key] = value
+    return objects
+
+
+def plan(stored: Objects, desired: Objects) -> list[Change]:
+    """Returns the changes that turn `stored` into `desired`. Deletions come last, beginning with the least specific
+    router, so that a request always goes to either its previous service or its new one."""
+
+    def deletion_order(name: str) -> tuple[int, str]:
+        if name.startswith(_ROUTERS):
+            return 0, stored[name].get(f"{name}priority", "")
+        return (1 if "/servers/" in name else 2), name
+
+    changes: list[Change] = [
+        {**dict.fromkeys(stored.get(name, ())), **keys}
+        for name, keys in desired.items()
+        if stored.get(name) != keys
+    ]
+    stale = sorted(stored.keys() - desired.keys(), key=deletion_order)
+    return changes + [dict.fromkeys(stored[name]) for name in stale]
+
+
+def batches(changes: Iterable[Change], max_keys: int) -> Iterator[Change]:
+    """Merges consecutive changes into transactions of at most `max_keys` keys, unless one change alone has more."""
+    batch: dict[str, str | None] = {}
+    for change in changes:
+        if batch and len(batch) + len(change) > max_keys:
+            yield batch
+            batch = {}
+        batch.update(change)
+    if batch:
+        yield batch

@@ -1,0 +1,52 @@
+"""The plans with which HAProxy and Traefik follow all routes."""
+
+import random
+
+from kvstore.services.routing import traefik_plan
+from kvstore.services.routing.haproxy.pool_plan import plan_map, split_states
+from kvstore.shared.routes import Claim, RouteTable, parse_route
+
+PATHS = ("", "/a", "/a/b")
+ROUTES = [parse_route(host + path) for host in ("x.test", "*.test") for path in PATHS]
+
+
+def tables():
+    """Yields pairs of random tables."""
+    rng = random.Random(1)
+
+    def table():
+        return RouteTable(Claim(rng.choice("pqrstu"), route, 1) for route in ROUTES if rng.random() < 0.5)
+
+    return [(table(), table()) for _ in range(200)]
+
+
+def test_a_request_goes_to_its_old_or_new_service_after_every_haproxy_command():
+    for old, new in tables():
+        entries = {f"{route}/": service for route, service in old.owners.items()}
+        for command in plan_map(entries, new, {}):
+            verb, _, _, key, *value = command.split()
+            if verb == "del":
+                del entries[key]
+            else:
+                entries[key] = value[0]
+            now = RouteTable(Claim(service, parse_route(key), 1) for key, service in entries.items())
+            for path in PATHS:
+                assert now.match("x.test", path) in (old.match("x.test", path), new.match("x.test", path))
+        assert entries == {f"{route}/": service for route, service in new.owners.items()}
+
+
+def test_traefik_transactions_are_small_and_never_split_a_router():
+    for old, new in tables():
+        stored, desired = (traefik_plan.all_objects({}, table, ["web"]) for table in (old, new))
+        keys = {key: value for fields in stored.values() for key, value in fields.items()}
+        for batch in traefik_plan.batches(traefik_plan.plan(stored, desired), 7):
+            assert len(batch) <= 7
+            keys = {key: value for key, value in (keys | batch).items() if value is not None}
+            for name, fields in traefik_plan.stored_objects(keys.items()).items():
+                assert fields in (stored.get(name), desired.get(name))
+        assert traefik_plan.stored_objects(keys.items()) == desired
+
+
+def test_each_backend_gets_only_its_own_servers():
+    states = split_states("1\n# header\n3 kv-1 1 a\n4 other 1 b", ["kv-1", "kv-2"])
+    assert states == {"kv-1": "1\n# header\n3 kv-1 1 a", "kv-2": "1\n# header"}
