@@ -28,7 +28,7 @@ export function mount(element, context) {
   const search = h("input", {
     type: "search",
     "aria-label": "Search instances",
-    placeholder: "Name, address, route, tag or host",
+    placeholder: "Name, address, route or tag",
     oninput: searched,
   });
   const choice = h(
