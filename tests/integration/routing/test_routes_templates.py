@@ -16,6 +16,7 @@ from tests.support.pages import ROOT, blocks
 from tests.support.programs import free_ports, need
 from tests.support.routing import sites
 from tests.support.routing.instances import named, serving
+from tests.support.routing.proxies import caddyfile_template
 from tests.support.waiting import until
 
 STORES = ("kvstore",)
@@ -82,7 +83,7 @@ async def running_caddy(env, folder, more="", server_name="shop.example"):
     caddy = need("caddy")
     admin, dns, http, https = free_ports(4)
     options = f"local_certs\ndefault_bind 127.0.0.1\nhttp_port {http}\nhttps_port {https}"
-    text = (ROOT / "deploy/https/Caddyfile.j2").read_text().replace("# email you@example.com", options)
+    text = caddyfile_template().replace("# email you@example.com", options)
     assert "local_certs" in text, "Caddy must not contact a public certificate authority"
     template, output = folder / "Caddyfile.j2", folder / "Caddyfile"
     template.write_text(text.replace(":2019", f":{admin}").replace(":8053", f":{dns}") + more)

@@ -3,6 +3,7 @@ needs a class here, in PROXIES: test_proxies.py tests what all have in common.""
 
 import json
 import signal
+import subprocess
 import sys
 from functools import partial
 from pathlib import Path
@@ -19,6 +20,13 @@ from tests.support.programs import free_ports, need
 from tests.support.waiting import until
 
 BIN = Path(sys.executable).parent
+
+
+def caddyfile_template():
+    """Returns deploy/https/Caddyfile.j2, adapted as the tutorial says if the installed Caddy is Debian 12's."""
+    text = (ROOT / "deploy/https/Caddyfile.j2").read_text()
+    is_old = subprocess.check_output([need("caddy"), "version"], text=True).startswith("2.6.2")
+    return text.replace("request_buffers 64KiB", "buffer_requests") if is_old else text
 
 
 class Proxy:

@@ -16,6 +16,7 @@ import pytest
 from tests.support.certificates import Authority
 from tests.support.pages import blocks
 from tests.support.programs import need
+from tests.support.routing.proxies import caddyfile_template
 from tests.support.waiting import wait_for
 from tests.system.containers.engine import running_engine
 from tests.system.containers.hosts import _namespaces
@@ -111,7 +112,7 @@ def host(tmp_path):
 
     template = shutil.copytree(ROOT / "deploy/https", tmp_path / "deploy/https") / "Caddyfile.j2"
     issuer = "cert_issuer acme {\ndir https://127.0.0.1:14000/dir\ntrusted_roots /ca.pem\n}"
-    template.write_text(template.read_text().replace("# email you@example.com", issuer))
+    template.write_text(caddyfile_template().replace("# email you@example.com", issuer))
     image = tmp_path / "image"
     image.mkdir()
     shutil.copy(caddy, image)
