@@ -31,6 +31,7 @@ MIN_KEEPALIVE_S = 10.0  # as in Go clients; servers close connections that ping 
 MAX_MESSAGE_BYTES = 2**31 - 1
 SIZES = ("max_request_bytes", "max_recv_bytes")
 DURATIONS = ("command_timeout", "dial_timeout", "keepalive_time", "keepalive_timeout")
+TLS_FILES = ("cacert", "cert", "key")
 FORMATS = ("simple", "json", "fields", "table", "protobuf")
 
 
@@ -94,6 +95,7 @@ class Settings:
     write_out: str = "simple"
     hex: bool = False
     debug: bool = False
+    certs_dir: str = ""
     cacert: str = ""
     cert: str = ""
     key: str = ""
@@ -107,7 +109,7 @@ class Settings:
 
     def plain_endpoints(self) -> Sequence[Endpoint]:
         """Returns the endpoints if a plain TCP connection is enough to make a request, and otherwise an empty tuple."""
-        secure = self.cacert or self.cert or self.key or not self.insecure_transport
+        secure = self.certs_dir or self.cacert or self.cert or self.key or not self.insecure_transport
         login = self.user or self.auth_jwt_token
         if secure or login or self.debug or self.max_request_bytes or self.max_recv_bytes:
             return ()
@@ -166,8 +168,20 @@ class Settings:
             raise CommandFailed("unsupported output format", BAD_FEATURE)
 
     def tls(self) -> aio.Tls | None:
-        """Returns the TLS settings, or None for no TLS. --cacert, --cert, --key and --insecure-transport=false each
-        enable TLS for endpoints without a scheme."""
+        """Returns the TLS settings, or None for no TLS. --certs-dir, --cacert, --cert, --key and
+        --insecure-transport=false each enable TLS for endpoints without a scheme. Raises CommandFailed."""
+        if self.certs_dir:
+            from kvstore.client.tls import from_directory
+
+            if other := next((name for name in TLS_FILES if getattr(self, name)), None):
+                raise bad_arguments(
+                    f"--certs-dir cannot be combined with --{other}: remove one of the flags, or unset its "
+                    f"variable (KVCTL_CERTS_DIR, KVCTL_{other.upper()} or ETCDCTL_{other.upper()})"
+                )
+            try:
+                return from_directory(self.certs_dir, insecure_skip_verify=self.insecure_skip_tls_verify)
+            except ValueError as error:
+                raise CommandFailed(str(error)) from None
         given = self.cacert or self.cert or self.key or not self.insecure_transport
         if not given and not (self.insecure_skip_tls_verify and "https://" in ",".join(self.endpoints)):
             return None
@@ -271,6 +285,10 @@ def _flags() -> list[click.Option]:
         ),
         common("--hex", "Print keys and values as \\x.. escapes.", is_flag=True),
         common("--debug", "Print the settings, and details of any failure.", is_flag=True),
+        common(
+            "--certs-dir DIR",
+            "Use TLS with ca.crt, client.crt and client.key in this directory, instead of --cacert, --cert and --key.",
+        ),
         common("--cacert FILE", "Verify the server's certificate with this CA."),
         common("--cert FILE", "Client certificate."),
         common("--key FILE", "Private key of the client certificate."),

@@ -18,8 +18,8 @@ class Client(RecipeMethods):
     The client accepts these settings:
 
     - `endpoints` (default "127.0.0.1:2379") is one HOST:PORT, or several as a list or separated by commas. The scheme
-      `https://` enables TLS and `http://` disables it. Without a scheme, TLS is used if `tls` is set. A host name may
-      resolve to several members. srv_endpoints() discovers endpoints in DNS.
+      `https://` enables TLS and `http://` disables it. Without a scheme, TLS is used if `tls` or `certs_dir` is set. A
+      host name may resolve to several members. srv_endpoints() discovers endpoints in DNS.
     - `timeout_s` (default 5) is the time limit for an operation in seconds, including retries on other endpoints.
     - `dial_timeout_s` (default 2) is the time limit for one connection attempt.
     - `wait_for_endpoints` (default True) retries until `timeout_s` if no endpoint accepts connections, so that requests
@@ -33,6 +33,8 @@ class Client(RecipeMethods):
     - `keepalive_timeout_s` (default 5) is how long the client waits for the response to a ping before it closes the
       connection.
     - `tls` is a `Tls` object with the trusted CA and the client's certificate.
+    - `certs_dir` is a directory with ca.crt, client.crt and client.key, as `kvctl certs` creates it. It replaces `tls`.
+      Renewed files are used for the next connection.
     - `user` and `password` are the credentials to use if authentication is enabled. The client obtains and renews
       tokens automatically.
     - `token` is an existing token to use instead of `user` and `password`. A password or token that changes can be

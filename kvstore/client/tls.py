@@ -12,6 +12,9 @@ from dataclasses import dataclass
 
 log = logging.getLogger(__name__)
 
+CLIENT_FILES = ("ca.crt", "client.crt", "client.key")
+"""The files of a client's certificate directory, in the order of the fields of Tls."""
+
 
 @dataclass(frozen=True)
 class Tls:
@@ -64,6 +67,28 @@ class Tls:
 
     def _no_password(self) -> str:
         raise ValueError(f"{self.key_file} is encrypted: `openssl pkey` writes the key without its password")
+
+
+def from_directory(directory: str | os.PathLike[str], *, insecure_skip_verify: bool = False) -> Tls:
+    """Returns the TLS settings for a client's certificate directory. Raises ValueError if a file is missing."""
+    # The path is absolute because a daemon may change its directory. Symbolic links stay unresolved, because a renewal
+    # may retarget them.
+    path = os.path.abspath(os.path.expanduser(directory))
+    try:
+        present = os.listdir(path)
+    except PermissionError:  # The files may still be readable. If they are not, Tls.context() names the file.
+        present = list(CLIENT_FILES)
+    except OSError as error:
+        raise ValueError(f"certificate directory {path}: {(error.strerror or str(error)).lower()}") from None
+    if missing := [name for name in CLIENT_FILES if name not in present]:
+        hint = "a client directory contains ca.crt, client.crt and client.key (see `kvctl certs --help`)"
+        if "clients" in present:
+            hint = f"use the directory of one user, {os.path.join(path, 'clients', 'USER')}"
+        elif "member.crt" in present:
+            hint = f"it belongs to a member, and {hint}"
+        raise ValueError(f"certificate directory {path} has no {' or '.join(missing)}: {hint}")
+    ca_file, cert_file, key_file = (os.path.join(path, name) for name in CLIENT_FILES)
+    return Tls(ca_file, cert_file, key_file, insecure_skip_verify)
 
 
 class TlsContext:

@@ -86,6 +86,7 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
     destination = replace(
         settings,
         endpoints=tuple(word if "://" in word else scheme + word for word in arguments[0].split(",")),
+        certs_dir="",
         **{name: flags[f"dest_{name}"] for name in DEST_NAMES},
     )
     from kvstore.backup.migration_stores import MigrationFailed

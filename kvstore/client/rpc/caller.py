@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import random
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -62,6 +63,7 @@ class Settings:
     keepalive_s: float = 10.0
     keepalive_timeout_s: float = 5.0
     tls: Tls | None = None
+    certs_dir: str | os.PathLike[str] | None = None
     user: str = ""
     password: str | Callable[[], str] = ""
     token: str | Callable[[], str] = ""
@@ -74,6 +76,8 @@ class Settings:
     def __post_init__(self) -> None:
         if self.user and self.token:
             raise ValueError("give a user or a token, not both")
+        if self.certs_dir and self.tls is not None:
+            raise ValueError("give certs_dir or tls, not both")
 
 
 @dataclass(slots=True)

@@ -86,6 +86,7 @@ def _live(settings: Settings, source: str, flags: dict[str, Any]) -> None:
     from_settings = replace(
         settings,
         endpoints=split_endpoints(source),
+        certs_dir="",
         cacert=flags["from_cacert"],
         cert=flags["from_cert"],
         key=flags["from_key"],
