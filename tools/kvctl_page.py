@@ -28,7 +28,8 @@ ALIKE = (
 ADDED = (
     "log, diff, undo, archive verify, quota get, quota list, quota remove, check guarantees, announce, "
     "announce folder, services watch, services shift, services wait, top, drain, route builtin, "
-    "route caddy, route dns, route haproxy, route xds-bootstrap"
+    "route caddy, route dns, route haproxy, route xds-bootstrap, route traefik, services routes, "
+    "services release, export, import"
 )
 # Command -> (SAME, OURS, or the version of etcdctl that added it; differences).
 COMPARISON: dict[str, tuple[str, str]] = {

@@ -31,6 +31,8 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "log": ("kvstore.cli.commands.history.command", "Show who changed which key, when and how"),
     "diff": ("kvstore.cli.commands.history.undo", "Show what has changed between two revisions or times"),
     "undo": ("kvstore.cli.commands.history.undo", "Restore the previous values of changed keys"),
+    "export": ("kvstore.cli.commands.transfer", "Write the keys with a prefix to a JSON or YAML file"),
+    "import": ("kvstore.cli.commands.transfer", "Write keys from a JSON or YAML file, or from Consul"),
     "compaction": ("kvstore.cli.commands.kv", "Delete old revisions"),
     "lease": ("kvstore.cli.commands.lease", "Manage leases: grant, revoke, timetolive, list, keep-alive"),
     "member": ("kvstore.cli.commands.member", "Manage members: list, add, replace, promote, update, remove"),
@@ -81,7 +83,12 @@ ROOT_COMMANDS = {  # defined in this module
     "help": "Print the help of a command",
 }
 # Attribute names for the commands whose names are not valid Python identifiers.
-ATTRIBUTES = {"del": "delete", "move-leader": "move_leader", "make-mirror": "make_mirror"}
+ATTRIBUTES = {
+    "del": "delete",
+    "import": "import_",
+    "move-leader": "move_leader",
+    "make-mirror": "make_mirror",
+}
 
 
 OTHER_NAMES = {"set": "put", "mk": "put", "ls": "get --prefix --keys-only", "rm": "del", "delete": "del"}

@@ -1,0 +1,208 @@
+"""kvctl export and kvctl import: copy the keys with a prefix to and from a JSON or YAML file."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+
+import click
+
+from kvstore import client as aio
+from kvstore.backup import guarded_writes
+from kvstore.backup.guarded_writes import Change, Outcome, throttled
+from kvstore.cli import review
+from kvstore.cli.failures import INVALID_INPUT, CommandFailed
+from kvstore.cli.options import Command, Settings, flag, switch
+from kvstore.cli.process import as_bytes
+from kvstore.cli.progress import Advance, progress
+from kvstore.cli.review import counted_keys, list_keys
+from kvstore.cli.run import with_client, write
+from kvstore.client.requests import prefix_end
+from kvstore.shared import key_files
+
+PAGE_KEYS = 500
+
+
+@click.command(
+    "export",
+    cls=Command,
+    epilog="\b\nExamples:\n  kvctl export config/ --output config.yaml\n"
+    "  kvctl export staging/ --relative | kvctl import - --prefix production/",
+)
+@click.argument("prefix")
+@flag(
+    "--output FILE", "File to write. It is replaced only if the export succeeds.  [default: standard output]"
+)
+@flag(
+    "--format",
+    "File format.  [default: yaml if FILE ends in .yaml or .yml, otherwise json]",
+    to="file_format",
+    type=click.Choice(["json", "yaml"]),
+    default=None,
+)
+@switch("--relative", "Remove PREFIX from the keys, to import them under another prefix.")
+@switch("--leased", "Include keys that have a lease. The lease itself is not exported.")
+@click.pass_obj
+def export(
+    settings: Settings, prefix: str, output: str, file_format: str | None, relative: bool, leased: bool
+) -> None:
+    """Write the keys that begin with PREFIX, all as of one revision, as JSON or YAML. Use '' for all keys."""
+    start = as_bytes(prefix)
+    writer = key_files.Writer(
+        file_format == "yaml" if file_format else output.lower().endswith((".yaml", ".yml"))
+    )
+    skipped: list[bytes] = []
+
+    async def read_all(client: aio.Client, emit: Callable[[bytes], object], advance: Advance) -> int:
+        first, end, revision, total = start or b"\0", prefix_end(start), 0, 0
+        while True:
+            page = await throttled(
+                partial(client.get, first, range_end=end, limit=PAGE_KEYS, revision=revision)
+            )
+            revision, total = revision or page.revision, total or page.count
+            for kv in page.kvs:
+                if kv.lease and not leased:
+                    skipped.append(kv.key)
+                elif relative and kv.key == start:
+                    raise CommandFailed(
+                        f"the key {prefix!r} would have an empty name: export it without --relative"
+                    )
+                else:
+                    emit(writer.entry(kv.key[len(start) :] if relative else kv.key, kv.value).encode())
+            advance("exporting", writer.count + len(skipped), total)
+            if not page.more:
+                return revision
+            first = page.kvs[-1].key + b"\0"
+
+    # A progress bar would garble an export that is printed to the same terminal.
+    is_shown = output not in ("", "-") or not sys.stdout.isatty()
+    bar = progress(of_bytes=False) if is_shown else contextlib.nullcontext(lambda what, done, whole: None)
+    with _opened(output) as emit, bar as advance:
+        revision = with_client(settings, partial(read_all, emit=emit, advance=advance))
+        emit(writer.end().encode())
+    list_keys("Skipped {} with a lease; use --leased to include them:", skipped)
+    click.echo(f"Exported {counted_keys(writer.count)} at revision {revision}.", err=True)
+
+
+@contextlib.contextmanager
+def _opened(output: str) -> Iterator[Callable[[bytes], object]]:
+    """Yields a function that appends to the output. A file appears, with mode 0600, only if the block succeeds."""
+    if output in ("", "-"):
+        yield sys.stdout.buffer.write  # taken before the progress bar redirects stdout
+        write(b"")
+        return
+    path = os.path.realpath(output)
+    if os.path.exists(path) and not os.path.isfile(path):
+        raise CommandFailed(f"{output} is not a regular file; omit --output to write to standard output")
+    try:
+        descriptor, temporary = tempfile.mkstemp(".part", os.path.basename(path), os.path.dirname(path))
+        try:
+            with open(descriptor, "wb") as file:
+                yield file.write
+                file.flush()
+                os.fsync(descriptor)
+            os.replace(temporary, path)
+        finally:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(temporary)
+    except OSError as error:
+        raise CommandFailed(f"cannot write {output}: {error.strerror}") from None
+
+
+@click.command(
+    "import",
+    cls=Command,
+    epilog="\b\nExamples:\n  kvctl import config.yaml --dry-run\n  kvctl import config.yaml\n"
+    "  consul kv export | kvctl import -",
+)
+@click.argument("file")
+@flag("--prefix", "Prepend this prefix to every key.")
+@switch("--dry-run", "Print the changes as a diff, and write nothing.")
+@click.pass_obj
+def import_(settings: Settings, file: str, prefix: str, dry_run: bool) -> None:
+    """Write the keys in a JSON or YAML file, or in the output of `consul kv export`. Use - for standard input.
+
+    Keys that already have the right value are not written, and no key is deleted. A large import takes several
+    transactions; if it is interrupted, run it again.
+    """
+    outcome = Outcome()
+
+    async def run(client: aio.Client, values: Mapping[bytes, bytes], advance: Advance) -> list[Change]:
+        changes = await _changes(client, values, advance)
+        if denied := await guarded_writes.denied_keys(client, changes):
+            list_keys("This user may not write {}:", denied)
+            raise CommandFailed("permission denied; nothing was imported")
+
+        def proceed() -> bool:
+            advance("importing", outcome.written, len(changes))
+            return True
+
+        if not dry_run:
+            await guarded_writes.write(client, changes, outcome, proceed, skip=True)
+        return changes
+
+    settings = review.with_password(settings)  # the prompt must come before the progress bar
+    try:
+        with progress(of_bytes=False) as advance:
+            parsed = _read(file, advance)
+            values = {as_bytes(prefix) + key: value for key, value in parsed.values.items()}
+            changes = with_client(settings, partial(run, values=values, advance=advance))
+    except (CommandFailed, KeyboardInterrupt):
+        if outcome.written or outcome.unknown:
+            click.echo(
+                f"Wrote at least {counted_keys(outcome.written)}; import again to write the rest.", err=True
+            )
+        raise
+    list_keys("Dropped the Consul flags of {}:", parsed.flagged)
+    if dry_run:
+        review.show(settings, changes)
+    done = [change for change in changes if change.key not in outcome.rejected]
+    created = sum(change.before is None for change in done)
+    counts = f"{created} created, {len(done) - created} updated, {len(values) - len(changes)} unchanged"
+    click.echo(f"{'Dry run' if dry_run else 'Imported'}: {counts}.", err=True)
+    for reason in sorted(set(outcome.rejected.values())):
+        keys = [key for key, own in outcome.rejected.items() if own == reason]
+        list_keys(f"Did not write {{}} because {reason}:", keys)
+    if outcome.rejected:
+        raise CommandFailed("the import is incomplete")
+
+
+def _read(file: str, advance: Advance) -> key_files.KeyFile:
+    try:
+        with click.open_file(file, "rb") as stream:
+            return key_files.parse(stream.read(), file, partial(advance, "parsing"))
+    except OSError as error:
+        raise CommandFailed(f"cannot read {file}: {error.strerror}") from None
+    except key_files.InvalidKeyFile as error:
+        name = "standard input" if file == "-" else file
+        raise CommandFailed(f"{name}: {error}; nothing was imported", INVALID_INPUT) from None
+
+
+async def _changes(client: aio.Client, values: Mapping[bytes, bytes], advance: Advance) -> list[Change]:
+    """Compares the values with the store. An updated key keeps its lease."""
+    keys, changes = sorted(values), []
+    for offset in range(0, len(keys), guarded_writes.TXN_KEYS):
+        batch = keys[offset : offset + guarded_writes.TXN_KEYS]
+        for key, stored in zip(batch, await _stored(client, batch), strict=True):
+            if stored is None or stored.value != values[key]:
+                changes.append(
+                    Change(key, stored, aio.KeyValue(key, values[key], lease=stored.lease if stored else 0))
+                )
+        advance("comparing", offset + len(batch), len(keys))
+    return changes
+
+
+async def _stored(client: aio.Client, keys: Sequence[bytes]) -> list[aio.KeyValue | None]:
+    """Reads exactly these keys, because a range could include many others, or some that the user may not read."""
+    try:
+        result = await throttled(partial(client.txn, success=[aio.Op.get(key) for key in keys]))
+    except (aio.TooManyOperations, aio.RequestTooLarge):
+        if not (middle := len(keys) // 2):
+            raise
+        return await _stored(client, keys[:middle]) + await _stored(client, keys[middle:])
+    ranges = [response for response in result.responses if isinstance(response, aio.RangeResult)]
+    return [response.kvs[0] if response.kvs else None for response in ranges]
