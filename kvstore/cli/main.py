@@ -54,6 +54,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "kvstore.cli.commands.user",
         "Manage roles: add, delete, get, list, grant-permission, revoke-permission",
     ),
+    "certs": ("kvstore.cli.commands.certs", "Manage TLS certificates: init, list, renew, rotate-ca"),
     "quota": ("kvstore.cli.commands.quota", "Manage quotas on prefixes: set, get, list, remove"),
     "defrag": ("kvstore.cli.commands.cluster", "Free unused disk space"),
     "downgrade": ("kvstore.cli.commands.cluster", "Downgrade etcd: validate, enable, cancel"),
@@ -75,6 +76,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "top": ("kvstore.cli.commands.top", "Show members and instances, live"),
     "drain": ("kvstore.cli.commands.services.drain", "Stop sending new requests to an instance"),
     "route": ("kvstore.cli.commands.route.command", "Route traffic to the instances that are ready"),
+    "context": ("kvstore.cli.commands.context", "Manage named connection settings: list, set, use, delete"),
     "completion": ("kvstore.cli.commands.completion", "Print a shell completion script"),
 }
 ROOT_COMMANDS = {  # defined in this module

@@ -64,10 +64,12 @@ ALLOWED = {
     | API
     | {"kvstore.backup", "kvstore.etcd_db", "kvstore.member.archive", "kvstore.member.server"},
     "kvstore/etcd_db": {"kvstore.etcd_db", "kvstore.pb"},
+    "kvstore/certs": {"kvstore.certs", "kvstore.shared"},
     "kvstore/guarantees": CLIENT | {"kvstore.guarantees"},
     "kvstore/cli": SERVICES
     | {
         "kvstore.cli",
+        "kvstore.certs",
         "kvstore.backup",
         "kvstore.etcd_db",
         "kvstore.guarantees",

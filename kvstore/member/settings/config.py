@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any
 
-from kvstore.member.settings import discovery, initial_cluster
+from kvstore.member.settings import certs_dir, discovery, initial_cluster
 from kvstore.member.settings.discovery import DiscoverySettings
 from kvstore.member.settings.flags import FLAGS, REFUSED, WITHOUT_EFFECT, is_switch
 from kvstore.member.settings.sources import Given, Notice, read
@@ -249,6 +249,7 @@ def _build_config(values: dict[str, Any], given: Mapping[str, Given], notices: l
     """Checks values against each other, and fills in those that depend on others."""
     name = values["name"]
     notices += _corrected(values, given)
+    notices += certs_dir.expand(values, given)
     gates: dict[str, bool] = {**dict.fromkeys(FEATURE_GATES, False), **values["feature-gates"]}
     notices += [
         Notice("feature gate has no effect here", f"{gate}=true", FEATURE_GATES[gate])

@@ -255,6 +255,12 @@ SECTIONS: dict[str, dict[str, Flag]] = {
         ),
     },
     "Security": {
+        "certs-dir": Flag(
+            "",
+            str,
+            "member directory from `kvctl certs`, with ca.crt, member.crt and member.key; requires mutual TLS "
+            "for clients and peers, and replaces the certificate flags",
+        ),
         "cert-file": Flag("", str, "TLS server certificate for https client URLs"),
         "key-file": Flag("", str, "private key for --cert-file"),
         "client-cert-auth": Flag(

@@ -1,0 +1,1 @@
+"""A certificate authority in a directory, for `kvctl certs`."""

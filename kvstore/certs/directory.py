@@ -1,0 +1,185 @@
+"""The operator's directory: the CA, members/NAME/ for each member, and clients/USER/ for each user.
+
+Operations validate all their input before they write. They raise CertsError and OSError.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Literal
+
+from cryptography import x509
+
+from kvstore.certs import files
+from kvstore.certs.authority import Authority, Identity, has_issued, new_key
+from kvstore.certs.names import CertsError
+from kvstore.shared.certs_layout import CA_CERT, CA_KEY
+
+Kind = Literal["member", "client"]
+KINDS: tuple[Kind, ...] = ("member", "client")
+
+
+@dataclass(frozen=True)
+class Holder:
+    """The directory of one member or user."""
+
+    kind: Kind
+    path: Path
+
+    @property
+    def label(self) -> str:
+        """The path within the operator's directory, such as members/n1."""
+        return f"{self.kind}s/{self.path.name}"
+
+    @property
+    def certificate_path(self) -> Path:
+        return self.path / f"{self.kind}.crt"
+
+    @property
+    def key_path(self) -> Path:
+        return self.path / f"{self.kind}.key"
+
+    def certificate(self) -> x509.Certificate:
+        return files.read_certificates(self.certificate_path)[0]
+
+
+class Directory:
+    """The operator's directory at `path`, which need not exist yet."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    @property
+    def has_ca(self) -> bool:
+        return (self.path / CA_CERT).exists() or (self.path / CA_KEY).exists()
+
+    def holder(self, kind: Kind, name: str) -> Holder:
+        return Holder(kind, self.path / f"{kind}s" / name)
+
+    def holders(self) -> list[Holder]:
+        """Returns all member directories, and then all client directories."""
+        return [
+            Holder(kind, path)
+            for kind in KINDS
+            for path in sorted(self.path.glob(f"{kind}s/[!.]*"))
+            if path.is_dir()
+        ]
+
+    def find(self, names: Sequence[str]) -> list[Holder]:
+        """Returns the directories with these names or labels."""
+        self.trusted()
+        holders, found = self.holders(), []
+        for name in names:
+            matches = [each for each in holders if name.rstrip("/") in (each.label, each.path.name)]
+            if len(matches) != 1:
+                labels = ", ".join(each.label for each in matches or holders) or "none"
+                problem = "several certificates" if matches else "no certificate"
+                raise CertsError(f'{self.path} has {problem} named "{name}"; choose from: {labels}')
+            found += matches
+        return list(dict.fromkeys(found))
+
+    def trusted(self) -> list[x509.Certificate]:
+        """Returns the CA certificates. There are two during a rotation."""
+        if not self.has_ca:
+            raise CertsError(
+                f"{self.path} has no CA: pass the directory with --dir, or create a CA with `kvctl certs init` "
+                "or `kvctl certs create-ca`"
+            )
+        return files.read_certificates(self.path / CA_CERT)
+
+    def authority(self) -> Authority:
+        """Returns the CA that signs new certificates."""
+        trusted, path = self.trusted(), self.path / CA_KEY
+        if not path.exists():
+            raise CertsError(f"{path} does not exist: run this command on the directory that has the CA key")
+        key = files.read_key(path)
+        for certificate in trusted:
+            if certificate.public_key() == key.public_key():
+                return Authority(certificate, key)
+        raise CertsError(f"{path} is not the key of {self.path / CA_CERT}: restore both from the same copy")
+
+    def create_ca(self, valid_for: timedelta) -> Authority:
+        """Creates the directory, if necessary, and a CA in it."""
+        for parent in (self.path.resolve(), *self.path.resolve().parents):
+            if any((parent / f"{kind}.key").exists() and (parent / CA_CERT).exists() for kind in KINDS):
+                raise CertsError(
+                    f"{parent} is a member or client directory, which must not contain the CA key: "
+                    "choose another --dir"
+                )
+        if self.has_ca:
+            raise CertsError(
+                f"{self.path} already has a CA: replace it with `kvctl certs rotate-ca`, or choose another --dir"
+            )
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        authority = Authority.create(new_key(), valid_for)
+        files.write_key(self.path / CA_KEY, authority.key)
+        files.write_certificates(self.path / CA_CERT, [authority.certificate])
+        return authority
+
+    def create(
+        self,
+        identities: Mapping[Holder, Identity],
+        valid_for: timedelta,
+        extra_files: Mapping[Holder, Mapping[str, str]] | None = None,
+    ) -> None:
+        """Creates member and client directories, each one atomically. `extra_files` has further text files by name."""
+        authority, trusted = self.authority(), self.trusted()
+        for holder in identities:
+            if holder.path.exists():
+                raise CertsError(
+                    f"{holder.path} already exists: renew its certificate with `kvctl certs renew`, "
+                    "or delete the directory first"
+                )
+        for holder, identity in identities.items():
+            key = new_key()
+            certificate = authority.issue(identity, key, valid_for, is_server=holder.kind == "member")
+            holder.path.parent.mkdir(mode=0o700, exist_ok=True)
+            draft = Holder(holder.kind, Path(tempfile.mkdtemp(prefix=".", dir=holder.path.parent)))
+            try:
+                files.write_key(draft.key_path, key)
+                files.write_certificates(draft.certificate_path, [certificate])
+                files.write_certificates(draft.path / CA_CERT, trusted)
+                for name, text in (extra_files or {}).get(holder, {}).items():
+                    files.write(draft.path / name, text.encode())
+                draft.path.rename(holder.path)
+            finally:
+                shutil.rmtree(draft.path, ignore_errors=True)
+            files.sync_directory(holder.path.parent)
+
+    def identity(self, holder: Holder) -> Identity:
+        """Returns the identity to renew. A certificate from an unknown CA is rejected, because signing it would grant
+        whatever name it claims."""
+        certificate = holder.certificate()
+        if not any(has_issued(ca, certificate) for ca in self.trusted()):
+            raise CertsError(
+                f"{holder.certificate_path} was not issued by the CA in {self.path}: delete {holder.path} "
+                f"and run `kvctl certs create-{holder.kind}`"
+            )
+        return Identity.of_certificate(certificate)
+
+    def renew(
+        self,
+        holders: Sequence[Holder],
+        valid_for: timedelta,
+        *,
+        new_keys: bool = False,
+        authority: Authority | None = None,
+    ) -> None:
+        """Replaces certificates. Keys are kept by default: then only one file changes, so a process that starts during
+        the renewal cannot read a mismatched pair."""
+        authority, renewed = authority or self.authority(), []
+        for holder in holders:
+            identity = self.identity(holder)
+            key = new_key() if new_keys else files.read_key(holder.key_path)
+            renewed.append(
+                (holder, key, authority.issue(identity, key, valid_for, is_server=holder.kind == "member"))
+            )
+        for holder, key, certificate in renewed:
+            if new_keys:
+                files.write_key(holder.key_path, key, replace=True)
+            files.write_certificates(holder.certificate_path, [certificate])

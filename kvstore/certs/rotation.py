@@ -1,0 +1,95 @@
+"""Replaces the CA in three stages, so that hosts which are one stage apart always accept each other.
+
+The files alone record the stage, and an interrupted stage is completed by running it again:
+
+    start    ca.next.key exists, and ca.crt has both CAs
+    reissue  the new key has become ca.key, and ca.crt has both CAs
+    finish   ca.crt has only the new CA
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Literal
+
+from cryptography import x509
+
+from kvstore.certs import files
+from kvstore.certs.authority import Authority, has_issued, new_key
+from kvstore.certs.directory import Directory
+from kvstore.certs.names import CertsError
+from kvstore.shared.certs_layout import CA_CERT, CA_KEY
+
+NEXT_KEY = "ca.next.key"
+
+
+def next_stage(directory: Directory) -> Literal["start", "reissue", "finish"]:
+    """Returns the stage to run next, which is "start" if no rotation is in progress."""
+    if (directory.path / NEXT_KEY).exists():
+        return "reissue"
+    return "finish" if len(directory.trusted()) > 1 else "start"
+
+
+def start(directory: Directory, valid_for: timedelta) -> None:
+    """Creates the new CA, and makes every directory trust both CAs."""
+    directory.authority()
+    stage = next_stage(directory)
+    if stage == "finish":
+        raise CertsError(
+            "the previous rotation is not finished: run `kvctl certs rotate-ca finish` before starting another"
+        )
+    if stage == "start":
+        files.write_key(directory.path / NEXT_KEY, new_key())
+    trusted = directory.trusted()
+    if _next_authority(directory) is None:
+        trusted.append(Authority.create(files.read_key(directory.path / NEXT_KEY), valid_for).certificate)
+        files.write_certificates(directory.path / CA_CERT, trusted)
+    _distribute(directory, trusted)
+
+
+def reissue(directory: Directory, valid_for: timedelta) -> None:
+    """Signs every certificate with the new CA, and destroys the key of the old CA."""
+    stage, holders = next_stage(directory), directory.holders()
+    if stage == "start":
+        raise CertsError("no rotation is in progress: run `kvctl certs rotate-ca start` first")
+    authority = _next_authority(directory) if stage == "reissue" else directory.authority()
+    if authority is None or any(
+        authority.certificate not in files.read_certificates(each.path / CA_CERT) for each in holders
+    ):
+        raise CertsError(
+            "not every directory trusts the new CA: run `kvctl certs rotate-ca start` again, and copy the directories"
+        )
+    outdated = [each for each in holders if not has_issued(authority.certificate, each.certificate())]
+    directory.renew(outdated, valid_for, authority=authority)
+    if stage == "reissue":
+        (directory.path / NEXT_KEY).replace(directory.path / CA_KEY)
+        files.sync_directory(directory.path)
+
+
+def finish(directory: Directory) -> None:
+    """Removes the old CA from every directory."""
+    stage = next_stage(directory)
+    if stage == "start":
+        raise CertsError("no rotation is in progress: there is no old CA to remove")
+    current = directory.authority().certificate
+    if stage == "reissue" or not all(has_issued(current, each.certificate()) for each in directory.holders()):
+        raise CertsError(
+            "certificates from the old CA are still in use: run `kvctl certs rotate-ca reissue` first, "
+            "and copy the directories"
+        )
+    _distribute(directory, [current])
+    files.write_certificates(directory.path / CA_CERT, [current])
+
+
+def _next_authority(directory: Directory) -> Authority | None:
+    """Returns the new CA, or None if `start` was interrupted before it wrote the certificate."""
+    key = files.read_key(directory.path / NEXT_KEY)
+    return next(
+        (Authority(ca, key) for ca in directory.trusted() if ca.public_key() == key.public_key()), None
+    )
+
+
+def _distribute(directory: Directory, trusted: Sequence[x509.Certificate]) -> None:
+    for holder in directory.holders():
+        files.write_certificates(holder.path / CA_CERT, trusted)

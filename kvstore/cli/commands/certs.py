@@ -1,0 +1,254 @@
+"""The subcommands of kvctl certs. They work on local files, and do not connect to a cluster."""
+
+from __future__ import annotations
+
+import functools
+import shlex
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from kvstore.certs import listing, rotation
+from kvstore.certs.authority import Identity
+from kvstore.certs.cluster import INSTALLED_AT, Cluster
+from kvstore.certs.directory import Directory, Holder
+from kvstore.certs.names import CertsError, check_users, parse_members
+from kvstore.cli.failures import CommandFailed, bad_arguments
+from kvstore.cli.options import CommandGroup, Settings
+from kvstore.cli.run import write
+from kvstore.shared.durations import parse_duration
+
+VALIDITY, CA_VALIDITY = "365d", "3650d"
+VALIDITY_MAX_S = 36_500 * 86_400
+MEMBERS = "[NAME=]HOST[,HOST]..."
+COPY = "Copy the directories to their hosts. Running members and clients reload them without a restart."
+
+
+def _duration(context: click.Context, parameter: click.Parameter, text: str) -> timedelta:
+    try:
+        seconds = parse_duration(text)
+    except ValueError:
+        seconds = 0
+    if not 1 <= seconds <= VALIDITY_MAX_S:
+        raise click.BadParameter(f'"{text}": expected a duration from 1s to 36500d, such as 90d')
+    return timedelta(seconds=seconds)
+
+
+def _validity(name: str, default: str, subject: str) -> Callable[[Any], Any]:
+    text = f"Validity period of {subject}."
+    return click.option(
+        name, default=default, show_default=True, metavar="DURATION", callback=_duration, help=text
+    )
+
+
+def _port(name: str, default: int, text: str) -> Callable[[Any], Any]:
+    ports = click.IntRange(1, 65535)
+    return click.option(name, default=default, show_default=True, type=ports, metavar="PORT", help=text)
+
+
+valid_for_option = _validity("--valid-for", VALIDITY, "member and client certificates")
+ca_valid_for_option = _validity("--valid-for", CA_VALIDITY, "the CA")
+
+
+def in_directory(function: Callable[..., None]) -> Callable[..., None]:
+    """Adds --dir to a command, whose function receives a Directory, and turns its errors into one line."""
+
+    @click.option(
+        "--dir", "path", default="certs", show_default=True, metavar="DIR", help="Directory of the CA."
+    )
+    @functools.wraps(function)
+    def run(path: str, **flags: Any) -> None:
+        context: click.Context | None = click.get_current_context()
+        while context is not None:  # ignoring the similar flag would change the wrong directory
+            if context.get_parameter_source("certs_dir") is ParameterSource.COMMANDLINE:
+                raise bad_arguments("--certs-dir is for connecting to a cluster: `kvctl certs` takes --dir")
+            context = context.parent
+        if not path:
+            raise bad_arguments("--dir is empty: expected the directory of the CA")
+        try:
+            function(Directory(Path(path)), **flags)
+        except CertsError as error:
+            raise CommandFailed(str(error)) from None
+        except BrokenPipeError:
+            raise
+        except OSError as error:
+            raise CommandFailed(f"{error.filename or path}: {error.strerror}") from None
+
+    return run
+
+
+def _report(verb: str, directory: Directory, holders: Sequence[Holder]) -> None:
+    ca_expiry, is_capped = directory.authority().certificate.not_valid_after_utc, False
+    for holder in holders:
+        expiry = holder.certificate().not_valid_after_utc
+        is_capped |= expiry == ca_expiry
+        click.echo(f"{verb} {holder.path}, valid until {expiry:%Y-%m-%d}")
+    if is_capped:
+        click.echo(
+            f"Warning: the CA expires on {ca_expiry:%Y-%m-%d}, and no certificate can be valid for longer; "
+            "see `kvctl certs rotate-ca --help`",
+            err=True,
+        )
+
+
+@click.group("certs", cls=CommandGroup)
+def certs() -> None:
+    """Create, list and renew TLS certificates for members and users.
+
+    The directory of the CA has ca.crt, ca.key, members/NAME/ and clients/USER/. Pass one of these subdirectories as
+    --certs-dir to a member or a client. Keep ca.key private: it can issue a certificate for any user.
+    """
+
+
+@certs.command("init", example="certs init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3")
+@click.argument("members", nargs=-1, required=True, metavar=f"{MEMBERS} ...")
+@valid_for_option
+@_validity("--ca-valid-for", CA_VALIDITY, "the CA")
+@_port("--client-port", 2379, "Port for clients.")
+@_port("--peer-port", 2380, "Port for traffic between members.")
+@in_directory
+def init(
+    directory: Directory,
+    members: Sequence[str],
+    valid_for: timedelta,
+    ca_valid_for: timedelta,
+    client_port: int,
+    peer_port: int,
+) -> None:
+    """Prepare a new cluster: a CA, certificates and settings for each member, and a certificate for root.
+
+    Each argument is one member. Its URLs use the first HOST, and its certificate is valid for every HOST.
+    """
+    cluster = Cluster(parse_members(members), client_port, peer_port)
+    _report("Created", directory, cluster.create(directory, valid_for, ca_valid_for))
+    root = shlex.quote(str(directory.holder("client", "root").path.absolute()))
+    click.echo(
+        f"\nKeep {directory.path / 'ca.key'} private. Copy each member's directory to {INSTALLED_AT} on its host,\n"
+        "owned by the user kvstore, and start kvstore.service. Then enable authentication:\n\n"
+        f"  export KVCTL_CERTS_DIR={root} KVCTL_ENDPOINTS={shlex.quote(','.join(cluster.endpoints))}\n"
+        "  kvctl user add root --no-password\n"
+        "  kvctl auth enable"
+    )
+
+
+@certs.command("create-ca", example="certs create-ca --dir certs")
+@ca_valid_for_option
+@in_directory
+def create_ca(directory: Directory, valid_for: timedelta) -> None:
+    """Create only a certificate authority (CA)."""
+    expiry = directory.create_ca(valid_for).certificate.not_valid_after_utc
+    click.echo(f"Created a CA in {directory.path}, valid until {expiry:%Y-%m-%d}")
+
+
+@certs.command("create-member", example="certs create-member n4=10.0.0.4,n4.example.com")
+@click.argument("members", nargs=-1, required=True, metavar=f"{MEMBERS} ...")
+@valid_for_option
+@in_directory
+def create_member(directory: Directory, members: Sequence[str], valid_for: timedelta) -> None:
+    """Create a directory with a certificate for each member."""
+    identities = {
+        directory.holder("member", member.name): Identity.of_member(member)
+        for member in parse_members(members)
+    }
+    directory.create(identities, valid_for)
+    _report("Created", directory, list(identities))
+
+
+@certs.command("create-client", example="certs create-client alice web --valid-for 90d")
+@click.argument("users", nargs=-1, required=True, metavar="USER...")
+@valid_for_option
+@in_directory
+def create_client(directory: Directory, users: Sequence[str], valid_for: timedelta) -> None:
+    """Create a directory with a certificate for each user.
+
+    Add the user to the cluster with `kvctl user add USER --no-password`.
+    """
+    check_users(users)
+    identities = {directory.holder("client", user): Identity.of_user(user) for user in users}
+    directory.create(identities, valid_for)
+    _report("Created", directory, list(identities))
+
+
+@certs.command("list", example="certs list -w table")
+@in_directory
+def list_(directory: Directory) -> None:
+    """Print the kind, name, expiry, status, issuer and hosts of each certificate.
+
+    --dir may also be a member or client directory.
+    """
+    settings: Settings = click.get_current_context().obj
+    printer = settings.printer(table=True, fields=False, protobuf=False)
+    found = listing.entries(directory, datetime.now(UTC))
+    rows = [[one.kind, one.name, one.expires, one.status, one.issuer, " ".join(one.hosts)] for one in found]
+    columns = ("Kind", "Name", "Expires", "Status", "Issuer", "Hosts")
+    write(printer.rows(columns, rows, [asdict(one) for one in found]))
+    if (directory.path / "ca.key").exists() and (stage := rotation.next_stage(directory)) != "start":
+        click.echo(
+            f"A CA rotation is in progress; the next stage is `kvctl certs rotate-ca {stage}`", err=True
+        )
+
+
+RENEW_EXAMPLES = """\b
+Examples:
+  kvctl certs renew                  # all members and users
+  kvctl certs renew n1 clients/alice --new-key"""
+
+
+@certs.command("renew", epilog=RENEW_EXAMPLES)
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@valid_for_option
+@click.option("--new-key", is_flag=True, help="Also replace the private keys.")
+@in_directory
+def renew(directory: Directory, names: Sequence[str], valid_for: timedelta, new_key: bool) -> None:
+    """Replace the certificates of the named members and users, or of all.
+
+    The previous certificates stay valid until they expire or the CA is rotated.
+    """
+    directory.authority()
+    holders = directory.find(names) if names else directory.holders()
+    if not holders:
+        raise CommandFailed(f"{directory.path} has no member or client certificates to renew")
+    directory.renew(holders, valid_for, new_keys=new_key)
+    _report("Renewed", directory, holders)
+    click.echo(COPY)
+
+
+@certs.group("rotate-ca", cls=CommandGroup)
+def rotate_ca() -> None:
+    """Replace the CA without downtime, in three stages: start, reissue, finish.
+
+    After each stage, copy the directories to all members and clients before you run the next stage.
+    """
+
+
+@rotate_ca.command("start", example="certs rotate-ca start")
+@ca_valid_for_option
+@in_directory
+def start(directory: Directory, valid_for: timedelta) -> None:
+    """Stage 1: create a new CA, and trust both CAs."""
+    rotation.start(directory, valid_for)
+    click.echo(f"Every directory in {directory.path} trusts the old and the new CA.\n{COPY}")
+    click.echo("When all members and clients have their copy, run `kvctl certs rotate-ca reissue`.")
+
+
+@rotate_ca.command("reissue", example="certs rotate-ca reissue")
+@valid_for_option
+@in_directory
+def reissue(directory: Directory, valid_for: timedelta) -> None:
+    """Stage 2: sign all certificates with the new CA, and delete the old CA's key."""
+    rotation.reissue(directory, valid_for)
+    _report("Reissued", directory, directory.holders())
+    click.echo(f"{COPY}\nWhen all members and clients have their copy, run `kvctl certs rotate-ca finish`.")
+
+
+@rotate_ca.command("finish", example="certs rotate-ca finish")
+@in_directory
+def finish(directory: Directory) -> None:
+    """Stage 3: stop trusting the old CA."""
+    rotation.finish(directory)
+    click.echo(f"Every directory in {directory.path} trusts only the new CA.\n{COPY}")

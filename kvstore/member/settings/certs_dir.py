@@ -1,0 +1,106 @@
+"""Expands --certs-dir into the TLS flags that it replaces."""
+
+from __future__ import annotations
+
+import binascii
+import os
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from kvstore.member.settings.sources import Given, Notice
+from kvstore.member.settings.values import ConfigError
+from kvstore.shared.certs_layout import CA_CERT, CA_KEY, MEMBER_CERT, MEMBER_KEY, MEMBER_MARKER
+
+_FILES = {"cert-file": MEMBER_CERT, "key-file": MEMBER_KEY, "trusted-ca-file": CA_CERT}
+_REPLACED = (
+    *(prefix + name for prefix in ("", "peer-") for name in (*_FILES, "auto-tls")),
+    *("peer-client-cert-file", "peer-client-key-file"),
+)
+_REQUIRED = ("client-cert-auth", "peer-client-cert-auth")
+_URLS = (
+    *("listen-client-urls", "listen-client-http-urls", "advertise-client-urls"),
+    *("listen-peer-urls", "initial-advertise-peer-urls"),
+)
+
+
+def expand(values: dict[str, Any], given: Mapping[str, Given]) -> list[Notice]:
+    """Changes the parsed flags in `values` to mutual TLS for clients and peers, if --certs-dir is set. Raises
+    ConfigError."""
+    directory = values["certs-dir"]
+    if not directory:
+        return []
+    where = given["certs-dir"].where
+    explicit = {name: each.where for name, each in given.items() if not each.is_default}
+    conflicts = [name for name in _REPLACED if values[name]] + [
+        name for name in _REQUIRED if not values[name]
+    ]
+    if conflict := next((name for name in conflicts if name in explicit), None):
+        raise ConfigError(
+            f"{explicit[conflict]} conflicts with {where}, which sets the certificates and requires mutual TLS "
+            "for clients and peers: remove one of the two"
+        )
+    _use_https(values, explicit, where)
+    certificate = _check_files(directory, where)
+    for prefix in ("", "peer-"):
+        values.update({prefix + name: os.path.join(directory, file) for name, file in _FILES.items()})
+        values.update({f"{prefix}client-cert-auth": True, f"{prefix}auto-tls": False})
+    if values["peer-cert-allowed-cn"] or values["peer-cert-allowed-hostname"]:
+        return []
+    if _has_marker(certificate):
+        values["peer-cert-allowed-hostname"] = (MEMBER_MARKER,)
+        return []
+    reason = (
+        f"{MEMBER_CERT} is not from `kvctl certs`; set --peer-cert-allowed-cn or --peer-cert-allowed-hostname"
+    )
+    return [Notice("client certificates are also accepted on the peer port", where, reason)]
+
+
+def _use_https(values: dict[str, Any], explicit: Mapping[str, str], where: str) -> None:
+    """Changes the default URLs to https, and rejects http URLs that were set explicitly."""
+    for name in (*_URLS, "initial-cluster"):
+        urls = [values[name]] if name == "initial-cluster" else values[name]
+        plain = re.search(r"\bhttp://[^,]*", ",".join(map(str, urls)))
+        if plain and name in explicit:
+            raise ConfigError(
+                f"{explicit[name]} has the URL {plain[0]}, but {where} requires TLS: use https:// instead"
+            )
+    for name in _URLS:
+        values[name] = tuple(
+            replace(url, scheme="https") if url.scheme == "http" else url for url in values[name]
+        )
+
+
+def _check_files(directory: str, where: str) -> bytes:
+    """Checks that the directory is a readable member directory, and returns the contents of its certificate file."""
+    if os.path.exists(os.path.join(directory, CA_KEY)):
+        raise ConfigError(
+            f"{where}: {directory} contains {CA_KEY}, which can issue a certificate for any user: keep that file "
+            "off the members, and use a member directory such as certs/members/NAME"
+        )
+    contents = {}
+    for name in _FILES.values():
+        path = os.path.join(directory, name)
+        try:
+            with open(path, "rb") as file:
+                contents[name] = file.read()
+        except OSError as error:
+            advice = (
+                "the user that runs kvstore must own the directory and its files"
+                if isinstance(error, PermissionError)
+                else f"expected a member directory from `kvctl certs`, with {', '.join(_FILES.values())}"
+            )
+            raise ConfigError(f"{where}: cannot read {path}: {error.strerror}; {advice}") from None
+    return contents[MEMBER_CERT]
+
+
+def _has_marker(pem: bytes) -> bool:
+    """Returns whether the first certificate names MEMBER_MARKER. Searching the DER encoding saves every member the
+    memory of an X.509 library."""
+    body = pem.partition(b"-----BEGIN CERTIFICATE-----")[2].partition(b"-----")[0]
+    dns_name = bytes([0x82, len(MEMBER_MARKER)]) + MEMBER_MARKER.encode()
+    try:
+        return dns_name in binascii.a2b_base64(body)
+    except binascii.Error:
+        return False  # loading the certificate reports the error
