@@ -50,6 +50,14 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "changes of the last {{ $value | humanizeDuration }} cannot be restored from the archive" }
+      - alert: KvstoreCertificateExpiresSoon
+        expr: min by (job, instance, file) (kvstore_certificate_expiration_timestamp_seconds) - time() >= 0 < 30 * 86400
+        labels: { severity: warning }
+        annotations: { summary: "a certificate in {{ $labels.file }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}" }
+      - alert: KvstoreCertificateExpired
+        expr: time() - min by (job, instance, file) (kvstore_certificate_expiration_timestamp_seconds) > 0
+        labels: { severity: critical }
+        annotations: { summary: "a certificate in {{ $labels.file }} on {{ $labels.instance }} expired {{ $value | humanizeDuration }} ago" }
       - alert: KvstoreQuotaNearlyUsed
         expr: max by (job, prefix, limit) (kvstore_quota_used / kvstore_quota_limit) > 0.9
         for: 5m

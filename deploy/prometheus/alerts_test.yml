@@ -160,6 +160,32 @@ tests:
           - exp_labels: { job: kvstore, severity: warning }
             exp_annotations: { summary: changes of the last 10m 0s cannot be restored from the archive }
 
+  - name: a certificate of both sides expires after 10 minutes and is renewed, and the CA enters its last 30 days
+    interval: 1m
+    input_series:
+      - { series: 'kvstore_certificate_expiration_timestamp_seconds{job="kvstore", instance="a", side="client", kind="certificate", file="member.crt"}', values: "600x20 9000000x20" }
+      - { series: 'kvstore_certificate_expiration_timestamp_seconds{job="kvstore", instance="a", side="peer", kind="certificate", file="member.crt"}', values: "600x20 9000000x20" }
+      - { series: 'kvstore_certificate_expiration_timestamp_seconds{job="kvstore", instance="a", side="peer", kind="ca", file="ca.crt"}', values: "2593500x40" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: KvstoreCertificateExpired }
+      - eval_time: 5m
+        alertname: KvstoreCertificateExpiresSoon
+        exp_alerts:
+          - exp_labels: { job: kvstore, instance: a, file: member.crt, severity: warning }
+            exp_annotations: { summary: a certificate in member.crt on a expires in 5m 0s }
+      - { eval_time: 15m, alertname: KvstoreCertificateExpiresSoon }
+      - eval_time: 15m
+        alertname: KvstoreCertificateExpired
+        exp_alerts:
+          - exp_labels: { job: kvstore, instance: a, file: member.crt, severity: critical }
+            exp_annotations: { summary: a certificate in member.crt on a expired 5m 0s ago }
+      - { eval_time: 30m, alertname: KvstoreCertificateExpired }
+      - eval_time: 30m
+        alertname: KvstoreCertificateExpiresSoon
+        exp_alerts:
+          - exp_labels: { job: kvstore, instance: a, file: ca.crt, severity: warning }
+            exp_annotations: { summary: a certificate in ca.crt on a expires in 29d 23h 55m 0s }
+
   - name: the last instances of services stop or go away
     interval: 15s
     input_series:

@@ -54,7 +54,7 @@ class OverviewResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[_etcdserverpb_pb2.ResponseHeader, _Mapping]] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberOverview, _Mapping]]] = ..., alarms: _Optional[_Iterable[_Union[_etcdserverpb_pb2.AlarmMember, _Mapping]]] = ..., routed: _Optional[_Iterable[_Union[RoutedInstance, _Mapping]]] = ...) -> None: ...
 
 class MemberOverview(_message.Message):
-    __slots__ = ("id", "name", "client_urls", "is_learner", "is_reached", "version", "uptime_s", "applied", "commit", "revision", "db_bytes", "db_used_bytes", "quota_bytes", "disk_bytes", "disk_free_bytes", "round_trips", "samples", "database_replaced_s")
+    __slots__ = ("id", "name", "client_urls", "is_learner", "is_reached", "version", "uptime_s", "applied", "commit", "revision", "db_bytes", "db_used_bytes", "quota_bytes", "disk_bytes", "disk_free_bytes", "round_trips", "samples", "database_replaced_s", "certificates")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CLIENT_URLS_FIELD_NUMBER: _ClassVar[int]
@@ -73,6 +73,7 @@ class MemberOverview(_message.Message):
     ROUND_TRIPS_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
     DATABASE_REPLACED_S_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
     id: int
     name: str
     client_urls: _containers.RepeatedScalarFieldContainer[str]
@@ -91,7 +92,22 @@ class MemberOverview(_message.Message):
     round_trips: _containers.RepeatedCompositeFieldContainer[RoundTrip]
     samples: Samples
     database_replaced_s: float
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., is_learner: _Optional[bool] = ..., is_reached: _Optional[bool] = ..., version: _Optional[str] = ..., uptime_s: _Optional[int] = ..., applied: _Optional[float] = ..., commit: _Optional[float] = ..., revision: _Optional[float] = ..., db_bytes: _Optional[float] = ..., db_used_bytes: _Optional[float] = ..., quota_bytes: _Optional[float] = ..., disk_bytes: _Optional[float] = ..., disk_free_bytes: _Optional[float] = ..., round_trips: _Optional[_Iterable[_Union[RoundTrip, _Mapping]]] = ..., samples: _Optional[_Union[Samples, _Mapping]] = ..., database_replaced_s: _Optional[float] = ...) -> None: ...
+    certificates: _containers.RepeatedCompositeFieldContainer[CertificateExpiry]
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., is_learner: _Optional[bool] = ..., is_reached: _Optional[bool] = ..., version: _Optional[str] = ..., uptime_s: _Optional[int] = ..., applied: _Optional[float] = ..., commit: _Optional[float] = ..., revision: _Optional[float] = ..., db_bytes: _Optional[float] = ..., db_used_bytes: _Optional[float] = ..., quota_bytes: _Optional[float] = ..., disk_bytes: _Optional[float] = ..., disk_free_bytes: _Optional[float] = ..., round_trips: _Optional[_Iterable[_Union[RoundTrip, _Mapping]]] = ..., samples: _Optional[_Union[Samples, _Mapping]] = ..., database_replaced_s: _Optional[float] = ..., certificates: _Optional[_Iterable[_Union[CertificateExpiry, _Mapping]]] = ...) -> None: ...
+
+class CertificateExpiry(_message.Message):
+    __slots__ = ("side", "kind", "file", "common_name", "not_after_s")
+    SIDE_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    FILE_FIELD_NUMBER: _ClassVar[int]
+    COMMON_NAME_FIELD_NUMBER: _ClassVar[int]
+    NOT_AFTER_S_FIELD_NUMBER: _ClassVar[int]
+    side: str
+    kind: str
+    file: str
+    common_name: str
+    not_after_s: float
+    def __init__(self, side: _Optional[str] = ..., kind: _Optional[str] = ..., file: _Optional[str] = ..., common_name: _Optional[str] = ..., not_after_s: _Optional[float] = ...) -> None: ...
 
 class RoundTrip(_message.Message):
     __slots__ = ("to", "ms")

@@ -8,9 +8,10 @@ machine can therefore encode bodies without knowing which member responds.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random, SystemRandom
+from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 
@@ -38,6 +39,9 @@ from kvstore.shared.meters import HealthMeter, Usages
 from kvstore.shared.scheduler import Job
 from raft.membership import members_of
 
+if TYPE_CHECKING:
+    from kvstore.transport.tls.expiry import Expiry
+
 
 @dataclass(slots=True)
 class Context:
@@ -58,6 +62,8 @@ class Context:
     announced: dict[bytes, float] = field(default_factory=dict)
     """The time of the last announcement on this member, by service prefix (the key without the instance name). Metrics
     need these times because a service may appear and disappear between two scrapes."""
+    expiries: Callable[[], Sequence[Expiry]] = tuple
+    """Returns the expiry dates of the TLS certificates in use."""
     auth: AuthStore = field(init=False)
     usages: Usages = field(default_factory=Usages)
     guard: Guard = field(init=False)

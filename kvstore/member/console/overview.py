@@ -171,6 +171,7 @@ class Overview:
             disk_bytes=disk.f_blocks * disk.f_frsize,
             disk_free_bytes=disk.f_bavail * disk.f_frsize,
             database_replaced_s=machine.replaced_at,
+            certificates=[pb.CertificateExpiry(**expiry._asdict()) for expiry in context.expiries()],
             round_trips=[pb.RoundTrip(to=peer, ms=self._ping_ms(peer)) for peer in self._peers.peer_ids],
         )
 

@@ -99,6 +99,10 @@ def _families(reading: Reading, scrapes: Sequence[int]) -> Iterator[Lines]:
     raised = [((f"{node:x}", AlarmType.Name(kind)), is_raised) for (node, kind), is_raised in alarms]
     yield _family("etcd_debugging_server_alarms", raised)
     yield from _quotas(reading)
+    # A running member of an earlier release may load this module after an upgrade, and its context lacks the attribute.
+    expiries = getattr(reading.sources.context, "expiries", tuple)()
+    dates = [((each.side, each.kind, each.file), each.not_after_s) for each in expiries]
+    yield _family("kvstore_certificate_expiration_timestamp_seconds", dates)
     yield _family("etcd_debugging_store_reads_total", [(["getRecursive"], 0)])
     yield _family("etcd_debugging_store_writes_total", [(["create"], 0), (["set"], 0)])
     yield _family("etcd_network_server_stream_failures_total")

@@ -150,6 +150,8 @@ counter grpc_server_msg_sent_total{grpc_service,grpc_method,grpc_type} Sent mess
 counter grpc_server_started_total{grpc_service,grpc_method,grpc_type} Started calls.
 gauge kvstore_archive_behind_seconds Age in seconds of the oldest change that cannot be restored from the archive yet,
   or 0 if the archive is up to date.
+gauge kvstore_certificate_expiration_timestamp_seconds{side,kind,file} Unix time at which the first certificate in a
+  loaded TLS file expires, by side (client or peer) and kind (certificate or ca).
 gauge kvstore_database_replaced_time_seconds =machine.replaced_at Unix time at which this member last replaced a
   corrupt database, or 0 if it never has.
 gauge kvstore_quota_limit{prefix,limit} Configured quota of a key prefix, by limit (bytes, keys or qps).

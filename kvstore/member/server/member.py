@@ -444,6 +444,7 @@ class MemberServer:
             log_writer=replica.log_writer,
             console=console,
             archive_behind_s=None if self._archiving is None else self._archiving.behind_s,
+            tls_acceptors=[each for each in (self._client_acceptor, self._peer_acceptor) if each is not None],
         )
         add_tls = self._client_acceptor.add_tls if self._client_acceptor is not None else None
         tls_per_socket = [add_tls if url.is_secure else None for url in config.listen_metrics_urls]

@@ -16,6 +16,7 @@ from kvstore.member.http.pages import Route
 from kvstore.member.metrics.page import METRICS, MetricsPage, MetricsServer
 from kvstore.member.metrics.sources import LateHeartbeats, Sources
 from kvstore.member.peers.messages import PeerMessage
+from kvstore.member.server.certificate_check import CertificateCheck
 from kvstore.member.server.corruption_check import CorruptionCheck
 from kvstore.member.server.space_alarm import SpaceAlarm
 from kvstore.shared.meters import ROUTED_SECONDS, Histogram, Usages
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from kvstore.member.settings.config import Config
     from kvstore.member.wal.writer import WalWriter
     from kvstore.rpc import Methods
+    from kvstore.transport.tls.acceptor import TlsAcceptor
 
 
 def open_call_metrics(config: Config, usages: Usages) -> CallMetrics:
@@ -42,7 +44,7 @@ def open_call_metrics(config: Config, usages: Usages) -> CallMetrics:
 
 
 class Monitoring:
-    """Runs the space alarm, the corruption check and the console's sampling, and serves the metrics page."""
+    """Runs the space alarm, the corruption and certificate checks and the console's sampling, and serves metrics."""
 
     def __init__(
         self,
@@ -54,6 +56,7 @@ class Monitoring:
         log_writer: WalWriter,
         console: Console | None,
         archive_behind_s: Callable[[], float] | None,
+        tls_acceptors: Sequence[TlsAcceptor],
     ) -> None:
         """`archive_behind_s` returns the archive's lag in seconds. It is None if archiving is disabled."""
         self._context = context = member.context
@@ -70,6 +73,8 @@ class Monitoring:
             transport,
             interval_s=config.corrupt_check_s,
         )
+        self._certificate_check = CertificateCheck(tls_acceptors)
+        context.expiries = self._certificate_check.expiries
         member.request_handlers[PeerMessage.HASH_KV] = self._corruption_check.serve
         if console is not None:
             member.request_handlers[PeerMessage.OVERVIEW] = console.serve_peer
@@ -101,6 +106,7 @@ class Monitoring:
         self._late_heartbeats.tick(now, self._context.driver.is_leader)
         self._space_alarm.tick(now)
         self._corruption_check.tick(now)
+        self._certificate_check.tick(now)
         if self._console is not None:
             self._console.tick(now)
 

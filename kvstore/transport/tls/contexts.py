@@ -1,4 +1,4 @@
-"""Creates TLS contexts from the settings. Only this module reads certificates, keys, CAs and revocation lists. Its
+"""Creates TLS contexts from the settings. Only this module loads certificates, keys, CAs and revocation lists. Its
 functions block on file I/O."""
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from kvstore.transport.tls import certificates, ciphers
 from kvstore.transport.tls.errors import TlsError
+from kvstore.transport.tls.expiry import Expiry, read_expiries
 from kvstore.transport.tls.settings import TlsSettings
 from kvstore.transport.tls.verification import new_context
 
@@ -26,6 +27,7 @@ class Material:
     server: ssl.SSLContext | None
     client: ssl.SSLContext | None
     revoked: frozenset[int]
+    expiries: tuple[Expiry, ...] = ()
 
 
 def load(settings: TlsSettings) -> Material:
@@ -35,7 +37,8 @@ def load(settings: TlsSettings) -> Material:
         server = _server(settings)
     if settings.side == "peer":
         client = _client(settings)
-    return Material(server, client, _revoked(settings.crl_file) if settings.crl_file else frozenset())
+    revoked = _revoked(settings.crl_file) if settings.crl_file else frozenset()
+    return Material(server, client, revoked, read_expiries(settings))
 
 
 def _server(settings: TlsSettings) -> ssl.SSLContext:

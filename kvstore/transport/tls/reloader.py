@@ -8,12 +8,14 @@ cannot be used, the old certificates stay in use, and each error is logged once.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Sequence
 from typing import Protocol
 
 from kvstore import log
 from kvstore.transport.tls.contexts import Material, load
 from kvstore.transport.tls.errors import TlsError
+from kvstore.transport.tls.expiry import Expiry, ExpiryLog
 from kvstore.transport.tls.reloaded import Reloaded
 from kvstore.transport.tls.settings import TlsSettings
 
@@ -46,7 +48,9 @@ def open_side(settings: TlsSettings, data_dir: str, urls: Sequence[Url]) -> Cert
             log.warn("scheme is HTTP while key and cert files are present; ignoring them", url=str(url))
         if settings.client_cert_auth:
             log.warn(f"scheme is HTTP while {flag} is enabled; ignoring it for this URL", url=str(url))
-    return CertificateReloader(settings)
+    reloader = CertificateReloader(settings)
+    reloader.check_expiry()
+    return reloader
 
 
 class CertificateReloader:
@@ -57,11 +61,22 @@ class CertificateReloader:
         self.settings = settings
         self._lock = threading.Lock()
         self._files = Reloaded(settings.files, lambda: load(settings), TlsError, self._tell)
+        self._expiry_log = ExpiryLog(is_self_signed=settings.self_signed)
 
     def current(self) -> Material:
         """Returns the current material, or the last valid one. This blocks, usually for microseconds."""
         with self._lock:
             return self._files.current()
+
+    def check_expiry(self) -> None:
+        """Reloads changed files, and logs the certificates that have expired or will soon. This blocks."""
+        with self._lock:
+            self._expiry_log.check(self._files.current().expiries, time.time())
+
+    @property
+    def expiries(self) -> tuple[Expiry, ...]:
+        """The expiry dates of the certificates in use, as of the last check."""
+        return self._files.last.expiries
 
     @property
     def revoked(self) -> frozenset[int]:

@@ -5,6 +5,7 @@ import re
 import socket
 import ssl
 import subprocess
+import time
 import urllib.request
 
 import pytest
@@ -13,6 +14,7 @@ from cryptography import x509
 from kvstore.client import Client, PermissionDenied, Tls
 from tests.support.certificates import Authority, trusting
 from tests.support.members import QUICK_ELECTIONS, Member, running_cluster
+from tests.support.metrics import scrape
 from tests.support.programs import free_ports, port_of, program_path
 from tests.support.waiting import wait_for
 
@@ -74,6 +76,34 @@ def test_members_switch_to_tls_one_by_one(authority):
         cluster.members[0].kill()  # the two that are left need each other
         lost.calls.put(b"moved", b"all")
         assert cluster.members[1].calls.range(b"moved").kvs[0].value == b"all"
+
+
+def test_expiry_is_reported_and_follows_a_renewal_without_a_handshake(tmp_path):
+    lasting, ending = Authority(tmp_path, "lasting", days=90), Authority(tmp_path, "ending", days=10)
+    server, peer = lasting.issue("server", cn="m1", expired=True), lasting.issue("peer")
+    bundle = tmp_path / "bundle.pem"
+    bundle.write_bytes(lasting.cert.read_bytes() + ending.cert.read_bytes())
+    flags = [*server.flags(), *peer.flags("peer-"), f"--peer-trusted-ca-file={bundle}"]
+    with running_cluster(flags=flags, scheme="https", prepare=Member.add_tls_port) as cluster:
+        (member,) = cluster.members
+
+        def days_left(side, kind, file):
+            metric = "kvstore_certificate_expiration_timestamp_seconds"
+            ends = scrape(cluster.endpoints[0]).value(metric, side=side, kind=kind, file=str(file))
+            return round((ends - time.time()) / 86400)
+
+        assert days_left("client", "certificate", server.cert) == -1
+        assert days_left("peer", "certificate", peer.cert) == 90
+        assert days_left("peer", "ca", bundle) == 10
+        lines = [line for line in member.log_lines() if "not-after" in line]
+        assert [(line["level"], line["msg"], line["file"], line["common-name"]) for line in lines] == [
+            ("error", "TLS certificate has expired", str(server.cert), "m1"),
+            ("warn", "trusted CA certificate expires soon", str(bundle), "ending"),
+        ]
+        bundle.write_bytes(lasting.cert.read_bytes())
+        server.cert.write_bytes(peer.cert.read_bytes())  # does not match the key, so it is not loaded
+        wait_for(lambda: days_left("peer", "ca", bundle) == 90, "the new date of the CA")
+        assert days_left("client", "certificate", server.cert) == -1
 
 
 def update_peer_url(cluster, member, url):

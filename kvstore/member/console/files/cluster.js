@@ -6,6 +6,7 @@ import { duration, h, icon, number, show, size } from "./dom.js";
 const FULL = 0.85; // fraction of a quota or disk above which a warning is shown
 const BEHIND = 1000; // log entries by which a member may lag before a warning is shown
 const DAY_S = 86400;
+const EXPIRY_WARNING_S = 30 * DAY_S; // as in the member's log and the shipped alert
 
 const RATE = { unit: "/s", format: rate };
 const LATENCY = { unit: " ms", format: ms };
@@ -176,6 +177,7 @@ export function problems({ members, leader, alarms }) {
       });
     }
   }
+  found.push(...expiring(members));
   const versions = new Set(members.map((member) => member.version).filter(Boolean));
   if (versions.size > 1) {
     found.push({
@@ -185,6 +187,35 @@ export function problems({ members, leader, alarms }) {
     });
   }
   return found;
+}
+
+/** Returns a notice for each certificate that has expired or will soon. Members that share one, such as a CA, share the notice. */
+function expiring(members) {
+  const now = Date.now() / 1000;
+  const groups = new Map();
+  for (const member of members) {
+    for (const { kind, file, common_name: name = "", not_after_s: ends = 0 } of member.certificates) {
+      if (ends - now >= EXPIRY_WARNING_S) continue;
+      const key = JSON.stringify([kind, name, ends]);
+      if (!groups.has(key)) groups.set(key, { kind, name, ends, users: new Set(), files: new Set() });
+      groups.get(key).users.add(member.name);
+      groups.get(key).files.add(file);
+    }
+  }
+  return [...groups.values()]
+    .sort((one, other) => one.ends - other.ends)
+    .map(({ kind, name, ends, users, files }) => {
+      const days = Math.floor((ends - now) / DAY_S);
+      const left = days < 1 ? "less than a day" : days === 1 ? "1 day" : `${days} days`;
+      const date = `${new Date(ends * 1000).toISOString().slice(0, 16).replace("T", " ")} UTC`;
+      const remedy =
+        kind === "ca" ? "Rotate the CA, or remove it from the file if it is unused" : "Renew the certificate";
+      return {
+        level: ends < now ? "bad" : "warn",
+        title: `A ${kind === "ca" ? "CA" : "TLS"} certificate of ${[...users].join(", ")} ${ends < now ? "has expired" : `expires in ${left}`}`,
+        text: `New connections that depend on ${name ? `"${name}"` : "the certificate"} in ${[...files].join(", ")} fail after ${date}. ${remedy} (docs/how-to/tls.md).`,
+      };
+    });
 }
 
 function card(member, index, { members, leader }) {

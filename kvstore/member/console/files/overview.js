@@ -7,7 +7,7 @@ const SILENT_MS = 8000; // a member sends its state every 2 seconds
 
 export class Overview extends EventTarget {
   /** [{id, name, urls, isLeader, isLearner, isReached, version, uptimeS, applied, commit, revision, dbBytes, dbUsedBytes, quotaBytes,
-   *  diskBytes, diskFreeBytes, databaseReplacedS, roundTrips: {id: ms}, samples}]; samples: columns of one length, such as {at: [], writes: []} */
+   *  diskBytes, diskFreeBytes, databaseReplacedS, certificates, roundTrips: {id: ms}, samples}]; samples: columns of one length, such as {at: [], writes: []} */
   members = [];
   /** The leader's id, "0" if there is none. */
   leader = "0";
@@ -69,6 +69,7 @@ export class Overview extends EventTarget {
         diskBytes: member.disk_bytes ?? 0,
         diskFreeBytes: member.disk_free_bytes ?? 0,
         databaseReplacedS: member.database_replaced_s ?? 0,
+        certificates: member.certificates ?? [],
         roundTrips: Object.fromEntries((member.round_trips ?? []).map((each) => [each.to, each.ms ?? 0])),
         samples: joined(known.get(member.id), member.samples),
       }));

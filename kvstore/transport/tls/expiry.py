@@ -1,0 +1,146 @@
+"""Finds out when the certificates of a member expire, and logs warnings in time.
+
+The ssl module does not expose the certificates that a context has loaded, and cryptography would add 11 MB to every
+member with TLS. So this module reads the two fields that it needs from the DER encoding (RFC 5280 4.1).
+"""
+
+from __future__ import annotations
+
+import binascii
+import os
+import re
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+from kvstore import log
+from kvstore.transport.tls.settings import TlsSettings
+
+DAY_S: Final = 86400
+WARNING_S: Final = 30 * DAY_S
+"""How long before its expiry a certificate is reported. The shipped alert and the console use the same period."""
+_PEM: Final = re.compile(rb"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----([^-]*)-----END")
+_VERSION_TAG: Final = 0xA0
+_UTC_TIME_TAG: Final = 0x17
+_BMP_STRING_TAG: Final = 0x1E
+_COMMON_NAME: Final = b"\x55\x04\x03"
+
+
+class Expiry(NamedTuple):
+    """The certificate that expires first among those in one file."""
+
+    side: str  # "client" or "peer"
+    kind: str  # "certificate" for the member's own certificate and its chain, "ca" for the trusted CAs
+    file: str
+    common_name: str
+    not_after_s: float  # Unix time
+
+
+def read_expiries(settings: TlsSettings) -> tuple[Expiry, ...]:
+    """Returns an Expiry for each certificate file of one side. This blocks. A file whose dates cannot be read is logged
+    and left out, because OpenSSL alone decides whether a file is usable."""
+    files = [
+        ("certificate", settings.cert_file),
+        ("certificate", settings.client_cert_file),
+        ("ca", settings.trusted_ca_file),
+    ]
+    found = []
+    for kind, path in dict.fromkeys(files):
+        if not os.path.isfile(path):  # unset, or a pipe, which can be read only once
+            continue
+        try:
+            with open(path, "rb") as file:
+                not_after_s, common_name = first_to_expire(file.read())
+        except (OSError, ValueError) as error:
+            log.warn("cannot read the expiry date of a TLS certificate", file=path, error=str(error))
+        else:
+            name = os.fsencode(path).decode(errors="backslashreplace")  # metrics and protobuf need UTF-8
+            found.append(Expiry(settings.side, kind, name, common_name, not_after_s))
+    return tuple(found)
+
+
+def first_to_expire(pem: bytes) -> tuple[float, str]:
+    """Returns the Unix time of the earliest expiry in a PEM file, and that certificate's common name. Raises
+    ValueError."""
+    try:
+        return min(_read_certificate(binascii.a2b_base64(body)) for body in _PEM.findall(pem))
+    except (IndexError, ValueError):
+        raise ValueError("expected X.509 certificates in PEM format") from None
+
+
+def _read_certificate(der: bytes) -> tuple[float, str]:
+    signed = _first(_first(der))
+    _serial, _algorithm, _issuer, validity, subject, *_ = (
+        content for tag, content in _elements(signed) if tag != _VERSION_TAG
+    )
+    _, (tag, digits) = _elements(validity)
+    text = digits.decode()
+    if tag == _UTC_TIME_TAG:
+        text = ("19" if text >= "50" else "20") + text
+    not_after = datetime.fromisoformat(f"{text[:8]}T{text[8:]}")
+    common_name = ""
+    for _, names in _elements(subject):
+        for _, attribute in _elements(names):
+            (_, identifier), (tag, value) = _elements(attribute)
+            if identifier == _COMMON_NAME:
+                common_name = value.decode("utf-16-be" if tag == _BMP_STRING_TAG else "utf-8", "replace")
+    return not_after.timestamp(), common_name
+
+
+def _first(der: bytes) -> bytes:
+    for _, content in _elements(der):
+        return content
+    raise ValueError("empty sequence")
+
+
+def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yields the tag and the content of consecutive DER elements."""
+    at = 0
+    while at < len(der):
+        tag, size = der[at], der[at + 1]
+        at += 2
+        if size & 0x80:
+            width = size & 0x7F
+            size = int.from_bytes(der[at : at + width])
+            at += width
+        yield tag, der[at : at + size]
+        at += size
+
+
+class ExpiryLog:
+    """Logs a certificate when it enters the warning period, when it expires, and once a day until it is replaced."""
+
+    def __init__(self, *, is_self_signed: bool) -> None:
+        self._is_self_signed = is_self_signed
+        self._logged_at: dict[tuple[Expiry, bool], float] = {}
+
+    def check(self, expiries: Iterable[Expiry], now: float) -> None:
+        """Logs what is due. `now` is the Unix time."""
+        self._logged_at = {key: at for key, at in self._logged_at.items() if 0 <= now - at < DAY_S}
+        for expiry in expiries:
+            left_s = expiry.not_after_s - now
+            if left_s < WARNING_S and (key := (expiry, left_s < 0)) not in self._logged_at:
+                self._logged_at[key] = now
+                self._log(expiry, left_s)
+
+    def _log(self, expiry: Expiry, left_s: float) -> None:
+        if expiry.kind == "ca":
+            what, remedy = (
+                "trusted CA certificate",
+                "rotate the CA, or remove it from the file if it is unused",
+            )
+        elif self._is_self_signed:
+            what, remedy = "self-signed TLS certificate", "delete the file and restart the member"
+        else:
+            what, remedy = "TLS certificate", "renew it; the new file is loaded without a restart"
+        fields = {
+            "side": expiry.side,
+            "file": expiry.file,
+            "common_name": expiry.common_name,
+            "not_after": f"{datetime.fromtimestamp(expiry.not_after_s, UTC):%Y-%m-%dT%H:%M:%SZ}",
+            "remedy": remedy,
+        }
+        if left_s < 0:
+            log.error(f"{what} has expired", **fields)
+        else:
+            log.warn(f"{what} expires soon", days_left=int(left_s // DAY_S), **fields)
