@@ -1,5 +1,6 @@
 """Settings for all tests."""
 
+import os
 import signal
 
 import hypothesis
@@ -22,6 +23,10 @@ GENERATED = hypothesis.settings(
 hypothesis.settings.register_profile("seeded", GENERATED, derandomize=True)
 hypothesis.settings.register_profile("search", GENERATED, print_blob=True)
 hypothesis.settings.load_profile("seeded")
+
+# No test may reach a cluster from the developer's own contexts.
+os.environ["KVCTL_CONFIG"] = os.devnull
+os.environ.pop("KVCTL_CONTEXT", None)
 
 # Shells start background commands with SIGINT ignored, and nohup ignores SIGHUP. Child processes would inherit that,
 # and tests could not interrupt them.

@@ -1,7 +1,7 @@
 """The flags that all commands have in common, and the settings made from them.
 
-A flag overrides its environment variable, and KVCTL_* overrides ETCDCTL_*. Importing the client takes most of kvctl's
-startup time, so this module imports the client only when a command needs it.
+A flag overrides its environment variable, and KVCTL_* overrides ETCDCTL_*, and both override a context.
+Importing the client takes most of kvctl's startup time, so this module imports the client only when a command needs it.
 """
 
 from __future__ import annotations
@@ -9,11 +9,12 @@ from __future__ import annotations
 import contextlib
 import functools
 import getpass
+import os
 import re
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 import click
@@ -22,8 +23,10 @@ from kvstore import client as aio
 from kvstore.cli.failures import BAD_ARGUMENTS, BAD_FEATURE, CommandFailed, bad_arguments
 from kvstore.cli.lazy import output
 from kvstore.cli.text import parse_bool, parse_duration_s, parse_int
+from kvstore.client import contexts
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 from kvstore.shared import srv_records
+from kvstore.shared.context_file import FIELDS
 from kvstore.shared.durations import in_whole_units
 
 Result = TypeVar("Result")
@@ -31,7 +34,17 @@ MIN_KEEPALIVE_S = 10.0  # as in Go clients; servers close connections that ping 
 MAX_MESSAGE_BYTES = 2**31 - 1
 SIZES = ("max_request_bytes", "max_recv_bytes")
 DURATIONS = ("command_timeout", "dial_timeout", "keepalive_time", "keepalive_timeout")
-TLS_FILES = ("cacert", "cert", "key")
+OFFLINE = (
+    "certs",
+    "completion",
+    "context",
+    "help",
+    "options",
+    "version",
+    "snapshot status",
+    "snapshot restore",
+)
+"""The commands that contact no server, and therefore work even if the configuration file is invalid."""
 FORMATS = ("simple", "json", "fields", "table", "protobuf")
 
 
@@ -85,6 +98,7 @@ class Settings:
     """The settings from flags and environment. It is ctx.obj of every command."""
 
     endpoints: tuple[str, ...] = ("127.0.0.1:2379",)
+    context: str = ""
     discovery_srv: str = ""
     discovery_srv_name: str = ""
     insecure_discovery: bool = True
@@ -106,6 +120,31 @@ class Settings:
     auth_jwt_token: str = ""
     max_request_bytes: int = 0  # 0: only the server's limit applies
     max_recv_bytes: int = 0
+    sources: Mapping[str, str] = field(default_factory=dict, compare=False)
+    """The flag or environment variable that gave each setting, by parameter name."""
+
+    def given(self) -> dict[str, str]:
+        """Returns the settings that a context can hold and that a flag or an environment variable gave."""
+        values = {**vars(self), "endpoints": ",".join(self.endpoints)}
+        return {key: values[name] for key in FIELDS if (name := key.replace("-", "_")) in self.sources}
+
+    def with_context(self) -> Settings:
+        """Returns the settings completed by the selected or current context, if one applies. Raises CommandFailed."""
+        if "context" in self.sources and not self.context:  # typically an unset variable in a script
+            raise bad_arguments("--context is empty: `kvctl context list` shows the names")
+        given = self.given()
+        if self.discovery_srv:
+            given["endpoints"] = ",".join(self.endpoints)
+        try:
+            name, found = contexts.select(self.context, given, os.environ)
+        except ValueError as error:
+            raise CommandFailed(str(error)) from None
+        if not name:
+            return replace(self, context="")
+        if not (source := self.sources.get("endpoints", "--")).startswith("--"):
+            click.echo(f'Warning: {source} overrides the endpoints of context "{name}"', err=True)
+        changes: dict[str, Any] = {key.replace("-", "_"): value for key, value in found.items()}
+        return replace(self, **changes | {"context": name, "endpoints": split_endpoints(found["endpoints"])})
 
     def plain_endpoints(self) -> Sequence[Endpoint]:
         """Returns the endpoints if a plain TCP connection is enough to make a request, and otherwise an empty tuple."""
@@ -173,7 +212,7 @@ class Settings:
         if self.certs_dir:
             from kvstore.client.tls import from_directory
 
-            if other := next((name for name in TLS_FILES if getattr(self, name)), None):
+            if other := next((name for name in contexts.TLS_FILES if getattr(self, name)), None):
                 raise bad_arguments(
                     f"--certs-dir cannot be combined with --{other}: remove one of the flags, or unset its "
                     f"variable (KVCTL_CERTS_DIR, KVCTL_{other.upper()} or ETCDCTL_{other.upper()})"
@@ -241,6 +280,7 @@ def _flags() -> list[click.Option]:
             "Servers to use, as HOST:PORT, separated by commas.  [default: 127.0.0.1:2379]",
             multiple=True,
         ),
+        common("--context NAME", "Take endpoints and credentials from this context; see kvctl context."),
         common("-d --discovery-srv DOMAIN", "Find the endpoints in the DNS SRV records of this domain."),
         common(
             "--discovery-srv-name NAME",
@@ -368,12 +408,13 @@ def merge_settings(ctx: click.Context) -> None:
     given = {name: ctx.params.pop(name, None) for name in NAMES}
     settings = ctx.obj if isinstance(ctx.obj, Settings) else Settings()
     changes: dict[str, Any] = {name: value for name, value in given.items() if value not in (None, ())}
+    sources = {**settings.sources, **{name: "--" + name.replace("_", "-") for name in changes}}
     if "endpoints" in changes:
         changes["endpoints"] = split_endpoints(",".join(changes["endpoints"]))
     for name in DURATIONS:
         if name in changes:
             changes[name + "_s"] = changes.pop(name)
-    ctx.obj = replace(settings, **changes)
+    ctx.obj = replace(settings, sources=sources, **changes)
 
 
 def discover(domain: str, name: str, *, insecure: bool) -> tuple[str, ...]:
@@ -388,6 +429,11 @@ def discover(domain: str, name: str, *, insecure: bool) -> tuple[str, ...]:
     return tuple(endpoints if insecure else srv_records.secure(endpoints, domain))
 
 
+def command_name(ctx: click.Context) -> str:
+    """Returns the full name of the running command without the leading kvctl, as in "lease grant"."""
+    return f"{command_name(ctx.parent)} {ctx.command.name}".lstrip() if ctx.parent else ""
+
+
 class Command(_CommonFlags, click.Command):
     """A command that also accepts the common flags. Its function gets them as Settings, through click.pass_obj.
     `example` is a command line for its help, without the leading kvctl."""
@@ -399,6 +445,10 @@ class Command(_CommonFlags, click.Command):
         self.add_flags(hidden=True)
 
     def invoke(self, ctx: click.Context) -> Any:
+        if isinstance(ctx.obj, Settings) and not f"{command_name(ctx)} ".startswith(
+            tuple(f"{name} " for name in OFFLINE)
+        ):
+            ctx.obj = ctx.obj.with_context()
         settings = ctx.obj
         if isinstance(settings, Settings) and settings.discovery_srv:
             found = discover(
@@ -496,10 +546,11 @@ def from_environment(environment: Mapping[str, str]) -> Settings:
         **dict.fromkeys(SIZES, lambda text: max(parse_int(text), 0)),
         **{name or "": parse_bool for name in SWITCHES},
     }
-    changes: dict[str, Any] = {}
+    changes: dict[str, Any] = {"sources": {}}
     for name in NAMES:
         variables = (f"KVCTL_{name.upper()}", f"ETCDCTL_{name.upper()}")
         if variable := next(filter(environment.get, variables), None):
+            changes["sources"][name] = variable
             try:
                 changes[name + "_s" * (name in DURATIONS)] = parsers.get(name, str)(environment[variable])
             except ValueError as error:

@@ -218,6 +218,8 @@ def explain(error: aio.ClientError, settings: Settings) -> str:
                 f"cannot connect to {endpoint}: {reason}" for endpoint, reason in reasons.items()
             )
         unreachable = "; ".join(f"{endpoint} ({reason})" for endpoint, reason in reasons.items())
+        if settings.context:
+            return f'cannot reach {unreachable} in context "{settings.context}": see `kvctl context list`'
         return f"cannot reach {unreachable}: start a server with `kvstore`, or specify one with --endpoints HOST:PORT"
     if isinstance(error, aio.OutcomeUnknown):
         return f"{error.message}: it is unknown whether this took effect; check the current state before retrying"

@@ -20,6 +20,9 @@ class Client(RecipeMethods):
     - `endpoints` (default "127.0.0.1:2379") is one HOST:PORT, or several as a list or separated by commas. The scheme
       `https://` enables TLS and `http://` disables it. Without a scheme, TLS is used if `tls` or `certs_dir` is set. A
       host name may resolve to several members. srv_endpoints() discovers endpoints in DNS.
+    - `context` is the name of a context in kvctl's configuration file, which supplies the endpoints, certificates and
+      login that other arguments do not give. "current" selects what kvctl would use, including its environment
+      variables. Without `context`, the client reads neither the file nor the variables.
     - `timeout_s` (default 5) is the time limit for an operation in seconds, including retries on other endpoints.
     - `dial_timeout_s` (default 2) is the time limit for one connection attempt.
     - `wait_for_endpoints` (default True) retries until `timeout_s` if no endpoint accepts connections, so that requests

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Self
 
 from kvstore.client import lease as leases
@@ -32,7 +31,7 @@ from kvstore.client.results import (
 from kvstore.client.rpc import methods
 from kvstore.client.rpc.caller import Caller, Settings
 from kvstore.client.rpc.callers import Callers
-from kvstore.client.tls import from_directory
+from kvstore.client.rpc.resolve import resolve
 from kvstore.client.watch import Watch
 from kvstore.client.watch_state import WatchState
 from kvstore.pb import etcdserverpb_pb2 as pb
@@ -43,8 +42,7 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
 
     @constructed_from(Settings)
     def __init__(self, settings: Settings) -> None:
-        if settings.certs_dir:
-            settings = replace(settings, tls=from_directory(settings.certs_dir), certs_dir=None)
+        settings = resolve(settings)
         endpoints = parse_endpoints(settings.endpoints)
         if settings.shuffle:
             (settings.entropy or random.Random()).shuffle(endpoints)

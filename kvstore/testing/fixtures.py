@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 
 import pytest
@@ -16,8 +17,11 @@ def _kvstore_session_member() -> Iterator[RunningMember]:
 
 
 @pytest.fixture
-def kvstore_member(_kvstore_session_member: RunningMember) -> RunningMember:
-    """A running member without keys, even if the previous test stopped or killed it."""
+def kvstore_member(_kvstore_session_member: RunningMember, monkeypatch: pytest.MonkeyPatch) -> RunningMember:
+    """A running member without keys, even if the previous test stopped or killed it. The developer's own
+    contexts are hidden during the test, so that the code under test cannot reach a real cluster through them."""
+    monkeypatch.setenv("KVCTL_CONFIG", os.devnull)
+    monkeypatch.delenv("KVCTL_CONTEXT", raising=False)
     _kvstore_session_member.start()
     _kvstore_session_member.clear()
     return _kvstore_session_member

@@ -196,6 +196,7 @@ def _session(folder, ports, varying, endpoints, variables):
         "HOME": str(folder),
         "GRPC_VERBOSITY": "NONE",  # otherwise grpcio reports every retry on stderr
         "XDG_DATA_HOME": str(folder),
+        "KVCTL_CONFIG": f"{folder}/.config/kvctl/config.yaml",
         "KVCTL_ENDPOINTS": endpoints or client.removeprefix("http://"),
         "ETCD_LISTEN_CLIENT_URLS": client,
         "ETCD_ADVERTISE_CLIENT_URLS": client,

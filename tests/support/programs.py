@@ -60,7 +60,8 @@ def port_of(address):
 def clean_environment():
     """The environment without what would configure the programs under test."""
     prefixes = ("ETCD_", "ETCDCTL_", "KVSTORE_", "KVCTL_")
-    return {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
+    kept = {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
+    return kept | {"KVCTL_CONFIG": os.devnull}
 
 
 def member_flags(name, data_dir, client_url, peer_url, cluster):

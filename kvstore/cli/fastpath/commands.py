@@ -8,12 +8,14 @@ with the full parser. That is safe, because run() never returns None after a wri
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from binascii import b2a_base64
 
 from kvstore.cli.fastpath.connection import Failed, Server, Unusual
 from kvstore.cli.process import as_bytes, cannot_write
+from kvstore.shared import context_file
 
 TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
 if TYPE_CHECKING:
@@ -50,15 +52,23 @@ def parse(words: Sequence[str], environment: Mapping[str, str]) -> tuple[Server,
     variables = {
         name for name, value in environment.items() if name.startswith(("KVCTL_", "ETCDCTL_")) and value
     }
-    if not variables <= {"KVCTL_ENDPOINTS", "ETCDCTL_ENDPOINTS", "ETCDCTL_API"}:
+    if not variables <= {
+        "KVCTL_ENDPOINTS",
+        "ETCDCTL_ENDPOINTS",
+        "ETCDCTL_API",
+        "KVCTL_CONFIG",
+        "KVCTL_CONTEXT",
+    }:
         raise Unusual
     name, endpoints, arguments, switches = "", list[str](), list[str](), set[str]()
-    rest = iter(words)
+    context, rest = environment.get("KVCTL_CONTEXT") or None, iter(words)
     for word in rest:
         if word == "--endpoints":
             endpoints.append(next(rest, ""))
         elif word.startswith("--endpoints="):
             endpoints.append(word.removeprefix("--endpoints="))
+        elif word.partition("=")[0] == "--context":
+            context = word.partition("=")[2] if "=" in word else next(rest, "")
         elif word in ("-w", "--write-out", JSON):
             switches.add(JSON if word == JSON else f"--write-out={next(rest, '')}")
         elif name in COMMANDS:
@@ -72,8 +82,37 @@ def parse(words: Sequence[str], environment: Mapping[str, str]) -> tuple[Server,
     allowed, count, _ = COMMANDS[name]
     if not switches <= allowed or len(arguments) != count or ("" in arguments and PREFIX not in switches):
         raise Unusual
-    default = environment.get("KVCTL_ENDPOINTS") or environment.get("ETCDCTL_ENDPOINTS") or "127.0.0.1:2379"
-    return _server(endpoints[0] if endpoints else default), name, arguments, switches
+    if variable := environment.get("KVCTL_ENDPOINTS") or environment.get("ETCDCTL_ENDPOINTS"):
+        endpoints.append(variable)
+    if endpoints and context is not None:
+        raise Unusual
+    return (
+        _server(endpoints[0] if endpoints else _configured(context, environment)),
+        name,
+        arguments,
+        switches,
+    )
+
+
+def _configured(context: str | None, environment: Mapping[str, str]) -> str:
+    """Returns the endpoints of the given or current context, or the default endpoint. Raises Unusual if the context has
+    other settings, or if the file needs the YAML parser."""
+    path, content = context_file.location(environment), b""
+    try:
+        if os.path.isfile(path):
+            with open(path, "rb") as file:
+                content = file.read()
+        elif os.path.exists(path) and path != os.devnull:
+            raise Unusual  # A pipe can be read only once.
+        current, contexts = context_file.read_simple(content)
+    except (OSError, ValueError):
+        raise Unusual from None
+    if context is None and not current:
+        return "127.0.0.1:2379"
+    found = contexts.get(current if context is None else context, {})
+    if found.keys() != {"endpoints"}:
+        raise Unusual
+    return found["endpoints"]
 
 
 def _server(endpoint: str) -> Server:

@@ -49,12 +49,17 @@ REACH_PAUSE_S = 0.05
 NEXT_ENDPOINT_S = 0.25
 
 
+class DefaultEndpoint(str):
+    """The type of the default endpoint, which a context replaces. The same text as an argument overrides a context."""
+
+
 @dataclass(frozen=True)
 class Settings:
     """The arguments of Client, which are documented in its docstring (client/client.py)."""
 
-    endpoints: str | Sequence[str] = "127.0.0.1:2379"
+    endpoints: str | Sequence[str] = DefaultEndpoint("127.0.0.1:2379")
     _: KW_ONLY
+    context: str | None = None
     timeout_s: float = 5.0
     dial_timeout_s: float = 2.0
     wait_for_endpoints: bool = True

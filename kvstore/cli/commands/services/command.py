@@ -30,7 +30,7 @@ class Services(CommandGroup):
 def services(ctx: click.Context) -> None:
     """List, watch or wait for announced instances, split traffic, or manage routes. The default command is list."""
     if ctx.invoked_subcommand is None:
-        show(ctx.obj, ROOT.encode())
+        show(ctx.obj.with_context(), ROOT.encode())
 
 
 for command in (list_, watch, wait, shift, routes, release):

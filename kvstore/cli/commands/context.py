@@ -1,0 +1,203 @@
+"""`kvctl context`: lists and edits the contexts of the client configuration file."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import sys
+import tempfile
+from collections.abc import Iterator
+
+import click
+import yaml
+
+from kvstore.cli.failures import CommandFailed, bad_arguments
+from kvstore.cli.options import CommandGroup, Settings, switch, takes
+from kvstore.client import contexts
+from kvstore.client.contexts import PATHS, TLS_FILES, ConfigFile
+from kvstore.shared.context_file import FIELDS, is_name, location
+
+HEAD = ("CURRENT", "NAME", "ENDPOINTS", "USER", "CERTIFICATES")
+
+
+@click.group(
+    "context",
+    cls=CommandGroup,
+    epilog="\b\nExamples:\n  kvctl context set prod --endpoints 10.0.0.1:2379 --certs-dir certs/clients/root\n"
+    "  kvctl context use prod\n  kvctl --context staging get greeting\n\nGuide: docs/how-to/contexts.md.",
+)
+def context() -> None:
+    """Manage contexts, which are named sets of endpoints and credentials.
+
+    Contexts are stored in kvctl/config.yaml in your configuration directory, or in the file that KVCTL_CONFIG names.
+    """
+
+
+@context.command("list", example="context list")
+@takes("")
+def context_list(settings: Settings) -> None:
+    """List the contexts, and mark the current one. Passwords are never printed."""
+    settings.printer(table=True, fields=False, protobuf=False)
+    with _reported():
+        file = contexts.load(location(os.environ))
+    shown = {name: contexts.split_login(fields) for name, fields in file.contexts.items()}
+    for fields in shown.values():
+        fields.pop("password", None)
+    if settings.write_out == "json":
+        click.echo(json.dumps({"file": file.path, "current-context": file.current, "contexts": shown}))
+    elif not shown:
+        click.echo(f"no contexts in {file.path}; create one with `kvctl context set`", err=True)
+    else:
+        rows: list[tuple[str, ...]] = [HEAD]
+        for name, fields in shown.items():
+            files = ",".join(fields[key] for key in PATHS if fields.get(key))
+            rows.append(
+                ("*" * (name == file.current), name, fields["endpoints"], fields.get("user", ""), files)
+            )
+        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+        for row in rows:
+            click.echo("  ".join(map(str.ljust, row, widths)).rstrip())
+    if file.current:
+        _warn_of_variables(settings)
+
+
+@context.command(
+    "set", example="context set prod --endpoints 10.0.0.1:2379,10.0.0.2:2379 --certs-dir certs/clients/root"
+)
+@takes("NAME", "context set needs the name of a context as its argument")
+def context_set(settings: Settings, name: str) -> None:
+    """Create a context, or change some of its settings.
+
+    A context stores --endpoints, --certs-dir, --cacert, --cert, --key, --user and --password. An empty value removes a
+    setting. Environment variables are not stored. Without a stored password, kvctl prompts for it.
+    """
+    if not is_name(name):
+        raise bad_arguments(f'invalid context name "{name}": {contexts.NAME_RULE}')
+    flags = [source[2:] for source in settings.sources.values() if source.startswith("--")]
+    if other := [flag for flag in flags if flag not in FIELDS]:
+        raise bad_arguments(f"a context cannot store --{other[0]}; it stores --{', --'.join(FIELDS)}")
+    given = contexts.split_login({key: value for key, value in settings.given().items() if key in flags})
+    for key in given.keys() & PATHS:
+        if given[key]:
+            given[key] = os.path.abspath(os.path.expanduser(given[key]))
+            if not os.path.exists(given[key]):
+                raise CommandFailed(f"--{key} {given[key]}: no such file or directory")
+    with _edited() as file:
+        verb = "updated" if name in file.contexts else "created"
+        fields = file.contexts[name] = _changed(contexts.split_login(file.contexts.get(name, {})), given)
+        if "endpoints" not in fields:
+            raise bad_arguments(f'context "{name}" needs --endpoints HOST:PORT')
+        contexts.check(fields)
+        if given.get("certs-dir"):
+            from kvstore.client.tls import from_directory
+
+            from_directory(given["certs-dir"])
+    click.echo(f'Context "{name}" {verb} in {file.path}')
+
+
+def _changed(old: dict[str, str], given: dict[str, str]) -> dict[str, str]:
+    """Returns a context with the given settings, and without the old settings that they replace."""
+    replaced: list[str] = []
+    if given.get("certs-dir"):
+        replaced += TLS_FILES
+    if any(map(given.get, TLS_FILES)):
+        replaced.append("certs-dir")
+    if given.get("user", old.get("user")) != old.get("user"):
+        replaced.append("password")
+    merged = {key: value for key, value in old.items() if key not in replaced} | given
+    return {key: merged[key] for key in FIELDS if merged.get(key)}
+
+
+@context.command("use", example="context use prod")
+@click.argument("name", required=False)
+@switch("--none", "Use no context, so that kvctl connects to 127.0.0.1:2379 again.")
+@click.pass_obj
+def context_use(settings: Settings, name: str | None, none: bool) -> None:
+    """Make a context the current one, which commands use if they get neither --context nor --endpoints."""
+    if bool(name) == none:
+        raise bad_arguments("context use needs either the name of a context or --none")
+    with _edited() as file:
+        if name:
+            file.settings(name)
+        file.current = name or ""
+    click.echo(f'Switched to context "{name}"' if name else "No context is in use")
+    _warn_of_variables(settings)
+
+
+@context.command("delete", example="context delete staging")
+@takes("NAME", "context delete needs the name of a context as its argument")
+def context_delete(settings: Settings, name: str) -> None:
+    """Delete a context. Its certificate files are kept."""
+    with _edited() as file:
+        file.find(name)
+        del file.contexts[name]
+        was_current = file.current == name
+        if was_current:
+            file.current = ""
+    click.echo(f'Context "{name}" deleted' + "; no context is in use now" * was_current)
+
+
+def _warn_of_variables(settings: Settings) -> None:
+    for name in ("endpoints", "discovery_srv", "context"):
+        if not (source := settings.sources.get(name, "--")).startswith("--"):
+            click.echo(f"Warning: {source} is set, and overrides the current context", err=True)
+
+
+@contextlib.contextmanager
+def _reported() -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        raise CommandFailed(str(error)) from None
+
+
+@contextlib.contextmanager
+def _edited() -> Iterator[ConfigFile]:
+    """Yields the contents of the configuration file, and saves them if the block succeeds."""
+    path = location(os.environ)
+    target = os.path.realpath(path)  # keeps a symbolic link into a repository of dotfiles
+    if os.path.exists(target) and not os.path.isfile(target):
+        raise CommandFailed(
+            f"cannot write {path}: it is not a regular file; set KVCTL_CONFIG to the path of a file"
+        )
+    try:
+        os.makedirs(os.path.dirname(target), mode=0o700, exist_ok=True)
+        with _locked(os.path.dirname(target)), _reported():
+            file = contexts.load(path)
+            yield file
+            _save(file, target)
+    except OSError as error:
+        raise CommandFailed(f"cannot write {path}: {(error.strerror or str(error)).lower()}") from None
+
+
+@contextlib.contextmanager
+def _locked(directory: str) -> Iterator[None]:
+    """Keeps concurrent commands from losing each other's changes. Windows cannot lock a directory."""
+    with contextlib.ExitStack() as stack:
+        if sys.platform != "win32":
+            import fcntl
+
+            descriptor = os.open(directory, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            with contextlib.suppress(OSError):  # NFS cannot lock a directory either.
+                fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+
+
+def _save(file: ConfigFile, target: str) -> None:
+    """Replaces the file atomically. mkstemp() gives it mode 0600."""
+    document = {"current-context": file.current, "contexts": file.contexts}
+    text = yaml.safe_dump(
+        {key: value for key, value in document.items() if value}, sort_keys=False, width=2**20
+    )
+    descriptor, temporary = tempfile.mkstemp(dir=os.path.dirname(target), prefix=".config-")
+    try:
+        with open(descriptor, "w", encoding="utf-8") as stream:
+            stream.write(text)
+            stream.flush()
+            os.fsync(descriptor)
+        os.replace(temporary, target)
+    except BaseException:
+        os.unlink(temporary)
+        raise
