@@ -142,6 +142,7 @@ check: $(LIGHT)  ## check format, lint and types without changing files
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy kvstore raft tools
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin kvstore raft
 
 test-install: $(LIGHT) ## check that `pip install .` works in a clean environment
 	$(BIN)/python -m tests.system.installed

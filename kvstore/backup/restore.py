@@ -39,6 +39,7 @@ from kvstore.member.settings.data_dir import DataDir, DataDirError, sync_directo
 from kvstore.member.state.storage import tables
 from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.pb.etcdserverpb_pb2 import Member
+from kvstore.shared import disk_sync
 from raft import membership
 
 BUMP_REVISIONS = 1_000_000_000
@@ -131,7 +132,7 @@ def _record_parent(folder: str, history: str) -> None:
     with open(path, "w") as file:
         file.write(history)
         file.flush()
-        os.fsync(file.fileno())
+        disk_sync.fsync(file.fileno())
 
 
 @contextlib.contextmanager

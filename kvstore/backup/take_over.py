@@ -29,6 +29,7 @@ from kvstore.member.settings.data_dir import sync_directory
 from kvstore.member.state.storage import tables
 from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember
+from kvstore.shared import disk_sync
 
 FOLDER = "kvstore"
 RECORD = "etcd.json"
@@ -180,7 +181,7 @@ def write_record(folder: str, record: TakeoverRecord) -> None:
     with open(f"{path}.part", "w", encoding="utf-8") as file:
         json.dump(asdict(record), file)
         file.flush()
-        os.fsync(file.fileno())
+        disk_sync.fsync(file.fileno())
     os.rename(f"{path}.part", path)
     sync_directory(folder)
 

@@ -134,7 +134,8 @@ class Liveness:
                 self._connection.abort("the network has lost the connection: no probe is answered")
                 return
             pause_s = answers_within_s
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _TCP_KEEPALIVE["TCP_KEEPIDLE"])
+            if sys.platform == "linux":
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _TCP_KEEPALIVE["TCP_KEEPIDLE"])
         self._probe = self._loop.call_later(pause_s, self._check_probed)
 
     def _watch_silence(self) -> None:

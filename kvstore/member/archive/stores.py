@@ -21,6 +21,7 @@ from urllib.parse import unquote, urlsplit
 from kvstore.member.settings.values import archive_url
 from kvstore.member.settings.values import redacted as redacted
 from kvstore.member.state.storage.process import sync_directory
+from kvstore.shared import disk_sync
 
 LEFTOVER_S: Final = 24 * 3600.0
 """A temporary file that has not been modified for this many seconds was left by a process that has exited."""
@@ -148,7 +149,7 @@ class Folder:
                         while left:
                             left = left[os.write(descriptor, left) :]
                 with self._errors(directory):
-                    os.fsync(descriptor)
+                    disk_sync.fsync(descriptor)
             finally:
                 with contextlib.suppress(OSError):  # fsync has reported any delayed write error
                     os.close(descriptor)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from kvstore import errors
 from kvstore.member.http.pages import Page, Query, Route, json_page
 from kvstore.pb.etcdserverpb_pb2 import AlarmType, RangeRequest
+from kvstore.shared import disk_sync
 from kvstore.shared.meters import HealthMeter
 
 if TYPE_CHECKING:
@@ -184,7 +185,7 @@ def _write_and_sync(path: str) -> None:
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         os.write(fd, PROBE_BYTES)
-        os.fsync(fd)
+        disk_sync.fsync(fd)
     finally:
         os.close(fd)
         os.unlink(path)

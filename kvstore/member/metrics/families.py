@@ -100,7 +100,8 @@ def _families(reading: Reading, scrapes: Sequence[int]) -> Iterator[Lines]:
     yield _family("etcd_debugging_server_alarms", raised)
     yield from _quotas(reading)
     # A running member of an earlier release may load this module after an upgrade, and its context lacks the attribute.
-    expiries = getattr(reading.sources.context, "expiries", tuple)()
+    context = reading.sources.context
+    expiries = context.expiries() if hasattr(context, "expiries") else ()
     dates = [((each.side, each.kind, each.file), each.not_after_s) for each in expiries]
     yield _family("kvstore_certificate_expiration_timestamp_seconds", dates)
     yield _family("etcd_debugging_store_reads_total", [(["getRecursive"], 0)])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import resource
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from operator import attrgetter
@@ -168,6 +169,6 @@ def _process() -> dict[str, float]:
     address_space = resource.getrlimit(resource.RLIMIT_AS)[0]
     return {
         "os_fd_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-        "os_fd_used": len(os.listdir("/proc/self/fd")),
+        "os_fd_used": len(os.listdir("/proc/self/fd" if sys.platform == "linux" else "/dev/fd")),
         "process_virtual_memory_max_bytes": float(2**64 if address_space < 0 else address_space),
     }

@@ -25,6 +25,7 @@ from dataclasses import dataclass
 
 from kvstore import log
 from kvstore.member.large_files import delete_in_background
+from kvstore.shared import disk_sync
 
 LOCK_TIMEOUT_S = 5.0
 _TRANSFERRED = re.compile(
@@ -167,7 +168,7 @@ def create_directory(path: str) -> None:
 def sync_directory(path: str) -> None:
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(fd)
+        disk_sync.fsync(fd)
     except OSError as error:
         error.filename = path
         raise

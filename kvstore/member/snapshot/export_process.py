@@ -26,6 +26,7 @@ from kvstore.member.snapshot.export_etcd import History, buckets, layout
 from kvstore.member.snapshot.spool import NUMBER, SpoolWriter
 from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
+from kvstore.shared import disk_sync
 
 TIMEOUT_S = 1800.0
 NICENESS = 5
@@ -67,7 +68,7 @@ def save(database: str, map_bytes: int, path: str) -> None:
         run(["snapshot", database, str(map_bytes)], file.fileno(), answer)
         file.seek(0, os.SEEK_END)
         file.write(answers[0])
-        os.fsync(file.fileno())
+        disk_sync.fsync(file.fileno())
 
 
 def _abort_in_time() -> None:

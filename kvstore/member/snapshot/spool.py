@@ -110,9 +110,11 @@ class SpoolReader:
 
     def read_cached(self, place: int, parts: Sequence[memoryview]) -> bool:
         """Reads like read() if the block is in the page cache. Returns whether the block was read."""
+        if not hasattr(os, "RWF_NOWAIT"):
+            return False
         try:
             count = os.preadv(self._descriptor, parts, place * BLOCK_BYTES, os.RWF_NOWAIT)
-        except (AttributeError, OSError):  # not supported by this system or file system
+        except OSError:  # not cached, or not supported by this kernel or file system
             return False
         if count != sum(map(len, parts)):
             return False

@@ -12,6 +12,8 @@ import os
 from collections.abc import Sequence
 from typing import Final, Protocol
 
+from kvstore.shared import disk_sync
+
 _BUFFERS_MAX: Final = 1024  # IOV_MAX
 _DSYNC: Final[int] = getattr(os, "RWF_DSYNC", 0)
 
@@ -22,8 +24,8 @@ class RealDisk:
     exists = staticmethod(os.path.exists)
     close = staticmethod(os.close)
     truncate = staticmethod(os.ftruncate)
-    fdatasync = staticmethod(os.fdatasync)
-    fsync = staticmethod(os.fsync)
+    fdatasync = staticmethod(disk_sync.fdatasync)
+    fsync = staticmethod(disk_sync.fsync)
     rename = staticmethod(os.rename)
     unlink = staticmethod(os.unlink)
 
@@ -71,15 +73,15 @@ class RealDisk:
         call, the thread must reacquire the GIL, which can take a switch interval while the event loop is busy."""
         _write_all(handle, buffers, offset, _DSYNC)
         if not _DSYNC:
-            os.fdatasync(handle)
+            disk_sync.fdatasync(handle)
 
     def preallocate(self, handle: int, size: int) -> None:
-        os.posix_fallocate(handle, 0, size)
+        disk_sync.preallocate(handle, size)
 
     def fsync_directory(self, path: str) -> None:
         handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(handle)
+            disk_sync.fsync(handle)
         finally:
             os.close(handle)
 

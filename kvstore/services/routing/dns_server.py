@@ -126,7 +126,8 @@ def _bind(
         try:
             for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
                 for family, ip in addresses:
-                    sockets.append(socket.socket(family, kind | socket.SOCK_NONBLOCK))
+                    sockets.append(socket.socket(family, kind))
+                    sockets[-1].setblocking(False)
                     if kind == socket.SOCK_STREAM:
                         sockets[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                     else:  # must be set before the first datagram can arrive

@@ -132,7 +132,8 @@ class Handshake(asyncio.Protocol):
         self._address = name[0] if isinstance(name, tuple) else ""
         raw = stream.get_extra_info("socket")
         if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
-            raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with contextlib.suppress(OSError):  # macOS fails if the client has already reset the connection
+                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._timer = self._loop.call_later(self._acceptor.handshake_timeout_s, self._time_out)
         self._acceptor.add(self)
 

@@ -5,6 +5,7 @@ output, once for each event-loop iteration. ReadQueue and WriteScheduler divide 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 from collections import deque
 from collections.abc import Callable
@@ -104,7 +105,8 @@ class WireProtocol(asyncio.Protocol):
         self._shared.connections.add(self)
         raw = transport.get_extra_info("socket")
         if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
-            raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with contextlib.suppress(OSError):  # macOS fails if the client has already reset the connection
+                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         stream.set_write_buffer_limits(high=4 << 20)
         self._keepalive = self._loop.call_later(self._shared.limits.preface_timeout_s, self._check_preface)
         wait_s = self._shared.penalties.wait_s(self._host, self._loop.time())

@@ -5,10 +5,16 @@ from __future__ import annotations
 import contextlib
 import resource
 
+MACOS_OPEN_MAX = 10240
+"""The number of open files that macOS always allows. It may reject its own hard limit, and its default is 256."""
+
 
 def raise_limit() -> None:
     """Raises this process's soft limit on open files to the hard limit, as Go programs such as etcd do."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
-        with contextlib.suppress(OSError, ValueError):  # macOS allows less than it reports
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    if soft == hard:
+        return
+    for limit in (hard, max(soft, MACOS_OPEN_MAX)):
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+            return

@@ -10,6 +10,8 @@ from collections.abc import Iterator
 
 import lmdb
 
+from kvstore.shared import disk_sync
+
 ROOM_BYTES = 16 << 20  # the size of one segment of the write-ahead log
 
 
@@ -20,7 +22,7 @@ def is_full(folder: str) -> int:
     try:
         handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            os.posix_fallocate(handle, 0, ROOM_BYTES)
+            disk_sync.preallocate(handle, ROOM_BYTES)
         finally:
             os.close(handle)
             os.unlink(path)

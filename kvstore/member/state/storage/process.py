@@ -49,6 +49,7 @@ from kvstore.member.state.encoding.records import (
     place_of,
     records_in,
 )
+from kvstore.shared import disk_sync
 
 TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
 if TYPE_CHECKING:
@@ -204,7 +205,7 @@ def _sum_of_one(key: Buffer, value: Buffer | None) -> int:
 def sync_directory(path: str) -> None:
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        disk_sync.fsync(descriptor)
     except OSError as error:
         error.filename = path
         raise
@@ -236,6 +237,10 @@ def serve(channel: int, path: str, *, map_bytes: int, sync: bool, is_whole: bool
             break
         number = commit(env, tables, memoryview(body))
         del body
+        if sys.platform == "darwin" and sync:
+            # LMDB writes the page that completes a commit with O_DSYNC, which on macOS leaves it in the drive's cache.
+            # The member trims its log after the reply, so the commit must be durable by then.
+            env.sync(True)
         _send(channel, REPLY.pack(OK, number, 0))
         commits += 1
         if commits % COMMITS_A_MAP == 0:
@@ -263,7 +268,7 @@ def main() -> None:
 def _lower_priority() -> None:
     """Lowers this process's priority, so that it does not preempt a member that clients wait for. Ignores errors,
     because a sandbox may forbid it."""
-    if hasattr(os, "SCHED_BATCH"):
+    if sys.platform == "linux":
         try:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         except OSError:

@@ -23,6 +23,7 @@ from kvstore.member.state.storage.tables import (
     Applied,
     known_feature_version,
 )
+from kvstore.shared import disk_sync
 
 UNCONFIRMED = ".unconfirmed"
 """The suffix of a marker file. It marks a database that was copied from another member and has not been compared with a
@@ -87,7 +88,7 @@ def install(directory: str, path: str, *, is_copy: bool = True) -> None:
     known_feature_version(read_meta(path, FEATURE_VERSION_KEY), "the snapshot")
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        disk_sync.fsync(descriptor)
     finally:
         os.close(descriptor)
     target = os.path.join(directory, DATABASE)

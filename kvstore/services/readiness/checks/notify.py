@@ -23,6 +23,7 @@ import os
 import shutil
 import socket
 import struct
+import sys
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -103,8 +104,10 @@ class NotifyProbe(Probe):
         self._folder = tempfile.mkdtemp(prefix="kvctl-notify-")
         os.chmod(self._folder, 0o711)  # the command may run as another user
         path = os.path.join(self._folder, "socket")
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._socket.setblocking(False)
+        if sys.platform == "linux":
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         self._socket.bind(path)
         os.chmod(path, 0o666)
         self._loop.add_reader(self._socket, self._readable)
@@ -146,7 +149,7 @@ class NotifyProbe(Probe):
             return
         pid = uid = -1
         for level, kind, data in ancillary:
-            if (level, kind) == (socket.SOL_SOCKET, socket.SCM_CREDENTIALS):
+            if sys.platform == "linux" and (level, kind) == (socket.SOL_SOCKET, socket.SCM_CREDENTIALS):
                 pid, uid, _ = _CREDENTIALS.unpack_from(data)
             elif (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
                 descriptors = array.array("i", data[: len(data) - len(data) % 4])

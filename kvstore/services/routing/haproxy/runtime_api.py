@@ -33,7 +33,8 @@ class Exchange:
         self._socket_path = socket_path
         self._command_count = len(commands)
         text = "".join(f"{command}\n" for command in [*PREAMBLE, *commands, "quit"]).encode()
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self._socket.setblocking(False)
         try:
             self._socket.connect(socket_path)
             self._unsent = text[self._socket.send(text) :]
@@ -115,7 +116,8 @@ class Connection:
 @contextlib.asynccontextmanager
 async def connected(socket_path: str) -> AsyncIterator[Connection]:
     """Yields a connection that is open while the block runs. Raises ProxyError."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as stream:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as stream:
+        stream.setblocking(False)
         try:
             stream.connect(socket_path)
         except OSError as error:

@@ -1,0 +1,19 @@
+# Checks that a development member, the Python client and the pytest fixture work on macOS.
+name: macos
+on:
+  push:
+    branches: [main]
+  pull_request:
+permissions:
+  contents: read
+jobs:
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python -m pip install --editable '.[light]' --config-settings editable_mode=compat
+      - run: python -m pytest tests/integration/cluster/test_macos.py
