@@ -17,6 +17,7 @@ import click
 from kvstore.cli import failures
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import CommandGroup, from_environment
+from kvstore.cli.platforms import require_platform
 from kvstore.cli.process import Importing, cannot_write
 
 # Command name -> (module, help text in the list of commands). The module defines the command under the same name,
@@ -97,6 +98,16 @@ OTHER_NAMES = {"set": "put", "mk": "put", "ls": "get --prefix --keys-only", "rm"
 """Command names from etcd 2 and similar tools, with the kvctl command that the "did you mean" hint suggests."""
 
 
+def _unavailable(name: str, failed: CommandFailed) -> click.Command:
+    """Returns a placeholder for a command, which accepts any arguments and raises `failed`."""
+
+    def fail() -> None:
+        raise failed
+
+    anything = {"ignore_unknown_options": True, "allow_extra_args": True}
+    return click.Command(name, anything, fail, help=failed.message, add_help_option=False)
+
+
 class Root(CommandGroup):
     """Finds commands by name, and lists them without importing their modules."""
 
@@ -110,6 +121,10 @@ class Root(CommandGroup):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return super().get_command(ctx, cmd_name)
+        try:
+            require_platform(cmd_name)
+        except CommandFailed as failed:  # The module may not even be importable on this system.
+            return _unavailable(cmd_name, failed)
         module = COMMANDS[cmd_name][0]
         with Importing():
             if importlib.util.find_spec(module) is None:

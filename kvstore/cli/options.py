@@ -22,6 +22,7 @@ import click
 from kvstore import client as aio
 from kvstore.cli.failures import BAD_ARGUMENTS, BAD_FEATURE, CommandFailed, bad_arguments
 from kvstore.cli.lazy import output
+from kvstore.cli.platforms import is_among, require_platform
 from kvstore.cli.text import parse_bool, parse_duration_s, parse_int
 from kvstore.client import contexts
 from kvstore.client.endpoints import Endpoint, parse_endpoints
@@ -444,10 +445,13 @@ class Command(_CommonFlags, click.Command):
         super().__init__(*arguments, **keywords)
         self.add_flags(hidden=True)
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not ctx.resilient_parsing:
+            require_platform(command_name(ctx))
+        return super().parse_args(ctx, args)
+
     def invoke(self, ctx: click.Context) -> Any:
-        if isinstance(ctx.obj, Settings) and not f"{command_name(ctx)} ".startswith(
-            tuple(f"{name} " for name in OFFLINE)
-        ):
+        if isinstance(ctx.obj, Settings) and not is_among(command_name(ctx), OFFLINE):
             ctx.obj = ctx.obj.with_context()
         settings = ctx.obj
         if isinstance(settings, Settings) and settings.discovery_srv:

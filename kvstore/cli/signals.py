@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
+import sys
 from collections.abc import AsyncIterator, Coroutine
 from typing import Any
 
@@ -25,13 +26,18 @@ class Stop(asyncio.Event):
 async def stopping() -> AsyncIterator[Stop]:
     """Yields an event that SIGINT or SIGTERM sets. The signal handlers are removed when the block ends."""
     loop, stop = asyncio.get_running_loop(), Stop()
-    for number in SIGNALS:
-        loop.add_signal_handler(number, stop.receive, number)
-    try:
-        yield stop
-    finally:
+
+    def handle(number: int, frame: object) -> None:
+        loop.call_soon_threadsafe(stop.receive, signal.Signals(number))
+
+    with contextlib.ExitStack() as handlers:
         for number in SIGNALS:
-            loop.remove_signal_handler(number)
+            if sys.platform == "win32":  # Its event loops have no add_signal_handler().
+                handlers.callback(signal.signal, number, signal.signal(number, handle))
+            else:
+                loop.add_signal_handler(number, stop.receive, number)
+                handlers.callback(loop.remove_signal_handler, number)
+        yield stop
 
 
 async def until_any(task: asyncio.Task[Any] | Coroutine[Any, Any, Any], *events: asyncio.Event) -> bool:

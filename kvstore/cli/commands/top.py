@@ -184,8 +184,8 @@ async def _show_live(client: aio.Client) -> None:
 
 @contextlib.contextmanager
 def keys(pressed: Callable[[bytes], None]) -> Iterator[None]:
-    """Calls pressed() with each key, without waiting for Enter. Does nothing if stdin is not a terminal."""
-    if not sys.stdin.isatty():
+    """Calls pressed() with each key, without waiting for Enter. Does nothing on Windows, or without a terminal."""
+    if sys.platform == "win32" or not sys.stdin.isatty():
         yield
         return
     import termios
