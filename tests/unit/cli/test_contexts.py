@@ -1,0 +1,212 @@
+"""The client configuration file: `kvctl context`, precedence, and the Python client's use of it."""
+
+import json
+import os
+import stat
+import subprocess
+import sys
+
+import pytest
+import yaml
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvstore.cli.fastpath import commands as quick
+from kvstore.cli.fastpath.connection import Unusual
+from kvstore.cli.options import from_environment
+from kvstore.client import Client, Tls, contexts, sync
+from kvstore.shared.context_file import location, read_simple
+from tests.support.programs import run_kvctl
+
+FILE = """\
+current-context: prod
+contexts:
+  prod:
+    endpoints: prod:1
+    cacert: ca.pem
+    user: alice
+    password: '010'
+  dev:
+    endpoints: dev:2
+"""
+
+
+@pytest.fixture
+def path(tmp_path, monkeypatch):
+    path = tmp_path / "kvctl" / "config.yaml"
+    for name in [name for name in os.environ if name.startswith(("KVCTL_", "ETCDCTL_"))]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("KVCTL_CONFIG", str(path))
+    return path
+
+
+@pytest.fixture
+def saved(path):
+    path.parent.mkdir()
+    path.write_text(FILE)
+    return path
+
+
+def kvctl(path, line, **variables):
+    status, out, err = run_kvctl(line.split(), variables={"KVCTL_CONFIG": str(path), **variables})
+    return status, out.decode(), err.decode()
+
+
+def test_set_use_list_and_delete(path):
+    assert kvctl(path, "context set a --endpoints a:1 --user bob:secret", KVCTL_CACERT="x")[0] == 0
+    assert kvctl(path, "context set a --endpoints a:2")[0] == kvctl(path, "context use a")[0] == 0
+    assert contexts.load(str(path)).contexts == {
+        "a": {"endpoints": "a:2", "user": "bob", "password": "secret"}
+    }
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert kvctl(path, "context list")[1].splitlines()[1].split() == ["*", "a", "a:2", "bob"]
+    listed = json.loads(kvctl(path, "context list -w json")[1])
+    assert listed["contexts"] == {"a": {"endpoints": "a:2", "user": "bob"}}
+    assert "KVCTL_ENDPOINTS is set" in kvctl(path, "context use a", KVCTL_ENDPOINTS="b:1")[2]
+    assert kvctl(path, "context set a --user eve")[0] == 0
+    assert "secret" not in path.read_text()
+    assert kvctl(path, "context delete a")[0] == 0
+    assert contexts.load(str(path)) == contexts.ConfigFile(str(path))
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("context set new", "needs --endpoints"),
+        ("context set current --endpoints a:1", "invalid context name"),
+        ("context set dev --endpoints a:x", "is not a port"),
+        ("context set dev --auth-jwt-token t", "cannot store --auth-jwt-token"),
+        ("context set dev --certs-dir /", "has no ca.crt"),
+        ("context set dev --cacert /nonexistent", "no such file"),
+        ("context use nosuch", "its contexts are prod, dev"),
+        ("context delete nosuch", 'no context "nosuch"'),
+        ("get a --context nosuch", 'no context "nosuch"'),
+        ("get a --context=", "--context is empty"),
+    ],
+)
+def test_a_mistake_is_explained_and_changes_nothing(saved, line, message):
+    status, _, err = kvctl(saved, line)
+    assert status != 0 and message in err and err.count("\n") == 1
+    assert saved.read_text() == FILE
+
+
+def test_a_symbolic_link_is_kept_and_a_directory_is_not_replaced(saved, tmp_path):
+    link = tmp_path / "link"
+    link.symlink_to(saved)
+    assert kvctl(link, "context use dev")[0] == 0
+    assert link.is_symlink() and contexts.load(str(saved)).current == "dev"
+    assert "not a regular file" in kvctl(tmp_path, "context use --none")[2]
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({}, ("prod:1", "alice", "010", True)),
+        ({"KVCTL_CONTEXT": "dev"}, ("dev:2", "", "", False)),
+        ({"ETCDCTL_ENDPOINTS": "other:3"}, ("other:3", "", "", False)),
+        ({"KVCTL_ENDPOINTS": "other:3", "KVCTL_CONTEXT": "prod"}, ("other:3", "alice", "010", True)),
+        ({"KVCTL_USER": "bob:own"}, ("prod:1", "bob", "own", True)),
+        ({"KVCTL_PASSWORD": "own"}, ("prod:1", "alice", "own", True)),
+    ],
+)
+def test_kvctl_and_python_agree_on_precedence(saved, monkeypatch, variables, expected):
+    monkeypatch.setattr(Tls, "context", lambda self: None)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    tls = Tls(str(saved.parent / "ca.pem")) if expected[3] else None
+    for client in from_environment(os.environ).with_context().client(), Client(context="current"):
+        used = client.caller.settings
+        assert (*client.endpoints, used.user, used.password, used.tls) == (*expected[:3], tls)
+
+
+def test_discovered_endpoints_get_no_credentials(saved):
+    settings = from_environment({"KVCTL_DISCOVERY_SRV": "example.com"}).with_context()
+    assert (settings.user, settings.cacert) == ("", "")
+
+
+def test_python_uses_a_context_only_on_request(saved, monkeypatch):
+    monkeypatch.setattr(Tls, "context", lambda self: None)
+    assert Client("127.0.0.1:2379", context="current").caller.settings.user == ""
+    assert Client(context="prod", token="t").caller.settings.user == ""
+    assert Client("127.0.0.1:2379", context="prod").endpoints == ["127.0.0.1:2379"]
+    with pytest.raises(ValueError, match='no password for user "bob"'):
+        Client(context="prod", user="bob")
+    monkeypatch.setenv("KVCTL_CONTEXT", "prod")
+    assert Client().endpoints == ["127.0.0.1:2379"]
+    with sync.Client(context="dev") as client:
+        assert client.endpoints == ["dev:2"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_files_as_editors_save_them(saved, encoding):
+    text = (
+        "contexts:\r\n  no:\r\n    endpoints: [a:1,\tb:2]\r\n    user:\tno # comment\r\n    password: 010\r\n"
+    )
+    saved.write_bytes(text.encode(encoding))
+    assert contexts.load(str(saved)).contexts == {
+        "no": {"endpoints": "a:1,b:2", "user": "no", "password": "010"}
+    }
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("    pasword: secret", 'line 10: unknown setting "pasword"'),
+        ("    endpoints: b:1", 'line 10: "endpoints" occurs twice'),
+        ("    password: 'secret", "line 10: found unexpected end"),
+        ("\tuser: a", "line 10: a tab is used"),
+        ("  empty:", 'line 10: context "empty" has no endpoints'),
+    ],
+)
+def test_an_invalid_file_stops_only_the_commands_that_need_it(saved, line, message):
+    saved.write_text(FILE + line)
+    status, _, err = kvctl(saved, "get a")
+    assert status == 1 and f"{saved}: {message}" in err and "secret" not in err
+    assert kvctl(saved, "version")[0] == 0
+
+
+def test_fast_path_takes_only_contexts_without_credentials(saved):
+    environment = {"KVCTL_CONFIG": str(saved)}
+    assert quick.parse(["--context", "dev", "get", "a"], environment)[0].name == "dev:2"
+    assert quick.parse(["get", "a", "--endpoints=b:1"], environment)[0].name == "b:1"
+    for words in ["get", "a"], ["get", "a", "--context=prod", "--endpoints=b:1"]:
+        with pytest.raises(Unusual):
+            quick.parse(words, environment)
+    program = "import os, sys; from kvstore.cli.fastpath.commands import parse\n"
+    program += (
+        "parse(['get', 'a', '--context=dev'], os.environ); assert not {'yaml', 'click'} & set(sys.modules)"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+PIECES = st.text(" a1:#'\"/.~-,[{&*!|>\t\\é\u2028", max_size=5)
+
+
+@given(PIECES, PIECES, st.sampled_from(["", "a", "'"]))
+def test_the_simple_reader_agrees_with_yaml_or_declines(value, line, edge):
+    for text in f"{FILE}    user: {edge}{value}{edge}\n", f"{FILE}{line}\n":
+        try:
+            simple = read_simple(text.encode())
+        except ValueError:
+            continue
+        assert simple == contexts.read_yaml(text.encode())
+
+
+def test_the_simple_reader_reads_what_kvctl_writes(saved):
+    assert kvctl(saved, "context use dev")[0] == 0
+    assert read_simple(saved.read_bytes()) == ("dev", yaml.safe_load(FILE)["contexts"])
+
+
+@pytest.mark.parametrize(
+    ("system", "variables", "directory"),
+    [
+        ("linux", {"XDG_CONFIG_HOME": "relative"}, "/home/a/.config"),
+        ("linux", {"XDG_CONFIG_HOME": "/x"}, "/x"),
+        ("darwin", {}, "/home/a/Library/Application Support"),
+        ("win32", {"APPDATA": "/roaming"}, "/roaming"),
+    ],
+)
+def test_location(monkeypatch, system, variables, directory):
+    monkeypatch.setenv("HOME", "/home/a")
+    monkeypatch.setattr(sys, "platform", system)
+    assert location(variables) == f"{directory}/kvctl/config.yaml"
