@@ -294,6 +294,8 @@ def words(failure: str | BaseException) -> str:
     if isinstance(failure, ssl.SSLError):
         return f"TLS: {(failure.reason or str(failure)).replace('_', ' ').lower()}"
     if isinstance(failure, OSError) and failure.errno:
+        if hasattr(failure, "winerror") and failure.strerror:  # os.strerror() lacks Windows' socket errors.
+            return failure.strerror.rstrip(".")
         return os.strerror(failure.errno)
     return str(failure) or type(failure).__name__
 

@@ -194,4 +194,5 @@ def keep_alive(sock: socket.socket) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in _TCP_KEEPALIVE.items():
         if hasattr(socket, name):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+            with contextlib.suppress(OSError):  # Python may know an option that the system lacks, as on Wine.
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
