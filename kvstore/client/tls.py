@@ -116,7 +116,8 @@ class TlsContext:
 def _copy(path: str) -> str:
     """Returns the path of an in-memory copy of a pipe's contents. A pipe, as in --cacert=<(pass show ca), can be read
     only once."""
-    assert sys.platform == "linux"
+    if sys.platform != "linux":
+        return path
     if hasattr(os, "memfd_create"):
         copy = os.memfd_create("tls")
     else:  # Python builds for old systems, such as conda's, lack memfd_create.
