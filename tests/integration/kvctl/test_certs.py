@@ -1,0 +1,61 @@
+"""kvstore and etcd run with the files from `kvctl certs`, and keep members and users apart."""
+
+import http.client
+import re
+import ssl
+import subprocess
+
+import pytest
+
+from kvstore.shared.certs_layout import MEMBER_MARKER
+from tests.support.members import SERVERS
+from tests.support.programs import (
+    Process,
+    clean_environment,
+    free_ports,
+    member_flags,
+    program_path,
+    run_kvctl,
+)
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_members_and_users_cannot_impersonate_each_other(server, tmp_path, monkeypatch, request):
+    monkeypatch.chdir(tmp_path)
+    for words in ("init root=127.0.0.1", "rotate-ca start", "rotate-ca reissue"):
+        assert run_kvctl(["certs", *words.split()])[0] == 0
+    member, user = "certs/members/root/member", "certs/clients/root/client"
+    client_port, peer_port = free_ports(2)
+    url, peer_url = f"https://127.0.0.1:{client_port}", f"https://127.0.0.1:{peer_port}"
+    flags = member_flags("root", tmp_path / "data", url, peer_url, f"root={peer_url}")
+    if server == "kvstore":
+        flags += ["--certs-dir=certs/members/root"]
+    else:
+        flags += [f"--peer-cert-allowed-hostname={MEMBER_MARKER}"]
+        for side in ("--", "--peer-"):
+            flags += [f"{side}cert-file={member}.crt", f"{side}key-file={member}.key"]
+            flags += [f"{side}trusted-ca-file=certs/ca.crt", f"{side}client-cert-auth"]
+    process = Process(server, url, [program_path(server), *flags], tmp_path / "log")
+    process.start()
+    request.addfinalizer(process.end)
+    process.wait_said("ready to serve client requests")
+
+    def etcdctl(holder, words):
+        files = ["--cacert=certs/ca.crt", f"--cert={holder}.crt", f"--key={holder}.key"]
+        command = [program_path("etcdctl"), f"--endpoints={url}", *files, *words.split()]
+        return subprocess.run(command, capture_output=True, text=True, env=clean_environment(), check=False)
+
+    def peer_status(holder):
+        context = ssl.create_default_context(cafile="certs/ca.crt")
+        context.load_cert_chain(f"{holder}.crt", f"{holder}.key")
+        connection = http.client.HTTPSConnection("127.0.0.1", peer_port, context=context, timeout=10)
+        request.addfinalizer(connection.close)
+        connection.request("GET", "/version")
+        return connection.getresponse().status
+
+    for words in ("user add root --no-password", "auth enable", "put a b"):
+        assert etcdctl(user, words).returncode == 0
+    assert re.search("user name is empty|permission denied", etcdctl(member, "put a c").stderr)
+    assert peer_status(member) == 200
+    with pytest.raises((ssl.SSLError, ConnectionError)):
+        peer_status(user)

@@ -1,0 +1,224 @@
+"""kvctl certs: the files that it writes, what it rejects, and CA rotations that are interrupted."""
+
+import contextlib
+import itertools
+import json
+import os
+import shutil
+import ssl
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from kvstore.certs import files
+from kvstore.certs.directory import Directory
+from tests.support.programs import run_kvctl
+
+STAGES = ("start", "reissue", "finish")
+
+
+def kvctl(words):
+    status, out, err = run_kvctl(words)
+    return status, out.decode(), err.decode()
+
+
+def certs(words):
+    status, out, err = kvctl(["certs", *words.split()])
+    assert status == 0, err
+    return out
+
+
+def listed(words=""):
+    return {each["name"]: each for each in json.loads(certs(f"list -w json {words}"))}
+
+
+def contents():
+    return {str(path): path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+
+
+def changed_by(words):
+    before = contents()
+    certs(words)
+    return {path for path, content in contents().items() if before.get(path) != content}
+
+
+def connects(client, server):
+    """Returns whether a client directory and a member directory accept each other, by OpenSSL's strict rules."""
+    sides, pipes = [], [ssl.MemoryBIO(), ssl.MemoryBIO()]
+    for path, kind, protocol in (
+        (f"{client}/clients/root", "client", ssl.PROTOCOL_TLS_CLIENT),
+        (f"{server}/members/n1", "member", ssl.PROTOCOL_TLS_SERVER),
+    ):
+        context = ssl.SSLContext(protocol)
+        context.verify_mode, context.verify_flags = ssl.CERT_REQUIRED, ssl.VERIFY_X509_STRICT
+        context.load_verify_locations(f"{path}/ca.crt")
+        context.load_cert_chain(f"{path}/{kind}.crt", f"{path}/{kind}.key")
+        sides.append(context.wrap_bio(*pipes, kind == "member", None if kind == "member" else "10.0.0.1"))
+        pipes.reverse()
+    try:
+        for side in sides * 2:
+            with contextlib.suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    except ssl.SSLError:
+        return False
+    return all(side.getpeercert() for side in sides)
+
+
+@pytest.fixture(autouse=True)
+def initialized(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    certs("init n1=10.0.0.1,N1.example.com")
+
+
+def test_files_and_modes():
+    member = [f"members/n1/{name}" for name in ("ca.crt", "member.crt", "member.key", "member.env")]
+    client = [f"clients/root/{name}" for name in ("ca.crt", "client.crt", "client.key")]
+    assert set(contents()) == {f"certs/{name}" for name in ("ca.crt", "ca.key", *member, *client)}
+    assert {path.stat().st_mode & 0o777 for path in Path().rglob("*.key")} == {0o600}
+    assert listed()["n1"]["hosts"] == ["10.0.0.1", "n1.example.com", "localhost", "127.0.0.1", "::1"]
+    assert connects("certs", "certs")
+
+
+def test_a_member_named_root_is_not_the_user_root():
+    certs("create-member root=10.0.0.2")
+    assert (
+        "CN=" not in Directory(Path("certs")).holder("member", "root").certificate().subject.rfc4514_string()
+    )
+    assert "members/root, clients/root" in kvctl(["certs", "renew", "root"])[2]
+    assert changed_by("renew clients/root") == {"certs/clients/root/client.crt"}
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ("init 10.0.0.9", "already has members"),
+        ("init --dir new a=10.0.0.1 b=10.0.0.1", 'host "10.0.0.1" is given twice'),
+        ("init --dir new a=10.0.0.1 a=10.0.0.2", 'member "a" is given twice'),
+        ("init --dir new a b c d e f g h", "at most 7"),
+        ("init --dir new a --peer-port 2379", "must differ"),
+        *(
+            (f"init --dir new {host}", "invalid host")
+            for host in ("a:2379", "0.0.0.0", "10.0.0.256", "n=", "é")
+        ),
+        ("init --dir certs/members/n1 a", "ca.key does not exist"),
+        ("create-ca --dir certs/members/n1/inner", "must not contain the CA key"),
+        ("create-ca", "already has a CA"),
+        ("create-ca --dir certs/ca.crt", "certs/ca.crt: File exists"),
+        ("create-member ../x=a", "invalid member name"),
+        ("create-member n2=b n1=a", "already exists"),
+        ("create-client alice root", "already exists"),
+        ("create-client ../alice", "invalid user name"),
+        (f"create-client {'é' * 33}", "invalid user name"),
+        ("create-client alice --valid-for 90", "expected a duration"),
+        ("create-client alice --dir new", "has no CA"),
+        ("renew n1 n9", 'no certificate named "n9"'),
+        ("renew --dir certs/members/n1", "ca.key does not exist"),
+        ("renew --certs-dir other", "takes --dir"),
+        ("list --dir new", "has no CA"),
+        ("rotate-ca reissue", "no rotation is in progress"),
+        ("rotate-ca finish", "no rotation is in progress"),
+    ],
+)
+def test_a_rejected_command_changes_nothing(words, error):
+    before = contents()
+    status, _, err = kvctl(["certs", *words.split()])
+    assert status != 0 and error in err
+    assert contents() == before
+
+
+def test_renewal_replaces_keys_only_on_request():
+    before = listed()["n1"]
+    assert changed_by("renew --valid-for 500d") == {
+        "certs/members/n1/member.crt",
+        "certs/clients/root/client.crt",
+    }
+    assert listed()["n1"]["hosts"] == before["hosts"] and listed()["n1"]["expires"] > before["expires"]
+    assert changed_by("renew n1 --new-key") == {"certs/members/n1/member.crt", "certs/members/n1/member.key"}
+    assert connects("certs", "certs")
+
+
+def test_a_certificate_from_another_ca_is_not_renewed():
+    certs("init --dir other a")
+    shutil.copytree("other/clients/root", "certs/clients/alice")
+    assert "was not issued by the CA" in kvctl(["certs", "renew"])[2]
+    assert "unknown CA" in [each["status"] for each in json.loads(certs("list -w json"))]
+
+
+def test_list_reports_problems():
+    certs("create-client soon damaged mixed --valid-for 29d")
+    Path("certs/clients/damaged/client.crt").write_text("x")
+    shutil.copy("certs/clients/root/client.key", "certs/clients/mixed")
+    found = {
+        name: each["status"].partition(":")[0] for name, each in listed().items() if each["kind"] == "client"
+    }
+    assert found == {
+        "root": "ok",
+        "soon": "expires soon",
+        "damaged": "unreadable",
+        "mixed": "key does not match",
+    }
+    assert listed("--dir certs/members/n1")["n1"]["status"] == "ok"
+
+
+def test_no_certificate_outlives_the_ca():
+    status, _, err = kvctl(["certs", "renew", "--valid-for", "9999d"])
+    assert status == 0 and "Warning: the CA expires" in err
+    assert len({each["expires"] for each in listed().values()}) == 1
+
+
+def test_an_expired_ca_issues_nothing_but_can_be_rotated():
+    Directory(Path("old")).create_ca(timedelta(minutes=-1))
+    assert "the CA expired" in kvctl("certs create-client a --dir old".split())[2]
+    for stage in STAGES:
+        certs(f"rotate-ca {stage} --dir old")
+    certs("create-client a --dir old")
+    assert [each["status"] for each in listed("--dir old").values()] == ["ok", "ok"]
+
+
+def test_hosts_that_are_one_stage_apart_accept_each_other():
+    shutil.copytree("certs", "0")
+    for number, stage in enumerate(STAGES, 1):
+        certs(f"rotate-ca {stage}")
+        shutil.copytree("certs", str(number))
+    for client, server in itertools.product(range(4), repeat=2):
+        assert connects(client, server) == (abs(client - server) <= 1), (client, server)
+
+
+def test_stages_cannot_be_skipped_and_include_new_users():
+    certs("rotate-ca start")
+    assert changed_by("rotate-ca start") == set()
+    assert "reissue` first" in kvctl("certs rotate-ca finish".split())[2]
+    certs("create-client early")
+    certs("rotate-ca reissue")
+    assert changed_by("rotate-ca reissue") == set()
+    assert "not finished" in kvctl("certs rotate-ca start".split())[2]
+    certs("create-client late")
+    certs("rotate-ca finish")
+    assert [each["status"] for each in listed().values()] == ["ok"] * 5
+
+
+@pytest.mark.parametrize(("stage", "writes"), [("start", 4), ("reissue", 2), ("finish", 3)])
+def test_an_interrupted_stage_can_be_repeated(stage, writes, monkeypatch):
+    old_ca = Path("certs/ca.crt").read_bytes()
+    for earlier in STAGES[: STAGES.index(stage)]:
+        certs(f"rotate-ca {earlier}")
+    write = files.write
+    for allowed in range(writes):
+        shutil.copytree("certs", copy := f"copy{allowed}")
+        left = iter(range(allowed))
+
+        def failing(*arguments, left=left, **keywords):
+            if next(left, None) is None:
+                raise OSError(28, os.strerror(28))
+            write(*arguments, **keywords)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(files, "write", failing)
+            assert "No space left" in kvctl(["certs", "rotate-ca", stage, "--dir", copy])[2]
+        assert connects(copy, copy)
+        if stage != "finish":
+            assert kvctl(["certs", "rotate-ca", STAGES[STAGES.index(stage) + 1], "--dir", copy])[0] == 1
+        for remaining in STAGES[STAGES.index(stage) :]:
+            certs(f"rotate-ca {remaining} --dir {copy}")
+        assert connects(copy, copy) and old_ca not in Path(copy, "members/n1/ca.crt").read_bytes()
