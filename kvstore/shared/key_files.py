@@ -196,7 +196,7 @@ def _load_yaml(text: str, advance: Callable[[int, int], None]) -> Any:
         loader.get_event()
         return _Pairs(zip(items[::2], items[1::2])) if isinstance(event, yaml.MappingStartEvent) else items
 
-    documents = []
+    documents: list[Any] = []
     while not loader.check_event(yaml.StreamEndEvent):
         if isinstance(start := loader.get_event(), yaml.DocumentStartEvent) and (document := node(0)) != "":
             if documents:

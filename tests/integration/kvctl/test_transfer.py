@@ -1,13 +1,17 @@
 """kvctl export and kvctl import against a real member."""
 
+import json
+import os
+import pty
 import random
+import subprocess
 
 import pytest
 
 from kvstore.client.compare import Op
 from kvstore.client.sync import Client
 from tests.support.members import running_cluster
-from tests.support.programs import run_kvctl
+from tests.support.programs import KVCTL, clean_environment, run_kvctl
 
 
 @pytest.fixture
@@ -90,3 +94,17 @@ def test_a_restricted_user_imports_nothing_and_a_failed_export_keeps_the_old_fil
     path.write_text("previous")
     assert kvctl("--user=u:secret", "export", "c/", "--output", path)[0] == 1
     assert (path.read_text(), list(tmp_path.iterdir())) == ("previous", [path])
+
+
+def test_a_terminal_shows_progress_and_a_pipe_gets_only_the_export(store):
+    client, _ = store
+    client.put("k", "v")
+    controller, terminal = pty.openpty()
+    command = [*KVCTL, "--endpoints", client.endpoints[0], "export", ""]
+    environment = {**clean_environment(), "TERM": "xterm"}
+    printed = subprocess.check_output(command, stderr=terminal, env=environment, timeout=60)
+    shown = os.read(controller, 1 << 16)
+    os.close(controller)
+    os.close(terminal)
+    assert json.loads(printed) == {"k": "v"}
+    assert b"exporting" in shown and b"1/1" in shown
