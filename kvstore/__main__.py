@@ -25,6 +25,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # An early Ctrl-C should not print a traceback.
         lazy_imports.defer()
     argv = list(sys.argv[1:] if arguments is None else arguments)
+    if sys.platform == "win32":
+        print("kvstore does not run on Windows: run it in WSL or in a container", file=sys.stderr)
+        return 1
     # Flags may come before "start", as with etcd.
     if argv[:1] in (["gateway"], ["grpc-proxy"]) and "start" in argv:
         argv.remove("start")

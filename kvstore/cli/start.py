@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import io
 import os
 import signal
 import sys
@@ -19,6 +20,12 @@ def end_by_sigterm() -> None:
 
 def main() -> int:
     end_by_sigterm()
+    if (
+        sys.platform == "win32"
+    ):  # Keys are printed as UTF-8, but text for a pipe would use the ANSI code page.
+        for stream in (sys.stdout, sys.stderr):
+            if isinstance(stream, io.TextIOWrapper):
+                stream.reconfigure(encoding="utf-8", errors=stream.errors)
     with Importing():
         from kvstore.cli.fastpath import commands
 
