@@ -1,5 +1,6 @@
 """A client's certificate directory, against a member that requires client certificates."""
 
+import contextlib
 import shutil
 import sys
 
@@ -9,6 +10,7 @@ from kvstore.client import ClientError, Tls
 from kvstore.client.sync import Client
 from tests.support.certificates import Authority
 from tests.support.programs import Process, free_ports, member_flags, run_kvctl
+from tests.support.waiting import wait_for
 
 
 def install(directory, authority, pair):
@@ -16,6 +18,11 @@ def install(directory, authority, pair):
     for source, name in (authority.cert, "ca.crt"), (pair.cert, "client.crt"), (pair.key, "client.key"):
         shutil.copy(source, directory / name)
     return directory
+
+
+def value(client):
+    with contextlib.suppress(ClientError):  # The client backs off after the failed connection.
+        return client.value("a")
 
 
 def test_kvctl_and_python_connect_and_use_renewed_files(tmp_path):
@@ -39,10 +46,10 @@ def test_kvctl_and_python_connect_and_use_renewed_files(tmp_path):
 
         install(directory, authority, authority.issue("old", cn="alice", expired=True))
         with Client(endpoint, certs_dir=directory, wait_for_endpoints=False) as client:
-            with pytest.raises(ClientError):
+            with pytest.raises(ClientError, match="certificate"):
                 client.value("a")
             install(directory, authority, authority.issue("new", cn="alice"))
-            assert client.value("a") == b"1"
+            assert wait_for(lambda: value(client), "a read with the renewed certificate") == b"1"
     finally:
         member.end()
 
