@@ -36,14 +36,8 @@ MAX_MESSAGE_BYTES = 2**31 - 1
 SIZES = ("max_request_bytes", "max_recv_bytes")
 DURATIONS = ("command_timeout", "dial_timeout", "keepalive_time", "keepalive_timeout")
 OFFLINE = (
-    "certs",
-    "completion",
-    "context",
-    "help",
-    "options",
-    "version",
-    "snapshot status",
-    "snapshot restore",
+    *("certs", "completion", "context", "help", "options", "version"),
+    *("snapshot status", "snapshot restore", "archive list", "archive verify", "route xds-bootstrap"),
 )
 """The commands that contact no server, and therefore work even if the configuration file is invalid."""
 FORMATS = ("simple", "json", "fields", "table", "protobuf")
@@ -145,7 +139,8 @@ class Settings:
         if not (source := self.sources.get("endpoints", "--")).startswith("--"):
             click.echo(f'Warning: {source} overrides the endpoints of context "{name}"', err=True)
         changes: dict[str, Any] = {key.replace("-", "_"): value for key, value in found.items()}
-        return replace(self, **changes | {"context": name, "endpoints": split_endpoints(found["endpoints"])})
+        changes.update(context=name, endpoints=split_endpoints(found["endpoints"]))
+        return replace(self, **changes)
 
     def plain_endpoints(self) -> Sequence[Endpoint]:
         """Returns the endpoints if a plain TCP connection is enough to make a request, and otherwise an empty tuple."""

@@ -210,3 +210,14 @@ def test_location(monkeypatch, system, variables, directory):
     monkeypatch.setenv("HOME", "/home/a")
     monkeypatch.setattr(sys, "platform", system)
     assert location(variables) == f"{directory}/kvctl/config.yaml"
+
+
+def test_the_pytest_fixture_hides_the_developers_file(saved, tmp_path):
+    (tmp_path / "test_app.py").write_text(
+        "from kvstore.client import Client\n"
+        "def test_app(kvstore_endpoint): assert Client(context='current').endpoints == ['127.0.0.1:2379']\n"
+    )
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "kvstore.testing.fixtures", "test_app.py"]
+    environment = {**os.environ, "KVCTL_CONTEXT": "dev", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout
