@@ -127,6 +127,14 @@ class Settings:
         """Returns the settings completed by the selected or current context, if one applies. Raises CommandFailed."""
         if "context" in self.sources and not self.context:  # typically an unset variable in a script
             raise bad_arguments("--context is empty: `kvctl context list` shows the names")
+        if self.sources.get("context", "").startswith("--"):
+            # A leftover variable must not send `kvctl --context prod`, or that context's password, to another cluster.
+            names = (*(key.replace("-", "_") for key in FIELDS), "discovery_srv")
+            ignored = {name for name in names if not self.sources.get(name, "--").startswith("--")}
+            if ignored:
+                sources = {name: source for name, source in self.sources.items() if name not in ignored}
+                defaults = {name: getattr(Settings(), name) for name in ignored}
+                return replace(self, sources=sources, **defaults).with_context()
         given = self.given()
         if self.discovery_srv:
             given["endpoints"] = ",".join(self.endpoints)

@@ -221,3 +221,10 @@ def test_the_pytest_fixture_hides_the_developers_file(saved, tmp_path):
     environment = {**os.environ, "KVCTL_CONTEXT": "dev", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout
+
+
+def test_the_context_flag_ignores_variables_for_another_cluster(path):
+    assert kvctl(path, "context set a --endpoints 127.0.0.1:1")[0] == 0
+    variables = {"ETCDCTL_ENDPOINTS": "127.0.0.1:2", "KVCTL_CACERT": "missing.pem"}
+    status, _, errors = kvctl(path, "--context a --command-timeout 100ms get k", **variables)
+    assert status == 1 and "127.0.0.1:1" in errors and "127.0.0.1:2" not in errors, errors
