@@ -32,7 +32,9 @@ class ConfState:
     voters: tuple[NodeID, ...]
     voters_outgoing: tuple[NodeID, ...] = ()  # the old voters
     learners: tuple[NodeID, ...] = ()
-    learners_next: tuple[NodeID, ...] = ()  # old voters that become learners when the joint configuration ends
+    learners_next: tuple[
+        NodeID, ...
+    ] = ()  # old voters that become learners when the joint configuration ends
     auto_leave: bool = False  # the leader leaves the joint configuration once it is committed
 
 

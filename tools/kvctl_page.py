@@ -29,7 +29,9 @@ ADDED = (
     "log, diff, undo, archive verify, quota get, quota list, quota remove, check guarantees, announce, "
     "announce folder, services watch, services shift, services wait, top, drain, route builtin, "
     "route caddy, route dns, route haproxy, route xds-bootstrap, route traefik, services routes, "
-    "services release, export, import"
+    "services release, export, import, context list, context set, context use, context delete, "
+    "certs init, certs create-ca, certs create-member, certs create-client, certs list, certs renew, "
+    "certs rotate-ca start, certs rotate-ca reissue, certs rotate-ca finish"
 )
 # Command -> (SAME, OURS, or the version of etcdctl that added it; differences).
 COMPARISON: dict[str, tuple[str, str]] = {
