@@ -95,7 +95,13 @@ def run_examples(home, environment, *, is_compiled):
 
 
 def run_python_examples(home, environment):
-    command = ["python", ROOT / "tests" / "support" / "python_examples.py", ROOT / "docs/tutorials/python.md"]
+    # Without -P, tests/support/http.py would shadow the standard library.
+    command = [
+        "python",
+        "-P",
+        ROOT / "tests" / "support" / "python_examples.py",
+        ROOT / "docs/tutorials/python.md",
+    ]
     subprocess.run(command, cwd=home, env=environment, check=True, stdout=subprocess.DEVNULL)
 
 

@@ -74,7 +74,8 @@ def test_member_takes_over_etcds_data_and_etcd_can_return(killed):
     kvstore.wait_ready()
     kvstore.end()
     etcd.serve()
-    calls.put(b"new", b"in etcd")
+    for _ in range(2):  # a single etcd 3.5.1 acknowledges its latest write before it is on disk
+        calls.put(b"new", b"in etcd")
     etcd.kill()
     kvstore.start()
     assert kvstore.wait_exit() == 1
