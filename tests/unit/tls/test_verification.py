@@ -57,8 +57,7 @@ def test_no_other_module_makes_contexts_for_clients():
     found = {
         str(path.relative_to(package)) for path in package.rglob("*.py") if made.search(path.read_text())
     }
-    # The second for HTTP alone.
-    assert found == {"transport/tls/verification.py", "services/routing/builtin/upstreams.py"}
+    assert found == {"transport/tls/verification.py"}
 
 
 def server_context(pair, ca):

@@ -9,13 +9,9 @@ import sys
 import time
 from logging.handlers import WatchedFileHandler
 
-from aiohttp import web
-
-from kvstore.services.routing.builtin.headers import request_authority, request_target
+from kvstore.services.routing.builtin.exchange import Exchange
+from kvstore.services.routing.builtin.messages import text
 from kvstore.shared.instance import format_time
-
-CLIENT_CLOSED = 499
-"""The status that is logged when the client disconnects before the response, as in nginx."""
 
 log = logging.getLogger(__name__)
 
@@ -29,20 +25,19 @@ class AccessLog:
         self._file = None if path == "-" else WatchedFileHandler(path, encoding="ascii")
         self._is_failing = False
 
-    def write(
-        self, request: web.BaseRequest, status: int, took_s: float, service: str, instance: str
-    ) -> None:
+    def write(self, exchange: Exchange, took_s: float, service: str) -> None:
+        request = exchange.request
         entry = {
             "time": format_time(time.time_ns() // 1_000_000),
-            "client": request.remote,
+            "client": exchange.peer.ip,
             "method": request.method,
-            "host": request_authority(request),
-            "target": request_target(request),
-            "status": status,
+            "host": text(request.authority),
+            "target": text(request.target),
+            "status": exchange.status,
             "duration_ms": round(took_s * 1000, 3),
             "service": service,
-            "instance": instance,
-            "user_agent": request.headers.get("User-Agent", ""),
+            "instance": exchange.instance_id,
+            "user_agent": text(request.headers.get(b"user-agent", b"")),
         }
         try:
             if self._file is not None:

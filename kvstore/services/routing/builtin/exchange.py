@@ -1,40 +1,42 @@
 """Forwards one request to an instance and its response to the client, with limited buffering.
 
-Bodies longer than BUFFER_BYTES are streamed in both directions, and a slow reader makes the sender wait. Shorter ones
-are buffered:
+Bodies that are longer than BUFFER_BYTES or of unknown length are streamed in both directions, and a slow reader makes
+the sender wait. Other bodies are buffered:
 
 - A buffered request body can be sent again, to another instance. A streamed one cannot, once a part has been sent.
 - A buffered response reaches the client completely or not at all. If the instance fails during a streamed response,
   the client's connection is aborted, so that the client notices that the response is incomplete.
 
-The proxy answers "Expect: 100-continue" itself, once there is an instance that takes the body. Trailers are dropped,
-because aiohttp does not support them.
+The proxy answers "Expect: 100-continue" itself, once there is an instance that takes the body. Trailers and 1xx
+responses are dropped.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+import math
+from collections.abc import Callable
 
-import aiohttp
-from aiohttp import HttpVersion11, web
-from multidict import CIMultiDict
-from yarl import URL
-
+from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.headers import (
+    CHUNKED,
     WEBSOCKET,
-    TrustedProxies,
+    Peer,
+    connection_header,
+    error_response,
     is_websocket,
-    request_headers,
-    request_target,
-    response_headers,
+    request_head,
+    response_head,
 )
-from kvstore.services.routing.builtin.retry import Fault
+from kvstore.services.routing.builtin.messages import LAST_CHUNK, InvalidMessage, Request, Response, chunk
+from kvstore.services.routing.builtin.retry import IDEMPOTENT_METHODS, Fault
 from kvstore.services.routing.builtin.tunnel import Tunnel
 from kvstore.services.routing.builtin.upstreams import Upstream
 
 BUFFER_BYTES = 64 * 1024
+CLIENT_CLOSED = 499
+"""The status that is logged when the client disconnects before the response is complete, as in nginx."""
 
 log = logging.getLogger(__name__)
 
@@ -55,221 +57,189 @@ class RequestFailed(Exception):
         self.status = status
 
 
-class StreamedResponse(web.StreamResponse):
-    """A response without Content-Type if the instance sent none. aiohttp would add application/octet-stream, and
-    browsers would download the page instead of showing it."""
-
-    async def _prepare_headers(self) -> None:
-        has_type = "Content-Type" in self.headers
-        await super()._prepare_headers()
-        if not has_type:
-            self.headers.popall("Content-Type", None)
-
-
-class BufferedResponse(StreamedResponse, web.Response):
-    """A StreamedResponse whose body is sent in one write."""
-
-
-class RequestBody:
-    """The body of a client's request, to be sent to one instance or, while is_replayable, to several in turn."""
-
-    def __init__(self, request: web.BaseRequest, timeout_s: float) -> None:
-        self._request = request
-        self._timeout_s = timeout_s
-        length = request.content_length
-        self.is_streamed = request.body_exists and (length is None or length > BUFFER_BYTES)
-        self.is_replayable = True  # False once a part of a streamed body has been sent
-        self.is_malformed = False
-        self.is_waiting_for_client = False
-        self.idle_timeout: asyncio.Timeout | None = None  # set by Exchange.forward() for a streamed body
-        self._buffer: bytes | None = None  # the body, if it is not streamed
-        expects_continue = request.headers.get("Expect", "").lower() == "100-continue"
-        # The client sends the body only after "100 Continue".
-        self.awaits_continue = expects_continue and request.body_exists and request.version >= HttpVersion11
-
-    @property
-    def data(self) -> bytes | RequestBody | None:
-        """The body in a form that aiohttp's client accepts."""
-        return self if self.is_streamed else self._buffer
-
-    async def buffer(self) -> None:
-        """Reads the body unless it is streamed. Raises RequestFailed."""
-        if self.is_streamed or not self._request.body_exists:
-            return
-        await self._send_continue()
-        try:
-            async with asyncio.timeout(self._timeout_s):
-                self._buffer = await self._request.read()
-        except TimeoutError:
-            raise RequestFailed(408, "the body did not come in time") from None
-        except web.RequestPayloadError as error:
-            raise RequestFailed(400, f"the body cannot be read: {error}") from None
-
-    def restart_idle_timeout(self) -> None:
-        """Called when data has moved in either direction."""
-        if self.idle_timeout is not None:
-            self.idle_timeout.reschedule(asyncio.get_running_loop().time() + self._timeout_s)
-
-    async def __aiter__(self) -> AsyncIterator[bytes]:
-        if not self.is_replayable:
-            raise RuntimeError("a part of the body has already been sent")
-        await self._send_continue()
-        if not self._request.content.total_bytes:
-            yield b""  # makes aiohttp send the headers: the client may wait for an answer before it sends the body
-        try:
-            while True:
-                self.is_waiting_for_client = True
-                self.restart_idle_timeout()
-                data = await self._request.content.readany()
-                self.is_waiting_for_client = False
-                self.restart_idle_timeout()
-                if not data:
-                    break
-                self.is_replayable = False
-                yield data
-        except web.RequestPayloadError:
-            self.is_malformed = True
-            raise
-        if self.idle_timeout is not None:
-            self.idle_timeout.reschedule(None)  # from here on the pool's read timeout applies
-
-    async def _send_continue(self) -> None:
-        if self.awaits_continue:
-            self.awaits_continue = False
-            await self._request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-
-
 class Exchange:
     """A client's request and its response. forward() may be called for one instance after another until one
     responds."""
 
     def __init__(
-        self,
-        request: web.BaseRequest,
-        timeout_s: float,
-        trusted: TrustedProxies,
-        is_stopping: Callable[[], bool],
+        self, request: Request, peer: Peer, timeout_s: float, is_stopping: Callable[[], bool]
     ) -> None:
         """`timeout_s` is Timeouts.read_s, and `is_stopping` returns whether the proxy is shutting down."""
         self.request = request
-        self.body = RequestBody(request, timeout_s)
+        self.peer = peer
         self.instance_id = ""  # of the last instance that was tried
+        self.status = CLIENT_CLOSED  # until the response has ended
+        self.buffered_response = b""  # the caller sends it, after the access log has its line
+        self.keeps_alive = False  # whether the client's connection can carry another request
+        self.is_replayable = True  # False once a part of a streamed body has been sent
+        self._client = request.connection
         self._timeout_s = timeout_s
-        self._trusted = trusted
         self._is_stopping = is_stopping
         self._is_websocket = is_websocket(request)
-        self._started: web.StreamResponse | None = None  # the response whose headers the client may have
+        self._is_streamed = request.length is None or request.length > BUFFER_BYTES
+        self._body: bytes | bytearray = b""  # if it is not streamed
+        self._is_sent = False  # whether the current instance was sent the entire request
+        self._is_continued = False
+        self._is_waiting_for_client = False
 
-    @property
-    def must_close(self) -> bool:
-        """Whether the client's connection must be closed after the response. It cannot be reused after a failed
-        WebSocket handshake, or while the client is still withholding a body."""
-        return self._is_websocket or self.body.awaits_continue or self._is_stopping()
+    def reject(self, status: int, text: str) -> None:
+        """Sets an error response generated by the proxy itself."""
+        self.status, self.keeps_alive = status, self._may_keep_alive()
+        self.buffered_response = error_response(self.request, status, text, keeps_alive=self.keeps_alive)
 
-    async def forward(self, upstream: Upstream, on_status: Callable[[int], None]) -> web.StreamResponse:
+    async def buffer_body(self) -> None:
+        """Reads the request's body unless it is streamed. Raises RequestFailed."""
+        if not self._is_streamed and not self.request.is_complete:
+            self._send_continue()
+            self._client.set_timeout(self._timeout_s)
+            try:
+                self._body = await self.request.read_all()
+            except TimeoutError:
+                raise RequestFailed(408, "the body did not come in time") from None
+
+    async def forward(self, upstream: Upstream, on_status: Callable[[int], None]) -> None:
         """Sends the request to an instance, and calls `on_status` with the status of its response.
 
         Raises UpstreamFailed and RequestFailed.
         """
         self.instance_id = upstream.instance.id
+        if (instance := upstream.pool.take()) is not None:
+            received_bytes = instance.received_bytes
+            try:
+                return await self._forward(upstream, instance, on_status)
+            except UpstreamFailed as error:
+                # An instance may close an idle connection just as it is reused. That is not a failure.
+                is_stale = error.fault is Fault.RESET and instance.received_bytes == received_bytes
+                if not (is_stale and self.is_replayable and self.request.method in IDEMPOTENT_METHODS):
+                    raise
         try:
-            if not self.body.is_streamed:
-                return await self._forward(upstream, on_status)
-            async with asyncio.timeout(None) as self.body.idle_timeout:
-                return await self._forward(upstream, on_status)
-        except (aiohttp.ClientError, OSError, TimeoutError) as error:
-            if self._started is None:
-                raise self._classify(error) from error
-            log.warning("%s failed in the middle of a response: %s", upstream.instance.id, _text(error))
-            if self.request.transport is not None:
-                self.request.transport.abort()
-            return self._started
-        finally:
-            self.body.idle_timeout = None
+            instance = await upstream.pool.connect()
+        except (OSError, UnicodeError) as error:  # the latter for an invalid host name
+            text = f"cannot connect to {upstream.instance.address}: {_text(error)}"
+            raise UpstreamFailed(Fault.CONNECT_FAILED, text) from error
+        await self._forward(upstream, instance, on_status)
 
-    async def _forward(self, upstream: Upstream, on_status: Callable[[int], None]) -> web.StreamResponse:
-        request = self.request
-        url = URL(f"http://{upstream.instance.address}{request_target(request)}", encoded=True)
-        headers = request_headers(request, self._trusted)
-        if self._is_websocket:
-            headers.update(WEBSOCKET)
-        async with upstream.session.request(
-            request.method, url, headers=headers, data=self.body.data, allow_redirects=False
-        ) as answer:
-            if answer.status == 101:
+    async def _forward(
+        self, upstream: Upstream, instance: Connection, on_status: Callable[[int], None]
+    ) -> None:
+        """Performs the exchange on one connection, and then returns it to the pool or closes it."""
+        request, is_reusable = self.request, False
+        head = request_head(request, self.peer, upstream.instance.address, is_upgrade=self._is_websocket)
+        instance.write(head + self._body)
+        instance.set_timeout(self._timeout_s)
+        self._is_sent = not self._is_streamed
+        upload = asyncio.create_task(self._upload(instance)) if self._is_streamed else None
+        try:
+            response = Response(instance)
+            await response.read_head(request.method)
+            while response.status < 200 and response.status != 101:
+                response = Response(instance)
+                await response.read_head(request.method)
+            if response.status == 101:
+                if not self._is_websocket:
+                    raise InvalidMessage("status 101 without an upgrade request")
                 on_status(101)
-                return await self._forward_websocket(upstream, answer)
-            length = answer.content_length
-            is_short = request.method == "HEAD" or (length is not None and length <= BUFFER_BYTES)
-            if is_short or answer.content.is_eof():
-                body = await answer.read()
-                on_status(answer.status)  # only now: reading the body may fail
-                response = BufferedResponse(
-                    status=answer.status, reason=answer.reason, headers=response_headers(answer)
-                )
-                if body:
-                    response.body = body
-                return response
-            on_status(answer.status)
-            return await self._stream(answer)
+                await self._tunnel(upstream, response)
+                return
+            if response.length is not None and response.length <= BUFFER_BYTES:
+                body = bytearray()
+                while not response.is_complete:
+                    instance.set_timeout(self._timeout_s)
+                    body += await response.read()
+                on_status(response.status)  # only now: reading the body may fail
+                self.status, self.keeps_alive = response.status, self._may_keep_alive()
+                framing = connection_header(request, self.keeps_alive)
+                self.buffered_response = response_head(request, response, framing) + body
+            else:
+                on_status(response.status)
+                await self._stream(response)
+            is_reusable = self._is_sent and response.is_complete and response.keeps_alive
+        except TimeoutError as error:
+            if self._is_waiting_for_client:
+                raise RequestFailed(408, "the body did not come in time") from None
+            raise UpstreamFailed(Fault.TIMEOUT, _text(error)) from error
+        except (OSError, InvalidMessage) as error:
+            raise UpstreamFailed(Fault.RESET, _text(error)) from error
+        finally:
+            if upload is not None:
+                upload.cancel()
+                self._is_waiting_for_client = False
+            if is_reusable and not self._is_websocket:
+                upstream.pool.give_back(instance)
+            else:
+                instance.close(self._timeout_s if self.status == 101 else 0.0)
 
-    async def _forward_websocket(
-        self, upstream: Upstream, answer: aiohttp.ClientResponse
-    ) -> web.StreamResponse:
-        if not self._is_websocket:
-            raise aiohttp.ClientPayloadError("status 101 without an upgrade request")
-        tunnel = Tunnel(self.request, answer)
+    async def _upload(self, instance: Connection) -> None:
+        """Streams the request's body. The task that reads the response reports all errors and timeouts."""
+        request = self.request
+        self._send_continue()
+        self._client.set_timeout(math.inf)
+        try:
+            while not request.is_complete:
+                await instance.drain()
+                instance.set_timeout(self._timeout_s)
+                self._is_waiting_for_client = True
+                data = await request.read()
+                self._is_waiting_for_client = False
+                instance.set_timeout(self._timeout_s)
+                if data:
+                    self.is_replayable = False
+                    instance.write(chunk(data) if request.is_chunked else data)
+            if request.is_chunked:
+                instance.write(LAST_CHUNK)
+            self._is_sent = True
+        except InvalidMessage as error:
+            self.is_replayable = False
+            instance.end(RequestFailed(400, f"the body cannot be read: {error}"))
+        except OSError:
+            pass
+
+    async def _stream(self, response: Response) -> None:
+        """Streams the response to the client. Any failure aborts the client's connection, and raises nothing."""
+        request, client = self.request, self._client
+        is_chunked = response.length is None and request.version == "1.1"
+        keeps_alive = self._may_keep_alive() and (is_chunked or response.length is not None)
+        framing = connection_header(request, keeps_alive) + (CHUNKED if is_chunked else b"")
+        client.write(response_head(request, response, framing))
+        while not response.is_complete:
+            try:
+                await client.drain(self._timeout_s)
+            except OSError:
+                return client.abort()
+            response.connection.set_timeout(self._timeout_s)
+            try:
+                if data := await response.read():
+                    client.write(chunk(data) if is_chunked else data)
+            except (OSError, InvalidMessage, RequestFailed) as error:
+                log.warning("%s failed in the middle of a response: %s", self.instance_id, _text(error))
+                self.status = response.status
+                return client.abort()
+        if is_chunked:
+            client.write(LAST_CHUNK)
+        self.status, self.keeps_alive = response.status, keeps_alive
+
+    async def _tunnel(self, upstream: Upstream, response: Response) -> None:
+        self.status = 101
+        self._client.write(response_head(self.request, response, WEBSOCKET))
+        tunnel = Tunnel(self._client, response.connection)
         upstream.add_websocket(tunnel)
         try:
-            return await tunnel.run()
+            await tunnel.run()
         finally:
             upstream.websockets.discard(tunnel)
 
-    async def _stream(self, answer: aiohttp.ClientResponse) -> web.StreamResponse:
-        """Streams the response to the client. Client failures are ignored, so that they do not count against the
-        instance."""
-        response = StreamedResponse(
-            status=answer.status, reason=answer.reason, headers=response_headers(answer)
-        )
-        if self.must_close:
-            response.force_close()
-        self._started = response
-        try:
-            await response.prepare(self.request)
-        except ConnectionError:
-            return response
-        async for data in answer.content.iter_any():
-            self.body.restart_idle_timeout()
-            try:
-                async with asyncio.timeout(self._timeout_s):
-                    await response.write(data)
-            except ConnectionError:
-                return response
-            except TimeoutError:
-                if self.request.transport is not None:
-                    self.request.transport.abort()
-                return response
-        return response
+    def _may_keep_alive(self) -> bool:
+        """A connection is not reused after an upgrade request, or if the response starts before the end of the
+        request: the bytes that follow may not be a request."""
+        request = self.request
+        is_upgrade = self._is_websocket or request.method == "CONNECT"
+        return request.keeps_alive and request.is_complete and not is_upgrade and not self._is_stopping()
 
-    def _classify(self, error: Exception) -> Exception:
-        """Returns RequestFailed if the client is at fault, or UpstreamFailed if the instance is."""
-        if self.body.is_malformed:
-            return RequestFailed(400, "the body cannot be read")
-        is_connect_error = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
-        if is_connect_error and self.body.is_replayable:
-            return UpstreamFailed(Fault.CONNECT_FAILED, _text(error))
-        if isinstance(error, TimeoutError):
-            if self.body.is_waiting_for_client:
-                return RequestFailed(408, "the body did not come in time")
-            return UpstreamFailed(Fault.TIMEOUT, _text(error))
-        return UpstreamFailed(Fault.RESET, _text(error))
-
-
-def error_response(status: int, text: str) -> web.Response:
-    """Returns an error response generated by the proxy itself."""
-    headers = CIMultiDict({"Retry-After": "1"} if status == 503 else {})
-    headers["Server"] = "kvstore"
-    return web.Response(status=status, text=f"kvstore: {text}\n", headers=headers)
+    def _send_continue(self) -> None:
+        expects_continue = self.request.headers.get(b"expect", b"").lower() == b"100-continue"
+        if expects_continue and self.request.version == "1.1" and not self._is_continued:
+            self._is_continued = True
+            self._client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
 def _text(error: Exception) -> str:

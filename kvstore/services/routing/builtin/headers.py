@@ -10,20 +10,24 @@ from __future__ import annotations
 
 import functools
 import ipaddress
+import time
 from collections.abc import Iterable
+from dataclasses import dataclass
+from email.utils import formatdate
+from http import HTTPStatus
 
-import aiohttp
-from aiohttp import web
-from multidict import CIMultiDict
-from yarl import URL
+from kvstore.services.routing.builtin.messages import Message, Request, Response
 
-HOP_BY_HOP = (
-    *("Connection", "Keep-Alive", "Proxy-Authenticate", "Proxy-Authorization", "Proxy-Connection"),
-    *("TE", "Trailer", "Transfer-Encoding", "Upgrade"),
+_HOP_BY_HOP = frozenset(
+    b"connection keep-alive proxy-authenticate proxy-authorization proxy-connection te trailer transfer-encoding "
+    b"upgrade".split()
 )
-# These are kept even if Connection lists them. Otherwise a client could make the proxy drop a header that it needs.
-_NEVER_REMOVED = frozenset(("", "close", "keep-alive", "upgrade", "host", "content-length"))
-WEBSOCKET = {"Connection": "Upgrade", "Upgrade": "websocket"}
+# The proxy writes Host and X-Forwarded-For itself, and answers "Expect: 100-continue".
+_NOT_FROM_PROXIES = _HOP_BY_HOP | {b"host", b"expect", b"x-forwarded-for"}
+_NOT_FROM_CLIENTS = _NOT_FROM_PROXIES | {b"forwarded", b"x-forwarded-proto", b"x-forwarded-host"}
+WEBSOCKET = b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
+CHUNKED = b"Transfer-Encoding: chunked\r\n"
+_SERVER = b"Server: kvstore\r\n"
 
 
 class TrustedProxies:
@@ -48,62 +52,91 @@ class TrustedProxies:
 NO_PROXIES = TrustedProxies()
 
 
-def request_target(request: web.BaseRequest) -> str:
-    """Path and query as the client sent them. A proxy may also get an absolute URL (RFC 9112 3.2.2)."""
-    path = request.raw_path
-    return path if path.startswith("/") else request.rel_url.raw_path_qs or "/"
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """The client of a connection."""
+
+    ip: str
+    scheme: bytes
+    is_trusted: bool
 
 
-def request_authority(request: web.BaseRequest) -> str:
-    """Returns the requested HOST[:PORT]. An absolute URL overrides the Host header."""
-    if request.raw_path.startswith(("http:", "https:")):
-        return URL(request.raw_path, encoded=True).raw_authority
-    return request.headers.get("Host", "")
+def request_head(request: Request, peer: Peer, address: str, *, is_upgrade: bool) -> bytes:
+    """Returns the request line and the headers to send to the instance at `address`."""
+    host = request.authority or address.encode()
+    lines = [b"%b %b HTTP/1.1\r\nHost: %b\r\n" % (request.method.encode(), request.target, host)]
+    lines += _kept_lines(request, _NOT_FROM_PROXIES if peer.is_trusted else _NOT_FROM_CLIENTS)
+    given = request.headers.keys() - request.options if peer.is_trusted else ()
+    chain = request.headers[b"x-forwarded-for"] + b", " if b"x-forwarded-for" in given else b""
+    lines.append(b"X-Forwarded-For: %b%b\r\n" % (chain, peer.ip.encode()))
+    if b"x-forwarded-proto" not in given:
+        lines.append(b"X-Forwarded-Proto: %b\r\n" % peer.scheme)
+    if b"x-forwarded-host" not in given:
+        lines.append(b"X-Forwarded-Host: %b\r\n" % request.authority)
+    if is_upgrade:
+        lines.append(WEBSOCKET)
+    elif request.is_chunked:
+        lines.append(CHUNKED)
+    elif request.method in ("POST", "PUT", "PATCH") and b"content-length" not in request.headers:
+        lines.append(b"Content-Length: 0\r\n")  # some servers respond with 411 otherwise
+    return b"".join(lines) + b"\r\n"
 
 
-def request_headers(request: web.BaseRequest, trusted: TrustedProxies) -> CIMultiDict[str]:
-    """The headers to send to an instance."""
-    headers = request.headers.copy()
-    _remove_hop_by_hop(headers)
-    headers.popall("Expect", None)  # the proxy itself answers "Expect: 100-continue"
-    if request.raw_path.startswith(("http:", "https:")):
-        headers["Host"] = request_authority(request)
-    client_ip = request.remote or "unknown"
-    if client_ip in trusted:
-        headers["X-Forwarded-For"] = ", ".join([*headers.getall("X-Forwarded-For", []), client_ip])
-        headers.setdefault("X-Forwarded-Proto", request.scheme)
-        headers.setdefault("X-Forwarded-Host", headers.get("Host", ""))
-    else:
-        headers.popall("Forwarded", None)
-        headers["X-Forwarded-For"] = client_ip
-        headers["X-Forwarded-Proto"] = request.scheme
-        headers["X-Forwarded-Host"] = headers.get("Host", "")
-    return headers
-
-
-def response_headers(answer: aiohttp.ClientResponse) -> CIMultiDict[str]:
-    """The headers to send to the client."""
-    headers = answer.headers.copy()
-    _remove_hop_by_hop(headers)
-    headers.setdefault("Server", "kvstore")  # otherwise aiohttp adds its own name and version
-    return headers
-
-
-def is_websocket(request: web.BaseRequest) -> bool:
-    """Whether the client asks to upgrade the connection to a websocket."""
-    headers = request.headers
-    return (
-        headers.get("Upgrade", "").lower() == "websocket"
-        and request.method == "GET"
-        and not request.body_exists
-        and any(token.strip().lower() == "upgrade" for token in headers.get("Connection", "").split(","))
+def response_head(request: Request, response: Response, framing: bytes) -> bytes:
+    """Returns the status line and the headers to send to the client. `framing` holds the proxy's hop-by-hop headers."""
+    lines = _kept_lines(response, _HOP_BY_HOP)
+    if b"server" not in response.headers:
+        lines.append(_SERVER)
+    if b"date" not in response.headers:
+        lines.append(_date_header(int(time.time())))
+    version = request.version.encode()
+    return b"HTTP/%b %d %b\r\n%b%b\r\n" % (
+        version,
+        response.status,
+        response.reason,
+        b"".join(lines),
+        framing,
     )
 
 
-def _remove_hop_by_hop(headers: CIMultiDict[str]) -> None:
-    for value in headers.getall("Connection", ()):
-        for token in value.split(","):
-            if (name := token.strip().lower()) not in _NEVER_REMOVED:
-                headers.popall(name, None)
-    for name in HOP_BY_HOP:
-        headers.popall(name, None)
+def error_response(request: Request, status: int, text: str, *, keeps_alive: bool) -> bytes:
+    """Returns an error response generated by the proxy itself."""
+    body = f"kvstore: {text}\n".encode(errors="replace")
+    lines = [
+        f"HTTP/{request.version} {status} {HTTPStatus(status).phrase}\r\n".encode(),
+        b"Content-Type: text/plain; charset=utf-8\r\nContent-Length: %d\r\n" % len(body),
+        b"Retry-After: 1\r\n" if status == 503 else b"",
+        _SERVER,
+        _date_header(int(time.time())),
+        connection_header(request, keeps_alive),
+    ]
+    return b"".join(lines) + b"\r\n" + (b"" if request.method == "HEAD" else body)
+
+
+def connection_header(request: Request, keeps_alive: bool) -> bytes:
+    """Returns the Connection header of the response, if it needs one."""
+    if not keeps_alive:
+        return b"Connection: close\r\n"
+    return b"Connection: keep-alive\r\n" if request.version == "1.0" else b""
+
+
+def is_websocket(request: Request) -> bool:
+    """Whether the client asks to upgrade the connection to a websocket."""
+    return (
+        b"upgrade" in request.options
+        and request.headers.get(b"upgrade", b"").lower() == b"websocket"
+        and request.method == "GET"
+        and request.length == 0
+    )
+
+
+def _kept_lines(message: Message, removed: frozenset[bytes]) -> list[bytes]:
+    if message.options:
+        # Content-Length is kept even if Connection lists it. Otherwise the body would be read as another message.
+        removed = removed.union(name for name in message.options if name != b"content-length")
+    return [line for name, line in message.lines if name not in removed]
+
+
+@functools.lru_cache(maxsize=1)
+def _date_header(second: int) -> bytes:
+    return b"Date: %b\r\n" % formatdate(second, usegmt=True).encode()

@@ -11,18 +11,15 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from aiohttp import web
-
+from kvstore.services.routing.builtin.client import ClientConnection
+from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.tunnel import CLOSE_TIMEOUT_S
 from kvstore.shared.instance import join_address
 
 IDLE_GRACE_S = 0.25
-KEEPALIVE_S = 75.0  # closes a connection after this time without a complete request header
-# Time allowed for reading the rest of a request body after the response, like nginx's lingering_timeout.
-LINGERING_S = 1.0
 FLUSH_S = 0.5  # time allowed for flushing completed responses
 
 
@@ -39,54 +36,49 @@ class Listener:
     takes_over: bool = False  # shares the port with a running proxy
     idle_grace_s: float = IDLE_GRACE_S
     address: str = ""  # HOST:PORT, set by start()
-    _server: web.Server | None = None
-    _runner: web.ServerRunner | None = None
-    _site: web.TCPSite | None = None
+    _server: asyncio.Server | None = None
+    _connections: set[Connection] = field(default_factory=set)
 
     async def start(self) -> None:
         """Raises OSError if the port cannot be opened."""
-        self._server = web.Server(
-            self.proxy.handle,
-            handler_cancellation=True,
-            access_log=None,
-            auto_decompress=False,
-            keepalive_timeout=KEEPALIVE_S,
-            lingering_time=LINGERING_S,
-            max_line_size=self.max_header_bytes,
-            max_field_size=self.max_header_bytes,
+        self._server = await asyncio.get_running_loop().create_server(
+            lambda: ClientConnection(self.proxy, self.max_header_bytes, self._connections),
+            self.host,
+            self.port,
+            backlog=1024,
+            ssl=self.tls,
+            reuse_port=self.takes_over,
         )
-        self._runner = web.ServerRunner(self._server, shutdown_timeout=FLUSH_S)
-        await self._runner.setup()
-        self._site = web.TCPSite(
-            self._runner, self.host, self.port, backlog=1024, ssl_context=self.tls, reuse_port=self.takes_over
-        )
-        await self._site.start()
-        for opened in self._site._server.sockets:  # type: ignore[union-attr]
+        for opened in self._server.sockets:
             # Set only after binding, so that only a proxy with takes_over can bind a port that is in use.
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        host, port = self._runner.addresses[0][:2]
-        self.address = join_address(host, port)
+            opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # accepted sockets inherit it
+        self.address = join_address(*self._server.sockets[0].getsockname()[:2])
 
     async def stop(self) -> None:
         """Shuts down gracefully, and closes the proxy. May be called again."""
-        runner, self._runner = self._runner, None
-        if runner is not None and self._server is not None:
-            if self._site is not None and self.address:
-                await self._site.stop()
-                await self._drain(self._server)
-            await runner.cleanup()
-        await self.proxy.close()
+        server, self._server = self._server, None
+        if server is not None:
+            server.close()
+            await self._drain()
+            self._close_idle()
+            await _wait_until(lambda: not self._connections, FLUSH_S)
+            for connection in list(self._connections):
+                connection.abort()
+            await _wait_until(lambda: not self._connections and not self.proxy.busy_connections, FLUSH_S)
+        self.proxy.close()
         await asyncio.sleep(0)  # lets the event loop finish the closed transports
 
-    async def _drain(self, server: web.Server) -> None:
+    def _close_idle(self) -> None:
+        for connection in self._connections - self.proxy.busy_connections:
+            connection.close(self.stop_timeout_s + FLUSH_S)
+
+    async def _drain(self) -> None:
         proxy = self.proxy
         proxy.is_stopping = True
         deadline = asyncio.get_running_loop().time() + self.stop_timeout_s
-        await _wait_until(lambda: not server.connections, min(self.idle_grace_s, self.stop_timeout_s))
-        for connection in server.connections:
-            # Not server.pre_shutdown(): it would also stop the busy ones from reading their request bodies.
-            if connection not in proxy.busy_connections:
-                connection.force_close()
+        await _wait_until(lambda: not self._connections, min(self.idle_grace_s, self.stop_timeout_s))
+        self._close_idle()
         left_s = deadline - asyncio.get_running_loop().time()
         if not await _wait_until(lambda: not proxy.busy_connections, left_s):
             for upstream in proxy.upstreams:

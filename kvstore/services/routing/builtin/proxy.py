@@ -1,6 +1,6 @@
 """The built-in reverse proxy for HTTP/1.1 and WebSockets.
 
-    listener.py ─► BuiltinProxy: selects the service ─► ServiceProxy (service.py): selects an instance
+    client.py ─► BuiltinProxy: selects the service ─► ServiceProxy (service.py): selects an instance
 
 A request that matches no route gets 404. HTTP/2, TLS to instances, trailers and upgrades other than WebSockets are not
 supported.
@@ -11,11 +11,10 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence, Set
 
-from aiohttp import web
-
-from kvstore.services.routing.builtin.access_log import CLIENT_CLOSED, AccessLog
-from kvstore.services.routing.builtin.exchange import Exchange, error_response
-from kvstore.services.routing.builtin.headers import request_authority, request_target
+from kvstore.services.routing.builtin.access_log import AccessLog
+from kvstore.services.routing.builtin.connection import Connection
+from kvstore.services.routing.builtin.exchange import Exchange
+from kvstore.services.routing.builtin.messages import Request, text
 from kvstore.services.routing.builtin.service import Options, ServiceProxy
 from kvstore.services.routing.builtin.upstreams import Upstream
 from kvstore.services.routing.directory import Directory
@@ -35,10 +34,9 @@ class BuiltinProxy:
         ] = {}  # those with a route, an instance or a request in progress
         self.routes: RouteTable | None = None  # None until the routes are known
         self.unrouted_count = 0  # requests that matched no route
-        # aiohttp's protocol objects for the clients that are waiting for a response.
-        self.busy_connections: set[object] = set()
+        self.busy_connections: set[Connection] = set()  # of clients that are waiting for a response
         self.is_stopping = False  # set by the listener; connections then close after each response
-        self._options = options
+        self.options = options
         self._access_log = access_log
         self._owners: set[str] = set()  # services that have a route
         self._leaving: set[str] = set()  # services that are kept only for their requests in progress
@@ -76,45 +74,37 @@ class BuiltinProxy:
     def upstreams(self) -> list[Upstream]:
         return [upstream for service in self.services.values() for upstream in service.upstreams]
 
-    async def close(self) -> None:
-        """Closes all connections to instances immediately. Requests in progress fail."""
-        for service in list(self.services.values()):
-            await service.close()
+    def close(self) -> None:
+        """Closes the idle connections to instances."""
+        for upstream in self.upstreams:
+            upstream.pool.close()
 
-    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        self.busy_connections.add(request.protocol)
-        options, started, status = self._options, time.monotonic(), CLIENT_CLOSED
-        exchange = Exchange(request, options.timeouts.read_s, options.trusted, lambda: self.is_stopping)
+    async def handle(self, exchange: Exchange) -> None:
+        """Responds to one request."""
+        request, started = exchange.request, time.monotonic()
         service = self.only_service or self._match(request)
+        self.busy_connections.add(request.connection)
         try:
-            response = await self._respond(exchange, service)
-            status = response.status
-            if not response.prepared and exchange.must_close:
-                response.force_close()
-            return response
+            if request.method == "CONNECT":
+                exchange.reject(501, "CONNECT is not supported")
+            elif service:
+                await self._service(service).respond(exchange)
+            elif self.routes is None:  # 404 would tell clients and caches that the site does not exist
+                exchange.reject(503, "the routes have not been loaded from the store yet")
+            else:
+                self.unrouted_count += 1
+                exchange.reject(404, "no route matches this host and path")
         finally:
-            self.busy_connections.discard(request.protocol)
+            self.busy_connections.discard(request.connection)
             if self._access_log is not None:
-                self._access_log.write(
-                    request, status, time.monotonic() - started, service, exchange.instance_id
-                )
+                self._access_log.write(exchange, time.monotonic() - started, service)
 
-    def _match(self, request: web.BaseRequest) -> str:
+    def _match(self, request: Request) -> str:
         """Returns the service that owns the request's route, or "" if there is none."""
-        path = request_target(request).partition("?")[0]
-        return (self.routes and self.routes.match(request_authority(request), path)) or ""
-
-    async def _respond(self, exchange: Exchange, service: str) -> web.StreamResponse:
-        if exchange.request.method == "CONNECT":
-            return error_response(501, "CONNECT is not supported")
-        if service:
-            return await self._service(service).respond(exchange)
-        if self.routes is None:  # 404 would tell clients and caches that the site does not exist
-            return error_response(503, "the routes have not been loaded from the store yet")
-        self.unrouted_count += 1
-        return error_response(404, "no route matches this host and path")
+        path = text(request.target).partition("?")[0]
+        return (self.routes and self.routes.match(text(request.authority), path)) or ""
 
     def _service(self, name: str) -> ServiceProxy:
         if name not in self.services:
-            self.services[name] = ServiceProxy(name, self._options)
+            self.services[name] = ServiceProxy(name, self.options)
         return self.services[name]

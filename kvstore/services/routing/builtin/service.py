@@ -14,17 +14,14 @@ balance.py, ejection.py and retry.py decide, and exchange.py transfers the data.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from aiohttp import web
-
 from kvstore.services.routing.builtin.balance import Algorithm, LoadBalancer
 from kvstore.services.routing.builtin.ejection import EjectionPolicy
-from kvstore.services.routing.builtin.exchange import Exchange, RequestFailed, UpstreamFailed, error_response
+from kvstore.services.routing.builtin.exchange import Exchange, RequestFailed, UpstreamFailed
 from kvstore.services.routing.builtin.headers import NO_PROXIES, TrustedProxies
 from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
 from kvstore.services.routing.builtin.upstreams import Timeouts, Upstream
@@ -52,10 +49,9 @@ class ServiceProxy:
 
     def __init__(self, service: str, options: Options) -> None:
         self.service = service
-        self._closing: set[asyncio.Task[None]] = set()  # tasks that are closing connection pools
         self._retired: set[Upstream] = set()  # removed instances with requests in progress
         self.balancer = LoadBalancer(
-            lambda instance: Upstream(instance, options.timeouts, self._closing),
+            lambda instance: Upstream(instance, options.timeouts),
             options.ejection,
             algorithm=options.algorithm,
             zone=options.zone,
@@ -79,30 +75,21 @@ class ServiceProxy:
     @property
     def is_closed(self) -> bool:
         """Whether the service has no instance, no request in progress and no open connection."""
-        return not self._closing and all(upstream.session.closed for upstream in self.upstreams)
+        return not self.balancer.candidates() and not any(one.in_flight_count for one in self._retired)
 
-    async def close(self) -> None:
-        """Closes all connections to instances immediately. Requests in progress fail."""
-        for upstream in self.upstreams:
-            await upstream.session.close()
-        if self._closing:
-            await asyncio.wait(set(self._closing))
-
-    async def respond(self, exchange: Exchange) -> web.StreamResponse:
+    async def respond(self, exchange: Exchange) -> None:
         self.request_count += 1
         now = time.monotonic()
         self.retry_budget.deposit(now)
         if self.balancer.is_empty(now):
-            return error_response(503, f"no instance of {self.service} is ready")
+            return exchange.reject(503, f"no instance of {self.service} is ready")
         try:
-            await exchange.body.buffer()
-            return await self._try_instances(exchange)
+            await exchange.buffer_body()
+            await self._try_instances(exchange)
         except RequestFailed as error:
-            response = error_response(error.status, str(error))
-            response.force_close()
-            return response
+            exchange.reject(error.status, str(error))
 
-    async def _try_instances(self, exchange: Exchange) -> web.StreamResponse:
+    async def _try_instances(self, exchange: Exchange) -> None:
         """Tries one instance after another until one answers or no retry is allowed. Raises RequestFailed."""
         tried: list[str] = []
         reset_count = 0
@@ -115,17 +102,21 @@ class ServiceProxy:
             except UpstreamFailed as error:
                 last_failure = f"{instance_id}: {error.fault}: {error}"
                 reset_count += error.fault is Fault.RESET
-                method, is_replayable = exchange.request.method, exchange.body.is_replayable
+                method, is_replayable = exchange.request.method, exchange.is_replayable
                 is_retryable = may_retry(error.fault, method, is_body_replayable=is_replayable)
                 if not is_retryable or reset_count > MAX_RESETS:
-                    return self._failed(STATUS[error.fault], last_failure)
+                    return self._failed(exchange, STATUS[error.fault], last_failure)
                 if not self.retry_budget.try_withdraw(time.monotonic()):
-                    return self._failed(STATUS[error.fault], f"{last_failure}; the retry budget is used up")
+                    return self._failed(
+                        exchange, STATUS[error.fault], f"{last_failure}; the retry budget is used up"
+                    )
         if not tried:
-            return error_response(503, f"no instance of {self.service} is ready")
-        return self._failed(503, f"none of {len(tried)} instances of {self.service} answered; {last_failure}")
+            return exchange.reject(503, f"no instance of {self.service} is ready")
+        return self._failed(
+            exchange, 503, f"none of {len(tried)} instances of {self.service} answered; {last_failure}"
+        )
 
-    async def _try(self, exchange: Exchange, upstream: Upstream) -> web.StreamResponse:
+    async def _try(self, exchange: Exchange, upstream: Upstream) -> None:
         """Sends the request to one instance, and records the result. Raises UpstreamFailed and RequestFailed."""
         sent_at = time.monotonic()
 
@@ -138,7 +129,7 @@ class ServiceProxy:
 
         upstream.in_flight_count += 1
         try:
-            return await exchange.forward(upstream, answered)
+            await exchange.forward(upstream, answered)
         except UpstreamFailed as error:
             upstream.faults[error.fault] += 1
             is_connected = error.fault is not Fault.CONNECT_FAILED
@@ -153,6 +144,6 @@ class ServiceProxy:
         if ejection_s is not None:
             log.warning("%s is ejected for %g s: %s", instance_id, ejection_s, reason)
 
-    def _failed(self, status: int, text: str) -> web.Response:
+    def _failed(self, exchange: Exchange, status: int, text: str) -> None:
         log.warning("%d: %s", status, text)
-        return error_response(status, text)
+        exchange.reject(status, text)

@@ -10,15 +10,11 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-import aiohttp
-
 from kvstore.services.routing.builtin.balance import Candidate
+from kvstore.services.routing.builtin.pool import Pool
 from kvstore.services.routing.builtin.retry import Fault
 from kvstore.services.routing.builtin.tunnel import Tunnel
 from kvstore.shared.instance import Instance
-
-KEEPALIVE_S = 4.0  # common servers close idle connections after 5 s, which must not race with a request
-MAX_HEADER_BYTES = 64 * 1024  # limit for each response header
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,31 +27,18 @@ class Timeouts:
 class Upstream(Candidate):
     """An instance with its connection pool. in_flight_count includes open websockets.
 
-    Once retired, it gets no new requests. Invariant: the session is closed exactly when the upstream is retired and
-    in_flight_count is 0.
+    Once retired, it gets no new requests. Its pool is closed as soon as in_flight_count is 0.
     """
 
-    def __init__(self, instance: Instance, timeouts: Timeouts, closing: set[asyncio.Task[None]]) -> None:
-        """`closing` holds the tasks that close sessions until they finish."""
+    def __init__(self, instance: Instance, timeouts: Timeouts) -> None:
         super().__init__(instance)
         self.answers = [0] * 10  # since the pool was opened, by the first digit of the status
         self.faults = dict.fromkeys(Fault, 0)
         self.websockets: set[Tunnel] = set()  # add_websocket() adds to them
         self._timeouts = timeouts
-        self._closing = closing
         self._is_retired = False
         self._drain_timer: asyncio.TimerHandle | None = None
-        self.session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEPALIVE_S, ttl_dns_cache=5),
-            cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(
-                total=None, sock_connect=timeouts.connect_s, sock_read=timeouts.read_s
-            ),
-            auto_decompress=False,
-            max_line_size=MAX_HEADER_BYTES,
-            max_field_size=MAX_HEADER_BYTES,
-            skip_auto_headers=("User-Agent", "Accept", "Accept-Encoding", "Content-Type"),
-        )
+        self.pool = Pool(instance.address, timeouts.connect_s)
 
     def end_request(self) -> None:
         self.in_flight_count -= 1
@@ -92,9 +75,7 @@ class Upstream(Candidate):
             self._drain_timer = loop.call_later(self._timeouts.drain_s, self.close_websockets)
 
     def _close_if_idle(self) -> None:
-        if self.in_flight_count == 0 and not self.session.closed:
+        if self.in_flight_count == 0:
             if self._drain_timer is not None:
                 self._drain_timer.cancel()
-            task = asyncio.ensure_future(self.session.close())
-            self._closing.add(task)
-            task.add_done_callback(self._closing.discard)
+            self.pool.close()

@@ -1,0 +1,155 @@
+"""A connection to a client or an instance: a byte stream with flow control in both directions and a read deadline.
+
+asyncio's streams with asyncio.timeout() would create and cancel a timer for each read. Here a deadline is a number, and
+the connection's only timer is restarted when it fires too early.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import cast
+
+READ_AHEAD_BYTES = 64 * 1024  # reading from the socket pauses when more than this is buffered
+
+
+class Connection(asyncio.Protocol):
+    """One task may read while another writes. Readers consume `buffer` and call receive() when they need more."""
+
+    transport: asyncio.Transport
+
+    def __init__(self) -> None:
+        self.buffer = bytearray()
+        self.received_bytes = 0
+        self.is_ended = False  # whether nothing more will be added to the buffer
+        self.on_end: Callable[[], object] | None = None  # called once, when is_ended becomes true
+        self.is_pooled = False  # any data, or the deadline, closes a pooled connection
+        self._loop = asyncio.get_running_loop()
+        self._error: Exception | None = None
+        self._readable: asyncio.Future[None] | None = None
+        self._writable = asyncio.Event()
+        self._writable.set()
+        self._is_paused = False
+        self._is_lost = False
+        self._deadline = math.inf
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
+
+    def data_received(self, data: bytes) -> None:
+        self.buffer += data
+        self.received_bytes += len(data)
+        if self.is_pooled:
+            self.abort()
+        elif len(self.buffer) > READ_AHEAD_BYTES and not self._is_paused:
+            self._is_paused = True
+            self.transport.pause_reading()
+        self._wake()
+
+    def eof_received(self) -> None:
+        self.end(None)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._is_lost = True
+        self.end(exc)
+        self._writable.set()
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def pause_writing(self) -> None:
+        self._writable.clear()
+
+    def resume_writing(self) -> None:
+        self._writable.set()
+
+    def end(self, error: Exception | None) -> None:
+        """Ends the input. Once the buffer is consumed, receive() raises `error`, or reports the end if it is None."""
+        if not self.is_ended:
+            self.is_ended, self._error = True, error
+            self._wake()
+            if self.on_end is not None:
+                self.on_end()
+                self.on_end = None
+
+    def set_timeout(self, timeout_s: float) -> None:
+        """Sets the deadline of the current and all later calls of receive(). math.inf removes it."""
+        self._deadline = self._loop.time() + timeout_s
+        if self._deadline < self._timer_at and not self.is_ended:
+            self._start_timer()
+
+    async def receive(self) -> bool:
+        """Waits for more data, and returns False at the end of the input. Raises OSError, such as TimeoutError."""
+        before = self.received_bytes
+        while self.received_bytes == before:
+            if self.is_ended:
+                if self._error is not None:
+                    raise self._error
+                return False
+            if self._timer is None and self._deadline != math.inf:
+                raise TimeoutError("timed out")
+            self._readable = self._loop.create_future()
+            self.resume_reading()
+            await self._readable
+        return True
+
+    def resume_reading(self) -> None:
+        if self._is_paused and not self.transport.is_closing():
+            self._is_paused = False
+            self.transport.resume_reading()
+
+    def take(self, count: int) -> bytearray:
+        """Removes and returns at most `count` bytes of the buffer."""
+        data = self.buffer[:count]
+        del self.buffer[:count]
+        return data
+
+    def write(self, data: bytes | bytearray) -> None:
+        """Discards the data if the connection is closed. drain() reports that."""
+        if data and not self.transport.is_closing():
+            self.transport.write(data)
+
+    async def drain(self, timeout_s: float | None = None) -> None:
+        """Waits until the peer accepts more data. Raises OSError, such as TimeoutError."""
+        if not self._writable.is_set():
+            async with asyncio.timeout(timeout_s):
+                await self._writable.wait()
+        if self.transport.is_closing():
+            raise ConnectionResetError("the connection is closed")
+
+    def close(self, timeout_s: float) -> None:
+        """Closes the connection when the peer has read the remaining data, or after `timeout_s`."""
+        if self._is_lost:
+            return
+        if self.transport.get_write_buffer_size():
+            self._loop.call_later(timeout_s, self.abort)
+        if not self.transport.is_closing():
+            self.transport.close()
+
+    def abort(self) -> None:
+        self.end(ConnectionAbortedError("the connection is closed"))
+        if not self._is_lost:
+            self.transport.abort()
+
+    def _wake(self) -> None:
+        if self._readable is not None and not self._readable.done():
+            self._readable.set_result(None)
+
+    def _start_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = self._deadline
+        self._timer = self._loop.call_at(self._deadline, self._on_timer)
+
+    def _on_timer(self) -> None:
+        is_expired = self._deadline <= self._timer_at
+        self._timer, self._timer_at = None, math.inf
+        if not is_expired:
+            if self._deadline != math.inf:
+                self._start_timer()
+        elif self.is_pooled:
+            self.abort()
+        else:
+            self._wake()

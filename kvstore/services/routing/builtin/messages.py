@@ -1,0 +1,227 @@
+"""Reads HTTP/1.x messages from a connection, and decides where each one ends (RFC 9112 6.3).
+
+httptools parses and validates the head. It is given nothing beyond the head, because it cannot skip the body of a
+response to HEAD, and does not report the offset at which a message ends. Whatever follows a message, such as a
+pipelined request, therefore stays in the connection's buffer.
+"""
+
+from __future__ import annotations
+
+import re
+
+import httptools
+
+from kvstore.services.routing.builtin.connection import Connection
+
+MAX_HEADERS = 128
+MAX_RESPONSE_LINE_BYTES = 64 * 1024  # limit for the status line and for each response header
+MAX_CHUNK_LINE_BYTES = 16 * 1024  # limit for a chunk's size with its extensions, and for each trailer
+LAST_CHUNK = b"0\r\n\r\n"
+_END_OF_HEAD = re.compile(rb"\n\r?\n")
+_CHUNK_SIZE = re.compile(rb"([0-9a-fA-F]{1,16})(?:;[\t -~\x80-\xff]*)?")
+_ABSOLUTE_URL = re.compile(rb"[a-zA-Z]+://(?:[^/?]*@)?([^/?]*)/?(.*)")
+
+
+class InvalidMessage(Exception):
+    """A message is malformed, ambiguous, too large or incomplete."""
+
+
+class Message:
+    """The head of a message, and the position in its body. Reads raise InvalidMessage and OSError, and lose no data if
+    they are cancelled."""
+
+    _is_lenient = False  # whether a line may end without CR, and a chunk's size with spaces
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self.version = "1.1"
+        self.lines: list[tuple[bytes, bytes]] = []  # each header's name in lowercase, and its line
+        self.headers: dict[bytes, bytes] = {}  # by name in lowercase; repeated values are joined by commas
+        self.options: list[bytes] = []  # the tokens of the Connection header, in lowercase
+        self.keeps_alive = False
+        self.length: int | None = None  # of the body; None if it is chunked or ends with the connection
+        self.is_chunked = False
+        self.is_complete = False  # whether the entire body has been read
+        self._has_head = False
+        self._left = 0  # unread bytes of the body or of the current chunk
+        self._is_after_chunk = False
+        self._trailer_count: int | None = None  # None before the last chunk
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        key, value = name.lower(), value.rstrip(b" \t")
+        self.lines.append((key, b"%b: %b\r\n" % (name, value)))
+        self.headers[key] = self.headers[key] + b", " + value if key in self.headers else value
+
+    def on_headers_complete(self) -> None:
+        self._has_head = True
+
+    async def _read_head(
+        self, parser: httptools.HttpRequestParser | httptools.HttpResponseParser, max_line_bytes: int
+    ) -> None:
+        connection, buffer = self.connection, self.connection.buffer
+        tail, line_bytes, line_count = b"", 0, 0  # the state of a head that arrives in several parts
+        while not self._has_head:
+            if not buffer and not await connection.receive():
+                raise ConnectionResetError("the connection was closed")
+            end = _END_OF_HEAD.search(tail + buffer if tail else buffer)
+            data = connection.take(end.end() - len(tail) if end else len(buffer))
+            line_count += data.count(b"\n")
+            if line_count > MAX_HEADERS + 2:
+                raise InvalidMessage(f"there are more than {MAX_HEADERS} headers")
+            if end is None or line_bytes + len(data) > max_line_bytes:
+                sizes = [len(line.rstrip(b"\r")) for line in data.split(b"\n")]
+                sizes[0] += line_bytes
+                if max(sizes) > max_line_bytes:
+                    raise InvalidMessage(f"a line is longer than {max_line_bytes} bytes")
+                line_bytes = sizes[-1]
+            tail = b"" if end else (tail + data[-2:])[-2:]
+            try:
+                parser.feed_data(data)
+            except httptools.HttpParserUpgrade:
+                pass
+            except httptools.HttpParserError as error:
+                raise InvalidMessage(str(error)) from None
+        version, headers = parser.get_http_version(), self.headers
+        if version not in ("1.1", "1.0"):
+            raise InvalidMessage(f"HTTP/{version} is not supported")
+        self.version = version
+        if b"connection" in headers:
+            self.options = [token.strip() for token in headers[b"connection"].lower().split(b",")]
+        self.keeps_alive = b"close" not in self.options and (
+            version == "1.1" or b"keep-alive" in self.options
+        )
+        if b"transfer-encoding" in headers:
+            if headers[b"transfer-encoding"].lower() != b"chunked" or b"content-length" in headers:
+                raise InvalidMessage("Transfer-Encoding must be chunked, and excludes Content-Length")
+            self.is_chunked = True
+            self.keeps_alive &= version == "1.1"
+        elif b"content-length" in headers:
+            if not headers[b"content-length"].isdigit() or len(headers[b"content-length"]) > 20:
+                raise InvalidMessage("Content-Length is not a number")
+            self._set_length(int(headers[b"content-length"]))
+
+    def _set_length(self, length: int) -> None:
+        self.length = self._left = length
+        self.is_complete, self.is_chunked = not length, False
+
+    async def read_all(self) -> bytearray:
+        """Returns a body whose length is known."""
+        while len(self.connection.buffer) < self._left:
+            await self._receive()
+        self.is_complete = True
+        return self.connection.take(self._left)
+
+    async def read(self) -> bytes | bytearray:
+        """Returns the next part of the body, without chunk framing. The result is empty at the end."""
+        connection = self.connection
+        while self.is_chunked and not self._left and not self.is_complete:
+            self._on_chunk_line(await self._read_line())
+        if self.is_complete:
+            return b""
+        if not self._left:  # the body ends with the connection
+            self.is_complete = not connection.buffer and not await connection.receive()
+            return connection.take(len(connection.buffer))
+        if not connection.buffer:
+            await self._receive()
+        data = connection.take(self._left)
+        self._left -= len(data)
+        self.is_complete = not self._left and not self.is_chunked
+        return data
+
+    async def _receive(self) -> None:
+        if not await self.connection.receive():
+            raise InvalidMessage("the connection was closed before the end of the body")
+
+    async def _read_line(self) -> bytearray:
+        while (end := self.connection.buffer.find(b"\n", 0, MAX_CHUNK_LINE_BYTES)) < 0:
+            if len(self.connection.buffer) >= MAX_CHUNK_LINE_BYTES:
+                raise InvalidMessage("a line of the chunked body is too long")
+            await self._receive()
+        line = self.connection.take(end + 1)
+        if self._is_lenient:
+            return line.rstrip()
+        if not line.endswith(b"\r\n"):
+            raise InvalidMessage("a line of the chunked body does not end with CRLF")
+        return line[:-2]
+
+    def _on_chunk_line(self, line: bytearray) -> None:
+        if self._trailer_count is not None:
+            self._trailer_count += 1
+            if line and (self._trailer_count > MAX_HEADERS or b":" not in line or b"\r" in line):
+                raise InvalidMessage("the trailers are invalid")
+            self.is_complete = not line
+        elif self._is_after_chunk:
+            if line:
+                raise InvalidMessage("a chunk is longer than its declared size")
+            self._is_after_chunk = False
+        elif size := _CHUNK_SIZE.fullmatch(line):
+            self._left, self._is_after_chunk = int(size[1], 16), True
+            if not self._left:
+                self._trailer_count = 0
+        else:
+            raise InvalidMessage("the size of a chunk is invalid")
+
+
+class Request(Message):
+    """A client's request."""
+
+    method = ""
+    target = b""  # path and query as the client sent them
+    authority = b""  # the requested HOST[:PORT]
+
+    def on_url(self, part: bytes) -> None:
+        self.target += part
+
+    async def read_head(self, max_line_bytes: int) -> None:
+        parser = httptools.HttpRequestParser(self)
+        await self._read_head(parser, max_line_bytes)
+        self.method = parser.get_method().decode()
+        self.authority = self.headers.get(b"host", b"")
+        if b"," in self.authority or (self.version == "1.1" and b"host" not in self.headers):
+            raise InvalidMessage("there must be exactly one Host header")
+        if self.is_chunked and self.version == "1.0":
+            raise InvalidMessage("HTTP/1.0 has no Transfer-Encoding")
+        if self.length is None and not self.is_chunked:
+            self._set_length(0)
+        self.target = self.target.partition(b"#")[0]
+        if not self.target.startswith(b"/") and (url := _ABSOLUTE_URL.fullmatch(self.target)):
+            self.authority, self.target = url[1], b"/" + url[2]  # the URL overrides Host (RFC 9112 3.2.2)
+
+
+class Response(Message):
+    """An instance's response."""
+
+    _is_lenient = True
+    status = 0
+    reason = b""
+
+    def on_status(self, part: bytes) -> None:
+        self.reason += part
+
+    async def read_head(self, method: str) -> None:
+        """`method` is that of the request."""
+        parser = httptools.HttpResponseParser(self)
+        parser.set_dangerous_leniencies(lenient_optional_cr_before_lf=True)
+        await self._read_head(parser, MAX_RESPONSE_LINE_BYTES)
+        self.status = status = parser.get_status_code()
+        if status < 100:
+            raise InvalidMessage(f"status {status} is invalid")
+        if status < 200 or status == 204:
+            if self.length or self.is_chunked:  # the instance may yet send the body that it must not have
+                self.keeps_alive = False
+            self.lines = [line for line in self.lines if line[0] != b"content-length"]
+            self._set_length(0)
+        elif status == 304 or method == "HEAD":
+            self._set_length(0)
+        elif self.length is None and not self.is_chunked:
+            self.keeps_alive = False
+
+
+def chunk(data: bytes | bytearray) -> bytes:
+    """Returns non-empty data as one chunk."""
+    return b"".join((b"%x\r\n" % len(data), data, b"\r\n"))
+
+
+def text(value: bytes) -> str:
+    """Decodes a target or a header value without losing bytes."""
+    return value.decode("utf-8", "surrogateescape")

@@ -1,0 +1,247 @@
+"""Message framing in the built-in proxy: where requests and responses end, and which connections are reused."""
+
+import asyncio
+import contextlib
+import random
+import re
+import socket
+import struct
+
+import pytest
+from aiohttp import web
+
+from kvstore.services.routing.builtin.connection import Connection
+from kvstore.services.routing.builtin.messages import InvalidMessage, Request
+from tests.support.routing.instances import head, named, proxying, saying
+from tests.support.waiting import until
+
+GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
+LAST = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
+POST = b"POST / HTTP/1.1\r\nHost: x\r\n"
+OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+SURPLUS = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nwrong"
+CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+
+
+def scripted(*responses):
+    """Returns an instance that sends the next response after each request head, and its connections' writers. None
+    closes the connection instead."""
+    left, writers = list(responses), []
+
+    async def serve(reader, writer):
+        writers.append(writer)
+        with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+            while await reader.readuntil(b"\r\n\r\n") and (response := left.pop(0)) is not None:
+                writer.write(response)
+        writer.close()
+
+    return serve, writers
+
+
+def without_heads(data):
+    """Replaces each response head with its status in brackets."""
+    return re.sub(rb"(?s)HTTP/1\.[01] (\d+) .*?\r\n\r\n", rb"[\1]", data)
+
+
+async def test_pipelined_requests_are_answered_in_order():
+    async def echo(request):
+        return web.Response(body=request.method.encode() + await request.read())
+
+    large = b"x" * 300_000
+    requests = [
+        POST + b"Content-Length: %d\r\n\r\n%b" % (len(GET), GET),
+        b"\r\n" + GET.replace(b"GET", b"HEAD"),
+        POST + b"Transfer-Encoding: chunked\r\n\r\n1;a=b\r\na\r\n2\r\nbc\r\n0\r\nTrailer: 1\r\n\r\n",
+        POST + b"Content-Length: 300000\r\n\r\n" + large,
+        POST + b"Connection: Upgrade, Content-Length\r\nUpgrade: h2c\r\nContent-Length: 1\r\n\r\nd",
+        LAST,
+        GET,
+    ]
+    async with proxying(echo) as local:
+        found = without_heads(await local.exchange(b"".join(requests)))
+    assert found == b"[200]POST%b[200][200]POSTabc[200]POST%b[200]POSTd[200]GET" % (GET, large)
+
+
+@pytest.mark.parametrize("seed", range(30))
+async def test_requests_do_not_depend_on_how_the_input_is_split(seed):
+    data = (
+        b"\r\n\r\nPUT /a HTTP/1.1\r\nEmpty:\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
+        b"4\r\n\r\n\r\n\r\nA\r\n0123456789\r\n0\r\nA: b\r\n\r\n" + POST + b"Content-Length: 2\r\n\r\nhi" + GET
+    )
+    connection, rng, found = Connection(), random.Random(seed), []
+
+    async def read():
+        for _ in range(3):
+            request, body = Request(connection), b""
+            await request.read_head(30)
+            while part := await request.read():
+                body += part
+            found.append((request.method, request.target, request.authority, len(request.lines), body))
+
+    reading = asyncio.create_task(read())
+    while data:
+        size = rng.randint(1, seed + 1)
+        connection.data_received(data[:size])
+        data = data[size:]
+        await asyncio.sleep(0)
+    await asyncio.wait_for(reading, 10)
+    assert found == [
+        ("PUT", b"/a", b"x", 3, b"\r\n\r\n0123456789"),
+        ("POST", b"/", b"x", 2, b"hi"),
+        ("GET", b"/", b"x", 1, b""),
+    ]
+    assert not connection.buffer
+
+
+async def test_header_without_an_end_is_rejected_at_the_limit():
+    connection = Connection()
+    reading = asyncio.create_task(Request(connection).read_head(100))
+    for part in (POST, b"X: ", *[b"x" * 10] * 10):
+        connection.data_received(part)
+        await asyncio.sleep(0)
+    with pytest.raises(InvalidMessage, match="longer than 100"):
+        await asyncio.wait_for(reading, 10)
+
+
+@pytest.mark.parametrize(
+    "request_bytes",
+    [
+        b"GET / HTTP/1.1\r\n\r\n",
+        b"GET /\r\n\r\n",
+        POST + b"Host: y\r\n\r\n",
+        POST + b"X: 1\r\n" * 200 + b"\r\n",
+        POST + b"X: a\r\n b\r\n\r\n",
+        POST + b"Content-Length: +1\r\n\r\nx",
+        POST + b"Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
+        POST + b"Transfer-Encoding:\r\nContent-Length: 1\r\n\r\nx",
+        POST.replace(b"1.1", b"1.0") + b"Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+        *(
+            POST + b"Transfer-Encoding: chunked\r\n\r\n" + body
+            for body in (
+                b"1\nx\r\n0\r\n\r\n",
+                b"1\r\nxy\r\n0\r\n\r\n",
+                b"1;\r\r\nx\r\n",
+                b"0\r\n",
+                b"1" * 20_000,
+            )
+        ),
+    ],
+    ids=range(14),
+)
+async def test_invalid_request_ends_the_connection_after_earlier_responses(request_bytes):
+    async with proxying(named("a")) as local:
+        found = without_heads(await local.exchange(GET + request_bytes + GET))
+    assert re.fullmatch(rb"\[200\]a\[400\]kvstore: .*\n", found)
+
+
+@pytest.mark.parametrize(
+    ("method", "response", "expected", "connection_count"),
+    [
+        (b"HEAD", OK[:-2], b"[200]", 1),
+        (b"HEAD", CHUNKED, b"[200]", 1),
+        (b"HEAD", b"HTTP/1.1 200 OK\r\n\r\n", b"[200]", 1),
+        (b"GET", b"HTTP/1.1 204 No Content\r\n\r\n", b"[204]", 1),
+        (b"GET", b"HTTP/1.1 304 Not Modified\r\nContent-Length: 9\r\n\r\n", b"[304]", 1),
+        (b"GET", b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Hints\r\nLink: x\r\n\r\n" + OK, b"[200]ok", 1),
+        (b"GET", CHUNKED + b"2 \r\nok\r\n0\r\nTrailer: 1\r\n\r\n", b"[200]2\r\nok\r\n0\r\n\r\n", 1),
+        (b"GET", OK.replace(b"\r\n", b"\n"), b"[200]ok", 1),
+        (b"HEAD", OK, b"[200]", 2),
+        (b"GET", OK + SURPLUS, b"[200]ok", 2),
+        (b"GET", CHUNKED + b"0\r\n\r\n" + SURPLUS, b"[200]0\r\n\r\n", 2),
+        (b"GET", b"HTTP/1.1 204 No Content\r\nContent-Length: 9\r\n\r\n", b"[204]", 2),
+        (b"GET", OK.replace(b"1.1", b"1.0"), b"[200]ok", 2),
+        (b"GET", OK.replace(b"OK\r\n", b"OK\r\nConnection: close\r\n"), b"[200]ok", 2),
+    ],
+)
+async def test_end_of_a_response_and_reuse_of_its_connection(method, response, expected, connection_count):
+    serve, writers = scripted(response, OK)
+    async with proxying(serve) as local:
+        found = without_heads(await local.exchange(GET.replace(b"GET", method) + LAST))
+    assert (found, len(writers)) == (expected + b"[200]ok", connection_count)
+
+
+async def test_data_on_an_idle_connection_closes_it():
+    serve, writers = scripted(OK, OK)
+    async with proxying(serve) as local:
+        await local.exchange(LAST)
+        writers[0].write(SURPLUS)
+        await until(writers[0].is_closing, "the proxy closes the connection", 2)
+        assert without_heads(await local.exchange(LAST)) == b"[200]ok"
+
+
+@pytest.mark.parametrize(("method", "expected"), [(b"GET", b"[200]ok[200]ok"), (b"POST", b"[200]ok[502]")])
+async def test_only_idempotent_requests_are_repeated_when_a_reused_connection_closes(method, expected):
+    async with proxying(scripted(OK, None, OK)[0]) as local:
+        assert without_heads(await local.exchange(GET + LAST.replace(b"GET", method))).startswith(expected)
+
+
+@pytest.mark.parametrize(
+    "response",
+    [OK[:-1], b"nonsense\r\n\r\n", OK.replace(b"OK\r\n", b"OK\r\nTransfer-Encoding: chunked\r\n")],
+)
+async def test_invalid_response_is_retried_at_another_instance(response):
+    async with proxying(saying(response), named("b")) as local:
+        assert without_heads(await local.exchange(GET + LAST)) == b"[200]b[200]b"
+        assert any(local.proxy.upstreams[0].faults.values())
+
+
+async def test_response_that_ends_with_its_connection_is_chunked():
+    async with proxying(saying(b"HTTP/1.0 200 OK\r\n\r\nok")) as local:
+        assert without_heads(await local.exchange(GET + LAST)) == b"[200]2\r\nok\r\n0\r\n\r\n" * 2
+
+
+@pytest.mark.parametrize("response", [b"HTTP/1.1 200 OK\r\n\r\nok", CHUNKED + b"2\r\nok\r\n"])
+async def test_interrupted_response_gets_no_last_chunk(response):
+    serve, writers = scripted(response)
+    async with proxying(serve) as local:
+        reader, writer = await local.connect()
+        writer.write(GET + GET)
+        await asyncio.wait_for(reader.readuntil(b"ok\r\n"), 10)
+        reset = struct.pack("ii", 1, 0)
+        writers[0].get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, reset)
+        writers[0].transport.abort()
+        assert await asyncio.wait_for(reader.read(), 10) == b""
+        writer.close()
+
+
+async def test_http_1_0_client():
+    kept = b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
+    async with proxying(scripted(OK, OK, CHUNKED + b"2\r\nhi\r\n0\r\n\r\n")[0]) as local:
+        assert without_heads(await local.exchange(b"GET / HTTP/1.0\r\n\r\n" * 2)) == b"[200]ok"
+        found = await local.exchange(kept * 3)
+    assert without_heads(found) == b"[200]ok[200]hi"
+    assert re.findall(rb"(?:Connection|Transfer-Encoding): (\S+)", found) == [b"keep-alive", b"close"]
+
+
+@pytest.mark.parametrize("framing", [b"Content-Length: 100000", b"Transfer-Encoding: chunked"])
+async def test_early_response_closes_both_connections(framing):
+    serve, writers = scripted(OK.replace(b"200", b"413"), OK)
+    async with proxying(serve) as local:
+        reader, writer = await local.connect()
+        writer.write(POST + framing + b"\r\n\r\n")
+        assert b"Connection: close" in await head(reader)
+        writer.write(GET)  # a part of the body, not a request
+        assert await asyncio.wait_for(reader.read(), 10) == b"ok"
+        writer.close()
+        assert without_heads(await local.exchange(LAST)) == b"[200]ok"
+        assert len(writers) == 2
+
+
+async def test_error_response_to_head_has_no_body_and_an_unread_body_is_no_request():
+    async with proxying() as local:
+        unread = POST + b"Content-Length: %d\r\n\r\n%b" % (len(GET), GET)
+        found = without_heads(await local.exchange(GET.replace(b"GET", b"HEAD") + unread))
+    assert found == b"[503][503]kvstore: no instance of web is ready\n"
+
+
+async def test_websocket_frames_that_arrive_with_the_handshake_are_forwarded():
+    upgrade = b"Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
+
+    async def serve(reader, writer):
+        await head(reader)
+        writer.write(b"HTTP/1.1 101 Switching Protocols\r\n" + upgrade + b"\x81\x01a")
+        writer.write(await reader.readexactly(3))
+
+    async with proxying(serve) as local:
+        found = await local.exchange(GET[:-2] + upgrade + b"\x81\x01b")
+    assert without_heads(found) == b"[101]\x81\x01a\x81\x01b"
