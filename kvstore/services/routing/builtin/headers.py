@@ -131,7 +131,7 @@ def is_websocket(request: Request) -> bool:
 
 
 def _kept_lines(message: Message, removed: frozenset[bytes]) -> list[bytes]:
-    if message.options:
+    if not removed.issuperset(message.options):
         # Content-Length is kept even if Connection lists it. Otherwise the body would be read as another message.
         removed = removed.union(name for name in message.options if name != b"content-length")
     return [line for name, line in message.lines if name not in removed]
