@@ -129,7 +129,8 @@ class Settings:
             raise bad_arguments("--context is empty: `kvctl context list` shows the names")
         if self.sources.get("context", "").startswith("--"):
             # A leftover variable must not send `kvctl --context prod`, or that context's password, to another cluster.
-            names = (*(key.replace("-", "_") for key in FIELDS), "discovery_srv")
+            names = [key.replace("-", "_") for key in FIELDS]
+            names += ["discovery_srv", "auth_jwt_token", "insecure_skip_tls_verify"]
             ignored = {name for name in names if not self.sources.get(name, "--").startswith("--")}
             if ignored:
                 sources = {name: source for name, source in self.sources.items() if name not in ignored}

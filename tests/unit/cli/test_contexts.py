@@ -5,6 +5,7 @@ import os
 import stat
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 import yaml
@@ -228,3 +229,11 @@ def test_the_context_flag_ignores_variables_for_another_cluster(path):
     variables = {"ETCDCTL_ENDPOINTS": "127.0.0.1:2", "KVCTL_CACERT": "missing.pem"}
     status, _, errors = kvctl(path, "--context a --command-timeout 100ms get k", **variables)
     assert status == 1 and "127.0.0.1:1" in errors and "127.0.0.1:2" not in errors, errors
+
+
+def test_the_context_flag_ignores_a_token_and_disabled_verification_in_variables(saved):
+    leftover = from_environment({"KVCTL_AUTH_JWT_TOKEN": "other", "ETCDCTL_INSECURE_SKIP_TLS_VERIFY": "true"})
+    assert (leftover.auth_jwt_token, leftover.insecure_skip_tls_verify) == ("other", True)
+    selected = replace(leftover, context="prod", sources={**leftover.sources, "context": "--context"})
+    settings = selected.with_context()
+    assert (settings.user, settings.auth_jwt_token, settings.insecure_skip_tls_verify) == ("alice", "", False)
