@@ -82,13 +82,6 @@ keep_empty_option = duration(
     f"{DEFAULT_KEEP_S:g}s",
     "If all remaining instances (two or more) disappear at the same time, keep routing to them for this long; 0: off.",
 )
-services_option = flag(
-    "--service",
-    "Service to route to; can be repeated.",
-    required=True,
-    multiple=True,
-    callback=check_services,
-)
 service_option = flag(
     "--service", "Service to route to.", required=True, multiple=True, callback=_check_only_service
 )
