@@ -156,7 +156,7 @@ def main():
     )
     parser.add_argument("--json", type=Path, help="also write the figures here")
     parser.add_argument("--plots", type=Path, help="also draw them into this folder")
-    parser.add_argument("--publish", action="store_true", help=f"rewrite {report.PAGE} and its pictures")
+    parser.add_argument("--publish", action="store_true", help="update the measured rows in docs/")
     parser.add_argument("--from", dest="given", type=Path, help="figures of --json, instead of measuring")
     parser.add_argument(
         "--smoke", action="store_true", help="the few that stand for all, beside their record"

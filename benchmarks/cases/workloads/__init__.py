@@ -1,0 +1,1 @@
+"""Benchmarks of real workloads: Kubernetes, large values and maintenance."""
