@@ -57,9 +57,9 @@ $(COMPILED)/.built: $(LIGHT) $(UV)/.got setup.py $(shell find kvstore raft -name
 	KVSTORE_COMPILE=$(if $(UNTRAINED),1,trained) uv build --wheel --python $(or $(CPYTHON),$(BIN)/python) \
 		--out-dir $(COMPILED)/dist $(COMPILED) >$(COMPILED)/build.log 2>&1 || { tail -n 40 $(COMPILED)/build.log; exit 1; }
 	$(BIN)/python -m zipfile -e $(COMPILED)/dist/*.whl $(COMPILED)
-	printf '#!/bin/sh\nPYTHONPATH=%s exec %s/kvstore "$$@"\n' $(CURDIR)/$(COMPILED) $(CURDIR)/$(BIN) \
-		> $(COMPILED)/bin/kvstore
-	chmod +x $(COMPILED)/bin/kvstore
+	for name in kvstore kvctl; do printf '#!/bin/sh\nPYTHONPATH=%s exec %s "$$@"\n' $(CURDIR)/$(COMPILED) \
+		$(CURDIR)/$(BIN)/$$name > $(COMPILED)/bin/$$name; done
+	chmod +x $(COMPILED)/bin/*
 	@mv $(COMPILED)/.begun $@
 
 DIST := dist
