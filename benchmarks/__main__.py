@@ -40,6 +40,7 @@ from benchmarks.cases import (
     watch,
 )
 from benchmarks.cases.routed import case as routed
+from benchmarks.cases.workloads import compaction, defrag, kubernetes, large_values
 from benchmarks.harness import place
 from benchmarks.harness.bench import Bench
 from benchmarks.harness.load import LoadFailed
@@ -51,10 +52,14 @@ from tools.programs import ProgramFailed, Programs
 
 # Those that leave much behind come last.
 CASES = {
+    "kubernetes": ("CPU time for the requests of a Kubernetes control plane", kubernetes.measure),
     "one-machine": ("common calls, three members on one machine", summary.one_machine),
     "tls": ("the same with TLS, for clients and between members", summary.encrypted),
     "machines": ("puts, members on machines of their own; the leader is lost", summary.apart),
     "store": ("a store of 1 GB: memory, start, snapshot", summary.store),
+    "large-values": ("values of 4 kB: put rate, CPU time, bytes written, file size", large_values.measure),
+    "defrag": ("the database file after a compaction and a defragmentation", defrag.measure),
+    "compaction": ("the slowest put during a compaction", compaction.measure),
     "put": ("puts of several shapes and sizes, and the members' memory", put.measure),
     "get": ("gets and ranges", get.measure),
     "txn": ("compare-and-swap under contention", txn.measure),
@@ -75,7 +80,7 @@ CASES = {
     "archive": ("puts with and without an archive", archive.measure),
     "large": ("a million keys", sizes.large),
 }
-SUMMARY = ("one-machine", "tls", "machines", "store")
+SUMMARY = tuple(CASES)[: list(CASES).index("put")]
 """What docs/explanation/performance.md shows."""
 OWN_CLUSTERS = {*SUMMARY, "fairness", "slow", "read-only", "members", "secured", "archive", "large"}
 """Cases that start clusters of their own."""
@@ -120,10 +125,8 @@ def machines_of(options):
 
 
 def main():
-    epilog = "cases:\n" + "\n".join(f"  {name:<11} {what}" for name, (what, _) in CASES.items())
-    epilog += (
-        "\n  summary     the first four, which docs/explanation/performance.md shows, in a quarter of an hour"
-    )
+    epilog = "cases:\n" + "\n".join(f"  {name:<12} {what}" for name, (what, _) in CASES.items())
+    epilog += f"\n  summary      {SUMMARY[0]} to {SUMMARY[-1]}, which docs/explanation/performance.md shows"
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
         description=__doc__,
@@ -170,6 +173,10 @@ def main():
     unknown = [name for name in options.cases if name not in CASES]
     if unknown:
         parser.error(f"there is no case {', '.join(unknown)}; there are summary, {', '.join(CASES)}")
+    if options.publish and options.quick:
+        parser.error(
+            "--publish cannot be combined with --quick, whose loads are smaller than the published ones"
+        )
     options.machines = machines_of(options)
     options.has_machines = options.given is None and (
         options.machines is not None

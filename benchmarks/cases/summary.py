@@ -17,11 +17,13 @@ from benchmarks.harness.rows import Row
 from benchmarks.harness.unary import fill
 from benchmarks.reports.figures import Figure
 
+HEADLINE = "Real workloads"
+MAINTENANCE = "Large values and maintenance"
 ONE_MACHINE = "Three members on one host"
 ENCRYPTED = "With client and peer TLS"
 APART = "Emulated hosts, 1 ms apart"
 STORE = "Memory and large stores"
-GROUPS = (ONE_MACHINE, ENCRYPTED, APART, STORE)
+GROUPS = (HEADLINE, ONE_MACHINE, ENCRYPTED, APART, STORE, MAINTENANCE)
 MACHINES = Machines(delay_ms=1.0, cores=0.5, sync_ms=0.1)
 MORE_TURNS = 2
 """Than in other cases, because these are short."""

@@ -48,9 +48,10 @@ async def put_continuously(endpoint):
     connection = await RawConnection.connect(endpoint)
     put = pb.PutRequest(key=b"beside", value=b"v" * 256).SerializeToString()
     took = []
+    is_running = True
 
     async def go_on():
-        while True:
+        while is_running or not took:
             started = time.perf_counter()
             await connection.ask(PUT, put)
             took.append(time.perf_counter() - started)
@@ -60,6 +61,8 @@ async def put_continuously(endpoint):
     task = asyncio.ensure_future(go_on())
     try:
         yield took
+        is_running = False
+        await task  # the last put may be the one that has waited longest
     finally:
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -74,13 +77,18 @@ async def history(bench, server):
 
 
 async def compaction(bench, server):
-    """Compacts everything up to now, and waits until it is removed from the disk."""
-    endpoint = bench.leaders[server].endpoint
+    await compact(bench.leaders[server].endpoint)
+
+
+async def compact(endpoint, revision=0):
+    """Compacts up to a revision, by default the newest, and waits until the versions are removed from the disk. Returns
+    the revision."""
     connection = await RawConnection.connect(endpoint)
-    target = await newest_revision(endpoint) - 10
+    target = revision or await newest_revision(endpoint)
     request = pb.CompactionRequest(revision=target, physical=True)
     await connection.ask(COMPACT, request.SerializeToString())
     connection.close()
+    return target
 
 
 async def snapshot(bench, server):

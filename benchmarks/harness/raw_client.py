@@ -149,14 +149,13 @@ class RawConnection(asyncio.Protocol):
             raise CallFailed(self.failure)
         stream, self._next = self._next, self._next + 2
         self._calls[stream] = Call(on_message, on_end)
-        block = self._blocks.get(path)
-        if block is None:
-            block = self._blocks[path] = self._headers(path)
-        self._write(frame(HEADERS, END_HEADERS, stream, block))
+        self._write(frame(HEADERS, END_HEADERS, stream, self._headers(path)))
         return stream
 
     def _headers(self, path):
-        return _header_block(path, self._authority, self.scheme, self._metadata)
+        if path not in self._blocks:
+            self._blocks[path] = _header_block(path, self._authority, self.scheme, self._metadata)
+        return self._blocks[path]
 
     def _send(self, stream, data, end):
         while len(data) > MAX_FRAME_BYTES:

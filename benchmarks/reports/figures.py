@@ -12,9 +12,9 @@ KVSTORE, ETCD = "kvstore", "etcd"
 class Figure:
     """One row of the results. unit: "/s" (more is better) or "ms", "s", "MiB" (less is better). values: by server,
     one value for each turn. load: position on the x axis of the group's plot. at_least, aim: the ratio of kvstore to
-    etcd that is required, and the one that is aimed for. stated: by server, what an answer guarantees. Only rows that
-    also compare other servers have it; these are in a table of their own. when: the day of the measurement, once it is
-    published."""
+    its peer that is required, and the one that is aimed for. stated: by server, what an answer guarantees. Only rows
+    that also compare other servers have it; these are in a table of their own. when: the day of the measurement, once
+    it is published."""
 
     group: str
     name: str
@@ -34,8 +34,14 @@ class Figure:
         return median(self.values[server])
 
     @property
+    def peer(self):
+        """The name of what kvstore is compared with: etcd, unless the row has values only for something else."""
+        others = [name for name in self.values if name != KVSTORE]
+        return others[0] if others and ETCD not in others else ETCD
+
+    @property
     def ratio(self):
-        return self.ratio_to(ETCD)
+        return self.ratio_to(self.peer)
 
     def ratio_to(self, server):
         """Ratio of the medians, kvstore to the other server. None if only one was measured."""
@@ -45,7 +51,7 @@ class Figure:
 
     @property
     def spread(self):
-        return self.spread_to(ETCD)
+        return self.spread_to(self.peer)
 
     def spread_to(self, server):
         """The lowest and the highest ratio in a single turn."""
@@ -80,7 +86,13 @@ class Figure:
         digits = 0 if value >= 1000 or self.unit == "MiB" else 1 if value >= 100 else 2
         return f"{value:,.{digits}f}{'' if self.unit == '/s' else ' '}{self.unit}"
 
-    def ratio_text(self, server=ETCD):
+    def cells(self):
+        """Returns the medians of kvstore and its peer as text. A peer other than etcd is named."""
+        ours, theirs = (self.text(name) if name in self.values else "" for name in (KVSTORE, self.peer))
+        return ours, theirs if self.peer == ETCD else f"{self.peer}: {theirs}"
+
+    def ratio_text(self, server=None):
+        server = server or self.peer
         ratio, spread = self.ratio_to(server), self.spread_to(server)
         if ratio is None:
             return ""

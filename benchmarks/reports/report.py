@@ -24,7 +24,7 @@ COMPILED, DEFAULT = "compiled", "not compiled"
 SUMMARIES = {COMPILED: FOLDER / "summary.json", DEFAULT: FOLDER / "summary-default.json"}
 PAGES = {COMPILED: Path("docs/explanation/performance.md"), DEFAULT: FOLDER / "uncompiled.md"}
 BEGIN, END = "<!-- figures: begin -->", "<!-- figures: end -->"
-SERVERS = (KVSTORE, ETCD)
+SERVERS = (KVSTORE, f"{ETCD}, unless named")
 PEERS_HEAD = ("Workload", "Server", "Median", "kvstore ÷ server", "Guarantee")
 
 
@@ -46,7 +46,7 @@ def _split_by_table(figures):
 
 
 def _show_etcd_table(figures, console):
-    title = f"three members each, writes synced on a quorum; {machine()}"
+    title = f"three members unless stated, writes synced on a quorum; {machine()}"
     table = Table("Workload", *SERVERS, "Ratio", "Target", title=title)
     group = ""
     for figure in figures:
@@ -55,8 +55,7 @@ def _show_etcd_table(figures, console):
             table.add_section()
             table.add_row(f"[bold]{group}")
         colour = {True: "[green]", False: "[red]", None: ""}[figure.reached]
-        values = (figure.text(server) if server in figure.values else "" for server in SERVERS)
-        table.add_row(f"  {figure.name}", *values, colour + figure.ratio_text(), figure.wanted_text())
+        table.add_row(f"  {figure.name}", *figure.cells(), colour + figure.ratio_text(), figure.wanted_text())
     console.print(table)
 
 
@@ -91,13 +90,13 @@ def markdown(figures, drawn, when, turns):
         "",
         "![kvstore's advantage over etcd in each workload](overview.svg)",
         "",
-        f"| Workload | {' | '.join(SERVERS)} | kvstore ÷ etcd | Target |",
+        f"| Workload | {' | '.join(SERVERS)} | Ratio | Target |",
         "|---" * (3 + len(SERVERS)) + "|",
     ]
     for figure in with_etcd:
         cells = (
             f"{figure.group}: {figure.name}",
-            *(figure.text(server) if server in figure.values else "" for server in SERVERS),
+            *figure.cells(),
             figure.ratio_text(),
             figure.wanted_text() + {True: " ✓", False: " ✗", None: ""}[figure.reached],
         )
@@ -119,12 +118,12 @@ def build():
 
 def summary(figures, measured_on):
     """Returns the summary table of one build. Each ratio is the quotient of the two medians in its row."""
-    lines = [f"| Workload | {' | '.join(SERVERS)} | kvstore ÷ etcd |", "|---|---|---|---|"]
+    lines = [f"| Workload | {' | '.join(SERVERS)} | Ratio |", "|---|---|---|---|"]
     for group, members in groupby(figures, key=lambda figure: figure.group):
         lines.append(f"| **{group}** | | | |")
         for figure in members:
             ratio = figure.ratio_text().partition(" (")[0]
-            lines.append(f"| {figure.name} | {figure.text(KVSTORE)} | {figure.text(ETCD)} | {ratio} |")
+            lines.append(f"| {figure.name} | {' | '.join(figure.cells())} | {ratio} |")
     return "\n".join(
         [*lines, "", f"Medians of alternating runs, measured {_days(figures)} on {measured_on}."]
     )
@@ -137,22 +136,30 @@ def _days(figures):
 
 def publish(figures, when, turns):
     """Records the figures, and updates the pages that show them: those of the summary for each build, all others for
-    the compiled one. Groups of the summary that were not measured stay as they are. Raises ValueError if a page has no
+    the compiled one. Rows that were not measured keep their values and dates. Raises ValueError if a page has no
     markers."""
     figures = [replace(one, when=when) for one in figures]
     main = [one for one in figures if one.group in GROUPS]
     others = [one for one in figures if one.group not in GROUPS]
     if main:
         path = SUMMARIES[build()]
-        before = json.loads(path.read_text())["figures"] if path.exists() else []
-        measured = {one.group for one in main}
-        main += [one for one in map(Figure.from_json, before) if one.group not in measured]
-        main.sort(key=lambda one: GROUPS.index(one.group))
+        main = sorted(_merged(path, main), key=lambda one: GROUPS.index(one.group))
         _record(path, main, when, turns)
         rewrite(PAGES[build()], summary(main, machine()))
     if others and build() == COMPILED:
+        others = _merged(FIGURES, others)
         _record(FIGURES, others, when, turns)
-        TABLES.write_text(markdown(others, plots.draw(others, FOLDER), when, turns))
+        TABLES.write_text(markdown(others, plots.draw(others, FOLDER), _days(others), turns))
+
+
+def _merged(path, figures):
+    """Returns the figures recorded in a file, with the given ones in place of their predecessors or at the end.
+    A row that no case measures any longer must be deleted from the file."""
+    record = json.loads(path.read_text()) if path.exists() else {"figures": []}
+    before = [
+        Figure.from_json({**one, "when": one.get("when") or record["when"]}) for one in record["figures"]
+    ]
+    return list({(one.group, one.name, one.load): one for one in (*before, *figures)}.values())
 
 
 def _record(path, figures, when, turns):

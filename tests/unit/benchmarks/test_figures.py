@@ -1,5 +1,6 @@
 """Figures of the benchmarks: medians, ratios to etcd, limits, tables and regressions."""
 
+import json
 from dataclasses import replace
 
 import pytest
@@ -53,6 +54,21 @@ def test_publishing_a_part_keeps_the_rest(tmp_path, monkeypatch):
     lines = page.read_text().splitlines()
     assert [line.split("**")[1] for line in lines if "**" in line] == [first.group, second.group]
     assert "2026-01-02 to 2026-01-03" in page.read_text() and lines[-1] == "after"
+
+
+def test_publishing_one_row_keeps_the_other_rows_of_its_group_with_their_dates(tmp_path, monkeypatch):
+    page, record = tmp_path / "page.md", tmp_path / "summary.json"
+    page.write_text(f"{report.BEGIN}{report.END}")
+    monkeypatch.setattr(report, "PAGES", {report.build(): page})
+    monkeypatch.setattr(report, "SUMMARIES", {report.build(): record})
+    first, second = (replace(figure, group=report.GROUPS[0]) for figure in (FASTER, SOONER))
+    report.publish([first, second], "2026-01-02", 3)
+    report.publish([replace(first, values={"kvstore": [3000], "Caddy": [1200]})], "2026-01-03", 3)
+    assert page.read_text().splitlines()[4:6] == [
+        "| rate | 3,000/s | Caddy: 1,200/s | 2.50 x |",
+        "| latency | 2.00 ms | 4.00 ms | 0.50 x |",
+    ]
+    assert [row["when"] for row in json.loads(record.read_text())["figures"]] == ["2026-01-03", "2026-01-02"]
 
 
 @pytest.mark.parametrize(("share", "expected"), [(0.0, 1), (0.5, 50), (0.501, 51), (0.99, 99), (1.0, 100)])
