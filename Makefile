@@ -224,7 +224,7 @@ verify-console: $(STAMP) site ## test the web console and the site in Chromium
 verify-compiled: $(STAMP) $(COMPILED)/.built ## run the tests on the compiled build, except those that patch functions
 	cd $(COMPILED) && export PYTHONPATH=$(CURDIR)/$(COMPILED) \
 		&& $(CURDIR)/$(BIN)/python -m tests.verification simulation --seeds 1000 \
-		&& $(CURDIR)/$(PYTEST) $(or $(TESTS),tests/unit tests/compat/conformance tests/fuzz) $(ALL_CORES)
+		&& $(CURDIR)/$(PYTEST) $(or $(TESTS),tests/unit tests/compat/conformance tests/fuzz tests/integration/routing/test_builtin_*.py) $(ALL_CORES)
 
 verify-speed: $(MEASURED) ## compare a few benchmark ratios with their recorded values (2 minutes)
 	$(BIN)/python -m benchmarks --smoke

@@ -29,6 +29,13 @@ from setuptools.command.build_ext import build_ext
 
 PATTERNS = {
     "kvstorage": ["kvstore/member/state/encoding/records.py"],
+    "kvproxy": [
+        f"kvstore/services/routing/builtin/{name}.py"
+        for name in (
+            *("balance", "client", "connection", "ejection", "exchange", "headers", "messages"),
+            *("pool", "proxy", "retry", "service", "upstreams"),
+        )
+    ],
     "kvstore": [
         "raft/*.py",
         *(
@@ -48,8 +55,8 @@ PATTERNS = {
         *(f"kvstore/member/api/services/{name}.py" for name in ("kv", "lease", "readiness", "watch")),
     ],
 }
-"""The modules of each shared library. The storage process needs only one module, so a separate library keeps the
-others out of its memory."""
+"""The modules of each shared library. The storage process needs only one module, and members do not need the built-in
+proxy, so separate libraries keep unused code out of their memory."""
 SELDOM_RUN = [  # compiling these would cost memory and save no measurable time
     "kvstore/transport/wire/http1_bridge.py",
     "kvstore/member/peers/snapshot_transfer.py",

@@ -35,6 +35,13 @@ def test_modules_on_the_path_of_a_put_are_compiled(compiled):
     assert "kvstore/member/state/storage/process.py" not in names
 
 
+def test_the_proxy_has_a_library_that_members_do_not_load(monkeypatch):
+    monkeypatch.chdir(ROOT)
+    for library in setup.PATTERNS:
+        is_proxy = {path.startswith("kvstore/services/routing/builtin/") for path in setup.wanted(library)}
+        assert is_proxy == {library == "kvproxy"}
+
+
 def test_no_two_except_clauses_of_a_function_use_one_name_for_two_types(compiled):
     """A variable has one type there, the first one's, and another exception would be a TypeError."""
     found = []

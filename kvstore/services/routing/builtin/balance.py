@@ -24,13 +24,13 @@ import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from kvstore.services.routing.builtin.ejection import EjectionPolicy, OutlierDetector
 from kvstore.shared.instance import Instance
 from kvstore.shared.shares import Standby
 
-ZONE_MIN_SHARE = 0.5
+ZONE_MIN_SHARE: Final = 0.5
 
 
 class Algorithm(StrEnum):

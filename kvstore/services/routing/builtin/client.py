@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from typing import Final
 
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.exchange import Exchange
@@ -11,9 +12,9 @@ from kvstore.services.routing.builtin.headers import Peer, error_response
 from kvstore.services.routing.builtin.messages import InvalidMessage, Request
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 
-KEEPALIVE_S = 75.0  # closes a connection after this time without a complete request header
+KEEPALIVE_S: Final = 75.0  # closes a connection after this time without a complete request header
 # Time allowed for reading the rest of a request body after the response, like nginx's lingering_timeout.
-LINGERING_S = 1.0
+LINGERING_S: Final = 1.0
 
 log = logging.getLogger(__name__)
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from typing import cast
+from typing import Final, cast
 
-READ_AHEAD_BYTES = 64 * 1024  # reading from the socket pauses when more than this is buffered
+READ_AHEAD_BYTES: Final = 64 * 1024  # reading from the socket pauses when more than this is buffered
 
 
 class Connection(asyncio.Protocol):

@@ -17,6 +17,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
+from typing import Final
 
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.headers import (
@@ -34,8 +35,8 @@ from kvstore.services.routing.builtin.retry import IDEMPOTENT_METHODS, Fault
 from kvstore.services.routing.builtin.tunnel import Tunnel
 from kvstore.services.routing.builtin.upstreams import Upstream
 
-BUFFER_BYTES = 64 * 1024
-CLIENT_CLOSED = 499
+BUFFER_BYTES: Final = 64 * 1024
+CLIENT_CLOSED: Final = 499
 """The status that is logged when the client disconnects before the response is complete, as in nginx."""
 
 log = logging.getLogger(__name__)
@@ -114,9 +115,9 @@ class Exchange:
                     raise
         try:
             instance = await upstream.pool.connect()
-        except (OSError, UnicodeError) as error:  # the latter for an invalid host name
-            text = f"cannot connect to {upstream.instance.address}: {_text(error)}"
-            raise UpstreamFailed(Fault.CONNECT_FAILED, text) from error
+        except (OSError, UnicodeError) as cause:  # the latter for an invalid host name
+            text = f"cannot connect to {upstream.instance.address}: {_text(cause)}"
+            raise UpstreamFailed(Fault.CONNECT_FAILED, text) from cause
         await self._forward(upstream, instance, on_status)
 
     async def _forward(
@@ -154,10 +155,10 @@ class Exchange:
                 on_status(response.status)
                 await self._stream(response)
             is_reusable = self._is_sent and response.is_complete and response.keeps_alive
-        except TimeoutError as error:
+        except TimeoutError as timeout:
             if self._is_waiting_for_client:
                 raise RequestFailed(408, "the body did not come in time") from None
-            raise UpstreamFailed(Fault.TIMEOUT, _text(error)) from error
+            raise UpstreamFailed(Fault.TIMEOUT, _text(timeout)) from timeout
         except (OSError, InvalidMessage) as error:
             raise UpstreamFailed(Fault.RESET, _text(error)) from error
         finally:

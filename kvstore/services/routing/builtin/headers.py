@@ -15,19 +15,20 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from email.utils import formatdate
 from http import HTTPStatus
+from typing import Final
 
 from kvstore.services.routing.builtin.messages import Message, Request, Response
 
-_HOP_BY_HOP = frozenset(
+_HOP_BY_HOP: Final = frozenset(
     b"connection keep-alive proxy-authenticate proxy-authorization proxy-connection te trailer transfer-encoding "
     b"upgrade".split()
 )
 # The proxy writes Host and X-Forwarded-For itself, and answers "Expect: 100-continue".
-_NOT_FROM_PROXIES = _HOP_BY_HOP | {b"host", b"expect", b"x-forwarded-for"}
-_NOT_FROM_CLIENTS = _NOT_FROM_PROXIES | {b"forwarded", b"x-forwarded-proto", b"x-forwarded-host"}
-WEBSOCKET = b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
-CHUNKED = b"Transfer-Encoding: chunked\r\n"
-_SERVER = b"Server: kvstore\r\n"
+_NOT_FROM_PROXIES: Final = _HOP_BY_HOP | {b"host", b"expect", b"x-forwarded-for"}
+_NOT_FROM_CLIENTS: Final = _NOT_FROM_PROXIES | {b"forwarded", b"x-forwarded-proto", b"x-forwarded-host"}
+WEBSOCKET: Final = b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
+CHUNKED: Final = b"Transfer-Encoding: chunked\r\n"
+_SERVER: Final = b"Server: kvstore\r\n"
 
 
 class TrustedProxies:
@@ -49,7 +50,7 @@ class TrustedProxies:
         return any((mapped or address) in network for network in self._networks)
 
 
-NO_PROXIES = TrustedProxies()
+NO_PROXIES: Final = TrustedProxies()
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +134,7 @@ def is_websocket(request: Request) -> bool:
 def _kept_lines(message: Message, removed: frozenset[bytes]) -> list[bytes]:
     if not removed.issuperset(message.options):
         # Content-Length is kept even if Connection lists it. Otherwise the body would be read as another message.
-        removed = removed.union(name for name in message.options if name != b"content-length")
+        removed = removed.union([name for name in message.options if name != b"content-length"])
     return [line for name, line in message.lines if name not in removed]
 
 

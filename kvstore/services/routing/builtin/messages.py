@@ -8,18 +8,19 @@ pipelined request, therefore stays in the connection's buffer.
 from __future__ import annotations
 
 import re
+from typing import Final
 
 import httptools
 
 from kvstore.services.routing.builtin.connection import Connection
 
-MAX_HEADERS = 128
-MAX_RESPONSE_LINE_BYTES = 64 * 1024  # limit for the status line and for each response header
-MAX_CHUNK_LINE_BYTES = 16 * 1024  # limit for a chunk's size with its extensions, and for each trailer
-LAST_CHUNK = b"0\r\n\r\n"
-_END_OF_HEAD = re.compile(rb"\n\r?\n")
-_CHUNK_SIZE = re.compile(rb"([0-9a-fA-F]{1,16})(?:;[\t -~\x80-\xff]*)?")
-_ABSOLUTE_URL = re.compile(rb"[a-zA-Z]+://(?:[^/?]*@)?([^/?]*)/?(.*)")
+MAX_HEADERS: Final = 128
+MAX_RESPONSE_LINE_BYTES: Final = 64 * 1024  # limit for the status line and for each response header
+MAX_CHUNK_LINE_BYTES: Final = 16 * 1024  # limit for a chunk's size with its extensions, and for each trailer
+LAST_CHUNK: Final = b"0\r\n\r\n"
+_END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
+_CHUNK_SIZE: Final = re.compile(rb"([0-9a-fA-F]{1,16})(?:;[\t -~\x80-\xff]*)?")
+_ABSOLUTE_URL: Final = re.compile(rb"[a-zA-Z]+://(?:[^/?]*@)?([^/?]*)/?(.*)")
 
 
 class InvalidMessage(Exception):

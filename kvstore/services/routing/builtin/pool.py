@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.shared.instance import split_address
 
-KEEPALIVE_S = 4.0  # common servers close idle connections after 5 s, which must not race with a request
+# Common servers close idle connections after 5 s, which must not race with a request.
+KEEPALIVE_S: Final = 4.0
 
 
 class Pool:

@@ -18,6 +18,7 @@ import logging
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Final
 
 from kvstore.services.routing.builtin.balance import Algorithm, LoadBalancer
 from kvstore.services.routing.builtin.ejection import EjectionPolicy
@@ -27,9 +28,9 @@ from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
 from kvstore.services.routing.builtin.upstreams import Timeouts, Upstream
 from kvstore.shared.instance import Instance
 
-MAX_RESETS = 2
-GATEWAY_ERRORS = frozenset((502, 503, 504))  # statuses that count as failures of the instance
-STATUS = {Fault.CONNECT_FAILED: 503, Fault.RESET: 502, Fault.TIMEOUT: 504}
+MAX_RESETS: Final = 2
+GATEWAY_ERRORS: Final = frozenset((502, 503, 504))  # statuses that count as failures of the instance
+STATUS: Final = {Fault.CONNECT_FAILED: 503, Fault.RESET: 502, Fault.TIMEOUT: 504}
 
 log = logging.getLogger(__name__)
 
