@@ -217,8 +217,8 @@ class Caller:
         clock = asyncio.get_running_loop().time
         deadline = clock() + (self.settings.timeout_s if timeout_s is None else timeout_s)
         backoff: Backoff | None = None  # created late, because most calls succeed
+        failures: dict[Endpoint, ClientError] = {}  # the latest error of each endpoint
         while True:
-            failures: dict[Endpoint, ClientError] = {}
             waiting = self.choice.order(clock())
             while waiting:
                 endpoint = (
@@ -235,7 +235,9 @@ class Caller:
                     self.note(endpoint, error)
                     if not repeatable(error, write=question.write):
                         raise
-                    failures[endpoint] = error
+                    # A retry that ran out of time before it was sent says less than the previous attempt did.
+                    if not (isinstance(error, Unreachable) and endpoint in failures and clock() >= deadline):
+                        failures[endpoint] = error
                 else:
                     self.choice.answered(endpoint)
                     return response

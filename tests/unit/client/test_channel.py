@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import socket
+import time
 from typing import Any, cast
 
 import pytest
@@ -14,6 +15,7 @@ from kvstore.client.errors import (
     ClientClosed,
     ClientError,
     ConnectionLost,
+    NoLeader,
     NotProposed,
     OutcomeUnknown,
     RequestTimeout,
@@ -334,6 +336,29 @@ async def test_a_write_is_not_sent_when_its_time_is_over():
             assert late.value.definite
         await client.caller.write(PUT, put)
     assert len(asked) == 2
+
+
+@pytest.mark.parametrize("is_write", [False, True])
+async def test_retry_that_starts_after_the_deadline_keeps_the_servers_error(is_write):
+    loop = asyncio.get_running_loop()
+
+    @answering
+    def has_no_leader(peer, stream, *_):
+        peer.refuse(stream, 14, "no leader")
+
+    @contextlib.contextmanager
+    def stalls_after_the_attempt(call):
+        try:
+            yield
+        finally:  # as on a busy host, the pause before the retry ends after the deadline
+            loop.call_soon(time.sleep, 1.0)
+
+    async with (
+        serving(has_no_leader) as running,
+        client_of(running.endpoint, interceptors=[stalls_after_the_attempt], timeout_s=1.0) as client,
+    ):
+        with pytest.raises(NoLeader):
+            await (client.put("a", "1") if is_write else client.get("a"))
 
 
 @pytest.mark.parametrize(
