@@ -82,6 +82,7 @@ SELDOM_RUN = [  # compiling these would cost memory and save no measurable time
             "storage/mapped_pages",
             "apply/member_commands",
             "apply/quota_commands",
+            "storage/repack_process",
             "storage/salvage",
             "storage/snapshot",
         )

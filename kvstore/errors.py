@@ -299,6 +299,13 @@ class OlderMembers(StoreError):
         self.text = f"kvstore: upgrade all members first: {older} runs a version that does not know this"
 
 
+class DefragmentationFailed(StoreError):
+    """The database could not be rewritten, and is unchanged."""
+
+    def __init__(self, reason: str) -> None:
+        self.text = f"kvstore: cannot defragment the database: {reason}"
+
+
 class NoLeader(StoreError, text="etcdserver: no leader", status=Status.UNAVAILABLE):
     """No leader was elected in time. The request was not proposed."""
 

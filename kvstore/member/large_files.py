@@ -6,7 +6,9 @@ write-ahead log, by up to 290 ms. Freeing it in steps reduces the delay to 26 ms
 
 from __future__ import annotations
 
+import fcntl
 import os
+import sys
 import threading
 import time
 from collections.abc import Iterable
@@ -36,11 +38,26 @@ def delete_in_background(paths: Iterable[str]) -> None:
 def free(descriptor: int) -> None:
     """Frees the space of an unlinked file and closes it. Blocks, so call it in a worker thread."""
     try:
-        for size in range(os.fstat(descriptor).st_size - STEP_BYTES, 0, -STEP_BYTES):
-            os.ftruncate(descriptor, size)
-            time.sleep(PAUSE_S)
+        status = os.fstat(descriptor)
+        if status.st_size > STEP_BYTES and not status.st_nlink and _is_only_user(descriptor):
+            for size in range(status.st_size - STEP_BYTES, 0, -STEP_BYTES):
+                os.ftruncate(descriptor, size)
+                time.sleep(PAUSE_S)
     finally:
         os.close(descriptor)
+
+
+def _is_only_user(descriptor: int) -> bool:
+    """Returns whether the file is certainly not open or mapped anywhere else. Truncating it would otherwise crash a
+    process that is exporting or checking a replaced database."""
+    if sys.platform != "linux":
+        return False
+    try:
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)  # granted only to a file's sole user
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    except OSError:
+        return False
+    return True
 
 
 def _without_name(path: str) -> int:

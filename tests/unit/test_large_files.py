@@ -1,5 +1,6 @@
 """Large files are deleted without a trace, step by step."""
 
+import mmap
 import os
 
 from kvstore.member import large_files
@@ -35,3 +36,16 @@ def test_names_are_gone_at_once(tmp_path):
     large_files.delete_in_background(map(str, paths))
     assert os.listdir(tmp_path) == []
     wait_for(lambda: not open_files(tmp_path))
+
+
+def test_file_that_is_still_mapped_or_linked_keeps_its_contents(tmp_path):
+    """A child process may still be reading a replaced database, and an operator may have linked it as a backup."""
+    size = 40 << 20
+    for name in ("mapped", "linked"):
+        (tmp_path / name).touch()
+        os.truncate(tmp_path / name, size)
+    os.link(tmp_path / "linked", tmp_path / "backup")
+    with (tmp_path / "mapped").open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
+        large_files.delete(str(tmp_path / "mapped"))
+        large_files.delete(str(tmp_path / "linked"))
+        assert mapped.size() == (tmp_path / "backup").stat().st_size == size

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import click
@@ -20,6 +21,7 @@ from kvstore.client.endpoints import Endpoint, parse_endpoints
 Result = TypeVar("Result")
 SILENT_AFTER_S = 0.5
 LEADER_WITHIN_S = 1.0
+DEFRAG_TIMEOUT_S = 3600.0
 CLUSTER = "kvctl.cluster"  # in click's context: whether --cluster was given before the subcommand
 
 cluster_option = switch("--cluster", "Use all members of the cluster instead of --endpoints.")
@@ -125,23 +127,32 @@ def alarm_disarm(settings: Settings) -> None:
 @cluster_option
 @click.option("--data-dir", default="", hidden=True)
 def defrag(settings: Settings, cluster: bool, data_dir: str) -> None:
-    """Free unused disk space, one server at a time. Unlike etcd, kvstore keeps serving requests while it does so."""
+    """Shrink the database file, one server at a time. Unlike etcd, kvstore keeps serving requests while it does so.
+
+    Each server needs free disk space for a copy of its data. Unless --command-timeout is given, kvctl waits up to an
+    hour for each server."""
     if data_dir:
         raise bad_arguments(
             "--data-dir is not supported: start the member and omit the flag. To defragment etcd's files, use "
             "etcdutl defrag"
         )
 
+    is_default = settings.command_timeout_s == Settings().command_timeout_s
+    timeout_s = DEFRAG_TIMEOUT_S if is_default else settings.command_timeout_s
+
     async def one_by_one(client: aio.Client) -> bool:
-        complete = True
+        complete, request = True, pb.DefragmentRequest()
         for target in await _targets(client, cluster):
+            if sys.stderr.isatty():
+                click.echo(f"defragmenting {target.name} ...", err=True)
             try:
-                await client.caller.at(target, methods.DEFRAGMENT, pb.DefragmentRequest(), write=True)
+                await client.caller.connect(target, settings.command_timeout_s)
+                await client.caller.at(target, methods.DEFRAGMENT, request, write=True, timeout_s=timeout_s)
             except aio.ClientError as error:
                 if error.message == WRONG_LOGIN:
                     raise
                 complete = False
-                why = _short(error, settings)
+                why = _short(error, replace(settings, command_timeout_s=timeout_s))
                 click.echo(f"Failed to defragment etcd member[{target.name}] ({why})", err=True)
             else:
                 click.echo(f"Finished defragmenting etcd member[{target.name}]")

@@ -59,6 +59,8 @@ class Context:
     health: HealthMeter = field(default_factory=HealthMeter)
     prepare_deletions: PrepareDeletions = lambda _, propose: propose()
     """The hook for LargeDeletions.prepare(). The default proposes the write without preparation."""
+    defragment: Callable[[Callable[[errors.StoreError | None], None]], None] = lambda done: done(None)
+    """The hook for Defragmenter.request(). The default, for simulations, leaves the file as it is."""
     announced: dict[bytes, float] = field(default_factory=dict)
     """The time of the last announcement on this member, by service prefix (the key without the instance name). Metrics
     need these times because a service may appear and disappear between two scrapes."""

@@ -44,7 +44,6 @@ REQUEST_TYPES = {
     "/etcdserverpb.Lease/LeaseRevoke": "lease_revoke",
 }
 EMPTY = {
-    "etcd_disk_backend_defrag_duration_seconds": doubling(0.1, 13),
     "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds": doubling(0.5, 14),
 }
 """The buckets of those always-empty histograms that do not use DISK_SECONDS."""

@@ -63,9 +63,9 @@ counter etcd_debugging_store_watch_requests_total Always 0: there is no v2 store
 gauge etcd_debugging_store_watchers Always 0: there is no v2 store here.
 counter etcd_debugging_store_writes_total{action} Always 0: there is no v2 store here.
 histogram etcd_disk_backend_commit_duration_seconds =meter.commit_seconds Time to commit a batch to LMDB.
-histogram etcd_disk_backend_defrag_duration_seconds Always empty: nothing is rewritten.
+histogram etcd_disk_backend_defrag_duration_seconds =meter.defragment_seconds Time to defragment the database.
 histogram etcd_disk_backend_snapshot_duration_seconds =meter.snapshot_seconds Time to create a snapshot.
-gauge etcd_disk_defrag_inflight Always 0: there is no defragmentation, because pages are reused.
+gauge etcd_disk_defrag_inflight =machine.storage.is_suspended 1 while the database is being defragmented.
 histogram etcd_disk_wal_fsync_duration_seconds =log_writer.sync_seconds Time to write and sync a log frame.
 gauge etcd_disk_wal_write_bytes_total =log_writer.written_bytes Bytes written to the write-ahead log since the start.
 histogram etcd_disk_wal_write_duration_seconds =log_writer.sync_seconds The same: one system call writes a log frame

@@ -5,14 +5,12 @@ A snapshot is created while writes continue, and is sent over a dedicated connec
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import os
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from kvstore import log
-from kvstore.member.large_files import delete
 from kvstore.member.peers.connection import Connection
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.snapshot_transfer import Connect, SnapshotTransfers
@@ -22,8 +20,8 @@ from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.recovery import decode_conf
 from kvstore.member.state.lessor import load_leases
 from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.storage import file_checksum
 from kvstore.member.state.storage.process import DAMAGE
+from kvstore.member.state.storage.snapshot import discard
 from kvstore.pb.internal_pb2 import PeerHello
 from raft import InstallSnapshot, SnapshotMeta
 from raft.membership import EMPTY_CONF
@@ -51,7 +49,8 @@ class SnapshotExchange:
         self._directory = directory
         self._numbers = itertools.count(1)
         self._on_failure = on_failure
-        self._installing = asyncio.Lock()  # Raft handles one snapshot at a time
+        self.replacing = asyncio.Lock()
+        """Held while the database file is being replaced, by a snapshot or by a defragmented copy."""
         self._installed: Callable[[], None] | None = None
         self._tasks: set[asyncio.Task[object]] = set()
         self._sending: set[asyncio.Task[object]] = set()
@@ -107,7 +106,7 @@ class SnapshotExchange:
                 self._on_failure(error)
             log.warn("sending a snapshot failed", peer=f"{to:x}", error=repr(error))
         finally:
-            loop.run_in_executor(None, _delete, path)
+            loop.run_in_executor(None, discard, path)
         return sent
 
     def _make(self, to: int, path: str) -> tuple[SnapshotMeta, int]:
@@ -140,7 +139,7 @@ class SnapshotExchange:
             self._peers.notify(message.sender, PeerMessage.BAD_COPY, b"")
         except OSError as error:  # The leader sends another snapshot.
             log.warn("cannot check the received snapshot", peer=peer, error=str(error))
-        await loop.run_in_executor(None, _delete, path)
+        await loop.run_in_executor(None, discard, path)
         return ""
 
     async def _receive(self, message: InstallSnapshot, path: str) -> None:
@@ -153,13 +152,13 @@ class SnapshotExchange:
         if not path:
             return
         try:
-            async with self._installing:
+            async with self.replacing:
                 self._installed = None
                 # This calls install() if Raft needs the snapshot. An election takes about a second.
                 while not self.driver.received_snapshot(message.meta):  # noqa: ASYNC110
                     await asyncio.sleep(LEADER_POLL_S)
                 if self._installed is None:
-                    await loop.run_in_executor(None, _delete, path)
+                    await loop.run_in_executor(None, discard, path)
                     return
                 snapshot = await loop.run_in_executor(None, machine.open_snapshot, path)
                 leases = await machine.scheduler.run(load_leases(snapshot.backend.reader, machine.scheduler))
@@ -181,9 +180,3 @@ class SnapshotExchange:
         for task in list(self._sending):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-
-
-def _delete(path: str) -> None:
-    for each in (path + file_checksum.SUFFIX, path):
-        with contextlib.suppress(OSError):
-            delete(each)

@@ -548,6 +548,7 @@ class MemberServer:
         notify(STOPPING)
         replica = self._replica
         await replica.transfer_leadership()
+        await replica.defragmenter.close()
         for server in self._servers:
             await server.close(STOP_GRACE_S)
         if self._client_acceptor is not None:

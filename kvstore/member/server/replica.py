@@ -25,6 +25,7 @@ from kvstore.member.replication.recovery import OlderDataDirectory, Start
 from kvstore.member.replication.snapshots import SnapshotExchange
 from kvstore.member.server import fatal
 from kvstore.member.server.corruption_check import collect_hashes
+from kvstore.member.server.defragmenter import Defragmenter
 from kvstore.member.server.fatal import bootstrapped_text, fail_on_error, fail_with
 from kvstore.member.server.peer_handshake import PeerHandshake
 from kvstore.member.server.process.thread_times import thread_times
@@ -154,6 +155,8 @@ class Replica:
             fail=fail_with,
             on_different=self._take_a_copy,
         )
+        self.defragmenter = Defragmenter(machine, directory.snap, self.snapshots.replacing, fail_with)
+        self.member.context.defragment = self.defragmenter.request
         self.driver = self.snapshots.driver = self.member.driver
         self.member.notice_handlers[PeerMessage.REMOVED] = lambda from_id, payload: on_removed()
         self.driver.on_role.append(self._role_changed)

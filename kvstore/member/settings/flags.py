@@ -413,7 +413,9 @@ WITHOUT_EFFECT: dict[str, EtcdFlag] = {
     "backend-batch-interval": EtcdFlag(_BBOLT, ("0", "0s")),
     "backend-batch-limit": EtcdFlag(_BBOLT, ("0",)),
     "backend-bbolt-freelist-type": EtcdFlag(_BBOLT, ("map", "array")),
-    "bootstrap-defrag-threshold-megabytes": EtcdFlag("free pages are reused without defragmentation", ("0",)),
+    "bootstrap-defrag-threshold-megabytes": EtcdFlag(
+        "run `kvctl defrag`, which does not block the member", ("0",)
+    ),
     "experimental-stop-grpc-service-on-defrag": EtcdFlag("a member serves while it defragments", _OFF, True),
     "compaction-batch-limit": EtcdFlag(_COMPACTION, ("0", "1000")),
     "compaction-sleep-interval": EtcdFlag(_COMPACTION, ("0", "0s", "10ms")),

@@ -46,7 +46,7 @@ class Housekeeping:
                 # removed nothing.
                 write_buffer.filling.applied_index = applied_index
                 write_buffer.is_urgent = True
-        if not storage.is_committing and write_buffer.is_due(
+        if not (storage.is_committing or storage.is_suspended) and write_buffer.is_due(
             None if self._now is None else self._now(), is_compacting
         ):
             storage.flush()

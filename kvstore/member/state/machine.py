@@ -461,6 +461,22 @@ class StateMachine:
             self.on_durable(self.durable_index)
         return close_former
 
+    def open_defragmented(self, path: str) -> Replacement:
+        """Prepares switch_to_defragmented(): durably replaces the database file with a copy of itself, and opens that
+        copy. Flushes must have been suspended before the copy was made; entries may be applied meanwhile. Blocks, but
+        may be called in a thread."""
+        copied_index = snapshot.read_applied(path).entry_index
+        assert copied_index == self.durable_index, f"a copy at {copied_index}, not {self.durable_index}"
+        return self.storage.replace(path, is_copy=False)
+
+    def switch_to_defragmented(self, copy: Replacement) -> Callable[[], None]:
+        """Reads and writes the copy from now on. Returns a function that closes the former database, as switch_to()
+        does."""
+        close_former = self.storage.continue_with(copy)
+        self.keyspace.store = self.storage.reader
+        self.space.file_replaced(*self.storage.reader.sizes())
+        return close_former
+
     def _load(self, leases: Lessor | None = None) -> None:
         reader = self.storage.reader
         try:
@@ -509,8 +525,7 @@ class StateMachine:
             level,
         )
         self._record_version_of(self.cluster.members.values())  # an older release may not have recorded it
-        self.space.db_size = 0
-        self.space.file_measured(*self.storage.reader.sizes())
+        self.space.file_replaced(*self.storage.reader.sizes())
 
     def _applied(self, index: int, term: int) -> None:
         self.applied_index, self.applied_term = index, term

@@ -42,6 +42,7 @@ class StateMeter:
         self.hash_seconds = Histogram(HASH_SECONDS)  # HashKV
         self.database_hash_seconds = Histogram(HASH_SECONDS)
         self.install_seconds = Histogram(doubling(0.1, 10))
+        self.defragment_seconds = Histogram(doubling(0.1, 13))
         self.command_s = 0.0  # mean time to apply one command of the last entry
         self.compacted_keys = 0
         self.compaction_last_s = 0.0  # Unix time at which the last compaction finished

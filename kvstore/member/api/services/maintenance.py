@@ -20,8 +20,6 @@ from raft.membership import voters_of
 SEMANTIC_VERSION = re.compile(r"\d+\.\d+(\.\d+([-+][0-9A-Za-z.+-]+)?)?")
 """MAJOR.MINOR, or a semantic version."""
 TRANSFER_POLL_S = 0.005
-DEFRAGMENT_WAIT_S = 3.0
-"""The longest that Defragment waits, in seconds. It is below etcdctl's default timeout of 5 s."""
 DEFRAGMENT_POLL_S = 0.01
 EMPTY_HASH = 1084519789
 """The hash that etcd reports for a store without revisions. A hash of 0 would be omitted from a JSON response."""
@@ -124,23 +122,25 @@ class MaintenanceService:
         change_alarm(context, call, request)
 
     def defragment(self, call: UnaryCall, data: bytes) -> None:
-        """Rewrites nothing, because freed pages are reused in place. Responds once the space freed by earlier
-        compactions and deletions is counted as free, or after DEFRAGMENT_WAIT_S. Status then reports the size without
-        free pages. The response has no header, as in etcd."""
+        """Waits until earlier compactions and deletions have reached the database, then shrinks its file. The response
+        has no header, as in etcd."""
         context, machine = self._context, self._context.machine
         freed_at, compacted_to = machine.applied_index, machine.compact_revision
-        give_up_at = context.now() + DEFRAGMENT_WAIT_S
 
         def poll() -> None:
             if call.cancelled:
                 return
-            is_removed = machine.freed_revision >= compacted_to
-            if (is_removed and machine.durable_index >= freed_at) or context.now() >= give_up_at:
-                machine.space.defragmented()
-                call.reply(pb.DefragmentResponse().SerializeToString())
+            if machine.freed_revision >= compacted_to and machine.durable_index >= freed_at:
+                context.defragment(done)
                 return
             machine.store_soon()
             context.later(DEFRAGMENT_POLL_S, poll, partial(fail, call))
+
+        def done(error: errors.StoreError | None) -> None:
+            if error is None:
+                call.reply(pb.DefragmentResponse().SerializeToString())
+            else:
+                fail(call, error)
 
         poll()
 

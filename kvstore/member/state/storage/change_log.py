@@ -60,7 +60,7 @@ class ChangeLog:
     """Writes, trims and reads the segments of the change log."""
 
     def __init__(self, reader: Reader, write_buffer: WriteBuffer, limits: ChangeLogLimits) -> None:
-        self._reader = reader
+        self.reader = reader
         self._write_buffer = write_buffer
         self._limits = limits
         newest = reader.last_below(CHANGES, b"\xff")
@@ -95,7 +95,7 @@ class ChangeLog:
             return
         newest = at_ms_of(memtable.authors[-1])
         remaining = changes_max
-        for position, stored in self._reader.table(CHANGES):
+        for position, stored in self.reader.table(CHANGES):
             piece = ChangedKeys.FromString(stored)
             if remaining <= 0:
                 return
@@ -125,7 +125,7 @@ class ChangeLog:
             if end:
                 piece = packed(memtable, max(0, end - PIECE_KEYS), end, self._limits.excluded)
                 return Piece(piece, position)
-        row = self._reader.last_below(CHANGES, position)
+        row = self.reader.last_below(CHANGES, position)
         return None if row is None else Piece(ChangedKeys.FromString(row[1]), position)
 
 

@@ -70,6 +70,8 @@ class Storage:
         self._on_failure = on_failure
         self._flush_bytes = flush_bytes
         self._change_log_limits = change_log
+        self.is_suspended = False
+        """While this is true, no commit may start, because the database is being defragmented."""
         self.map_lock = threading.Lock()
         """Held while another thread reads the database, whose file must stay open and mapped."""
 
@@ -77,12 +79,13 @@ class Storage:
         """Opens or creates the database. Blocks until the storage process has started."""
         self._begin(self._open())
 
-    def replace(self, path: str) -> Replacement:
+    def replace(self, path: str, *, is_copy: bool = True) -> Replacement:
         """Durably replaces the database file with a snapshot, and opens it. The former database stays in use until
-        switch_to() is called. Blocks, but may be called in a thread. Raises BadSnapshot or UnknownState."""
+        switch_to() or continue_with() is called. `is_copy` is as for snapshot.install(). Blocks, but may be called in a
+        thread. Raises BadSnapshot or UnknownState."""
         former = os.open(os.path.join(self._directory, DATABASE), os.O_WRONLY | os.O_CLOEXEC)
         try:
-            snapshot.install(self._directory, path)
+            snapshot.install(self._directory, path, is_copy=is_copy)
             return Replacement(self._open(), former)
         except BaseException:
             os.close(former)
@@ -91,18 +94,26 @@ class Storage:
     def switch_to(self, new: Replacement) -> Callable[[], None]:
         """Switches to the new database and discards the write buffer. Returns a function that closes the former
         database and frees its space. That function blocks, and may be called in a thread."""
-        former = self.backend
-        readers = former.reader.env.readers()
-        former.reader.close()
+        close_former = self._retire(new)
         self._begin(new.backend)
+        return close_former
+
+    def continue_with(self, new: Replacement) -> Callable[[], None]:
+        """Like switch_to(), for a database with the same contents as the current one. Keeps the write buffer."""
+        assert self.is_suspended and not self.is_committing, "the database has changed since it was copied"
+        close_former = self._retire(new)
+        self.backend = new.backend
+        self.reader = self.change_log.reader = new.backend.reader
+        return close_former
+
+    def _retire(self, new: Replacement) -> Callable[[], None]:
+        former = self.backend
+        former.reader.close()
 
         def close() -> None:
             with self.map_lock:
                 former.close()
-            if _is_read_by_others(readers):
-                os.close(new.former)
-            else:
-                free(new.former)
+            free(new.former)
 
         return close
 
@@ -127,8 +138,8 @@ class Storage:
         self.backend = backend
         self.reader = backend.reader
         self.write_buffer = WriteBuffer(self._flush_bytes)
-        self.change_log = ChangeLog(self.reader, self.write_buffer, self._change_log_limits)
-        self.is_committing = False
+        self.change_log: ChangeLog = ChangeLog(self.reader, self.write_buffer, self._change_log_limits)
+        self.is_committing: bool = False
         self._committing_since = 0.0
 
     def close(self) -> None:
@@ -147,6 +158,7 @@ class Storage:
         """Starts to commit the first memtable, unless a commit is under way."""
         if self.is_committing:
             return
+        assert not self.is_suspended, "the commit would be missing from the defragmented copy"
         first = self.write_buffer.numbered(self.write_buffer.memtables[0].number)
         if first[-1] is self.write_buffer.filling:
             self.seal()
@@ -225,10 +237,3 @@ def _expanded(memtables: list[MemTable]) -> Iterator[MemTable]:
             part.operations = {(LEASE_KEYS, attachment(lease, key)[0]): None for key, lease in leases.items()}
             yield part
         yield memtable
-
-
-def _is_read_by_others(readers: str) -> bool:
-    """Returns whether another process has a read transaction. Such a process may still be writing a snapshot for a
-    client, and would be killed if the file were truncated. `readers` is LMDB's reader table: a header, then one line
-    per reader."""
-    return any(line.split()[0] != str(os.getpid()) for line in readers.splitlines()[1:])

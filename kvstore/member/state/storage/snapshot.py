@@ -12,6 +12,7 @@ from typing import Any
 
 import lmdb
 
+from kvstore.member.large_files import delete
 from kvstore.member.state.encoding.records import META, TABLES
 from kvstore.member.state.storage import file_checksum
 from kvstore.member.state.storage.backend import DATABASE
@@ -104,3 +105,10 @@ def install(directory: str, path: str, *, is_copy: bool = True) -> None:
     finally:
         os.close(directory_lock)
     sync_directory(directory)
+
+
+def discard(path: str) -> None:
+    """Deletes a copy of the database and its side files, if they exist. Blocks."""
+    for each in (path + file_checksum.SUFFIX, path + "-lock", path):
+        with contextlib.suppress(OSError):
+            delete(each)

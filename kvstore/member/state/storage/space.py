@@ -42,8 +42,10 @@ class Space:
         self.db_size, self.db_size_in_use, self.stored_bytes = max(self.db_size, in_use), in_use, stored
         self.measure()
 
-    def defragmented(self) -> None:
-        self.db_size = self.db_size_in_use
+    def file_replaced(self, in_use: int, stored: int) -> None:
+        """Like file_measured(), for a file that was just opened."""
+        self.db_size = 0
+        self.file_measured(in_use, stored)
 
     def measure(self) -> None:
         """Recomputes the usage from the applied writes, and discards the estimates of admit()."""

@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvstore.member.api.services.maintenance import DEFRAGMENT_WAIT_S, MaintenanceService
+from kvstore import errors
+from kvstore.member.api.services.maintenance import MaintenanceService
 from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, DefragmentRequest, MoveLeaderRequest
 from kvstore.rpc import Status
 from raft import ConfState
@@ -86,9 +87,11 @@ def test_defragment_waits_until_space_is_free(leader):
     assert replica.machine.durable_index == replica.machine.applied_index
 
 
-def test_defragment_ends_before_its_client_does(leader):
-    leader.api.replica.put(b"key")
+def test_defragment_reports_a_failed_rewrite(leader):
+    leader.api.context.defragment = lambda done: done(errors.DefragmentationFailed("the disk is full"))
+    leader.api.replica.machine.flush()
     call = leader.ask("Defragment", DefragmentRequest())
-    leader.api.now = DEFRAGMENT_WAIT_S
-    leader.look()
-    assert call.ended == (0, "")
+    assert call.ended == (
+        Status.FAILED_PRECONDITION,
+        "kvstore: cannot defragment the database: the disk is full",
+    )

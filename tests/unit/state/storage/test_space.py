@@ -56,7 +56,7 @@ def test_size_shrinks_when_the_database_is_defragmented(tmp_path):
     replica.turns()
     machine.flush()
     assert machine.db_size > 5 * machine.db_size_in_use
-    machine.space.defragmented()
+    machine.space.file_replaced(*machine.storage.reader.sizes())
     assert machine.db_size == machine.db_size_in_use < 200_000
     assert not machine.space.is_over_quota
     for number in range(500):

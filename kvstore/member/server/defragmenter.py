@@ -1,0 +1,128 @@
+"""Shrinks the database file while the member keeps serving.
+
+    suspend flushes ─► a child process copies and verifies the file ─► rename ─► switch readers ─► resume flushes
+
+To the rest of the member, this looks like one slow commit: new changes stay in the write-ahead log and the write
+buffer, and writes wait only if that buffer fills up. The rename is atomic and both files hold the same state, so the
+member may crash at any point.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Callable
+from typing import Final
+
+from kvstore import errors, log
+from kvstore.member.child_process import ChildFailed, ChildFoundCorruption, run_child
+from kvstore.member.state.machine import StateMachine
+from kvstore.member.state.storage import file_checksum, snapshot
+
+COMMIT_POLL_S: Final = 0.005
+SPARE_BYTES: Final = 64 << 20
+"""The disk space that must remain for the write-ahead log while the copy exists."""
+
+Done = Callable[[errors.StoreError | None], None]
+
+
+class Defragmenter:
+    """Replaces the database file with a defragmented copy on request."""
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        directory: str,
+        replacing: asyncio.Lock,
+        on_failure: Callable[[Exception], None],
+    ) -> None:
+        """`directory` holds the copy, and is emptied at each start. `replacing` is held by whoever replaces the
+        database file. `on_failure` is called if the replacement fails halfway; the member must then stop."""
+        self._machine = machine
+        self._directory = directory
+        self._replacing = replacing
+        self._on_failure = on_failure
+        self._waiting: list[Done] = []
+        self._task: asyncio.Task[None] | None = None
+        self._copying: asyncio.Task[None] | None = None
+        self._is_closed = False
+
+    def request(self, done: Done) -> None:
+        """Defragments the database, then calls `done` with the error or None. Requests that arrive during a run share
+        the next run. A run continues if its client disconnects, as in etcd."""
+        self._waiting.append(done)
+        if self._task is None or self._task.done():
+            self._task = asyncio.get_running_loop().create_task(self._serve())
+
+    async def close(self) -> None:
+        """Cancels a copy in progress, but waits for a replacement that has begun."""
+        self._is_closed = True
+        if self._copying is not None:
+            self._copying.cancel()
+        if self._task is not None:
+            await self._task
+
+    async def _serve(self) -> None:
+        while self._waiting:
+            waiting, self._waiting = self._waiting, []
+            failure: errors.StoreError | None = None
+            try:
+                await self._defragment()
+            except errors.StoreError as error:
+                log.warn("defragmentation failed", error=error.text)
+                failure = error
+            except Exception as error:
+                self._on_failure(error)
+                failure = errors.Internal()
+            for done in waiting:
+                done(failure)
+
+    async def _defragment(self) -> None:
+        """Raises StoreError if the database is unchanged. Any other exception leaves it in an unknown state."""
+        loop, machine = asyncio.get_running_loop(), self._machine
+        # The process ID keeps this file apart from that of a killed member's child, which may still be running.
+        path = os.path.join(self._directory, f"defrag-{os.getpid()}.db")
+        async with self._replacing:
+            if self._is_closed:
+                raise errors.Stopped
+            began, bytes_before = loop.time(), os.path.getsize(machine.path)
+            log.info("defragmenting the database", database=machine.path, bytes=bytes_before)
+            machine.storage.is_suspended = True
+            try:
+                self._copying = loop.create_task(self._copy(path))
+                try:
+                    await self._copying
+                except (errors.StoreError, asyncio.CancelledError) as error:
+                    await loop.run_in_executor(None, snapshot.discard, path)
+                    raise error if isinstance(error, errors.StoreError) else errors.Stopped from None
+                replacement = await loop.run_in_executor(None, machine.open_defragmented, path)
+                close_former = machine.switch_to_defragmented(replacement)
+                bytes_after = os.path.getsize(machine.path)
+            finally:
+                machine.storage.is_suspended = False
+                machine.wake()
+        await loop.run_in_executor(None, close_former)
+        took_s = loop.time() - began
+        machine.meter.defragment_seconds.observe(took_s)
+        log.info("defragmented the database", bytes=bytes_after, took=f"{took_s:.3f}s")
+
+    async def _copy(self, path: str) -> None:
+        """Writes a verified copy of the database to `path`. Raises DefragmentationFailed."""
+        machine = self._machine
+        while machine.storage.is_committing:  # noqa: ASYNC110
+            await asyncio.sleep(COMMIT_POLL_S)
+        try:
+            needed, free = machine.space.stored_bytes + SPARE_BYTES, shutil.disk_usage(self._directory).free
+            if needed > free:
+                raise errors.DefragmentationFailed(
+                    f"it needs {needed >> 20} MiB of disk space for a copy, but only {free >> 20} MiB are free. "
+                    "The member still reuses the free space inside the file"
+                )
+            await run_child("kvstore.member.state.storage.repack_process", machine.path, path)
+        except (ChildFailed, OSError) as error:
+            if isinstance(error, ChildFoundCorruption):
+                machine.on_unreadable()
+            raise errors.DefragmentationFailed(str(error)) from None
+        # The child has verified every record, so the new storage process need not do that again.
+        await asyncio.get_running_loop().run_in_executor(None, file_checksum.store, path)
