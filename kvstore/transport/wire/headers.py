@@ -9,15 +9,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote
-
-from hpack import Decoder
-from hpack.exceptions import HPACKError, OversizedHeaderListError
 
 from kvstore.rpc import Methods, Status, StreamMethod, UnaryHandler, UnaryMethod
 from kvstore.transport.wire.call_metrics import CallCounts, CallMetrics
-from kvstore.transport.wire.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, ConnectionFault, literal
+from kvstore.transport.wire.frames import literal
+from kvstore.transport.wire.header_decoder import HeaderDecoder
 from kvstore.transport.wire.limits import Limits
 
 CLOCK_LAG_S: Final = 0.002
@@ -94,7 +92,7 @@ class HeadReader:
         self._methods = methods
         self._call_metrics = call_metrics or CallMetrics()
         self._entries_max = limits.head_cache_entries
-        self._decoder = Decoder(max_header_list_size=limits.header_list_bytes)
+        self._decoder = HeaderDecoder(limits.header_list_bytes)
         self.seen: dict[bytes, Head] = {}  # the cache, by block; read-only outside this class
         self.decoded_bytes = 0  # bytes decoded on cache misses; the connection reads and resets this count
 
@@ -104,20 +102,8 @@ class HeadReader:
 
     def _decode(self, block: bytes) -> Head:
         self.decoded_bytes += len(block)
-        table = self._decoder.header_table
-        entries: Any = table.dynamic_entries
-        newest: object = entries[0] if entries else None
-        before = len(entries), table.maxsize
-        try:
-            fields = [(bytes(name), bytes(value)) for name, value in self._decoder.decode(block, raw=True)]
-        except OversizedHeaderListError as excess:
-            raise ConnectionFault(ENHANCE_YOUR_CALM, f"header list too large: {excess}") from None
-        except (HPACKError, IndexError, ValueError) as error:
-            raise ConnectionFault(COMPRESSION_ERROR, f"header block cannot be decoded: {error}") from None
-        head = _interpret(fields, self._methods, self._call_metrics)
-        # Compared by identity: adding an equal entry may have evicted another one.
-        same_newest = newest is (entries[0] if entries else None)
-        if not same_newest or before != (len(entries), table.maxsize):
+        head = _interpret(self._decoder.decode(block), self._methods, self._call_metrics)
+        if self._decoder.has_table_changed:
             self.seen.clear()
         elif len(self.seen) < self._entries_max and len(block) <= _REMEMBERED_BYTES_MAX:
             self.seen[block] = head

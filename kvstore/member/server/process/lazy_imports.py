@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import sys
 from _thread import allocate_lock
+from functools import cache
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -51,6 +52,7 @@ class _Placeholder(ModuleType):
         return getattr(_imported(self.__name__), name)
 
 
+@cache
 def _imported(name: str) -> ModuleType:
     with _lock:
         if isinstance(sys.modules.get(name), _Placeholder):
