@@ -12,7 +12,8 @@ import ssl
 from collections.abc import Iterable
 from typing import Any, cast
 
-_READ_BYTES = 256 << 10
+_RECORD_BYTES = 16 << 10
+"""The largest plaintext of a TLS record in bytes. OpenSSL returns at most one record per read."""
 _WRITE_BYTES = 256 << 10  # bytes encrypted per call; limits the data held as both plaintext and ciphertext
 
 
@@ -55,11 +56,9 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def _deliver(self) -> None:
         """Passes decrypted data on, unless the protocol has paused reading."""
-        while not (self._paused or self._closing or self._ended):
-            if not (self._incoming.pending or self._ssl.pending()):
-                break
+        while self._incoming.pending and not (self._paused or self._closing or self._ended):
             try:
-                data = self._ssl.read(_READ_BYTES)
+                data = self._ssl.read(_RECORD_BYTES)
             except ssl.SSLWantReadError:
                 break
             except ssl.SSLZeroReturnError:
