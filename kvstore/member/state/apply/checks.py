@@ -100,13 +100,13 @@ def plain_write_cost(payload: bytes, max_ops: int) -> int | None:
     compares = highest = 0
     writes = False
     try:
-        while at < size and payload[at] == COMPARE:
+        while at < size and payload[at] == COMPARE and compares < max_ops:
             _, _, _, _, at = plain_compare(payload, at)
             compares += 1
         for branch in (SUCCESS, FAILURE):
             gets = cost = 0
-            written = []
-            while at < size and payload[at] == branch:
+            written: list[bytes] = []
+            while at < size and payload[at] == branch and gets + len(written) < max_ops:
                 kind, key, value, _, at = plain_operation(payload, at)
                 if kind == GET:
                     gets += 1
@@ -120,11 +120,9 @@ def plain_write_cost(payload: bytes, max_ops: int) -> int | None:
                     return None
                 if cost > highest:
                     highest = cost
-            if gets + len(written) > max_ops:
-                return None
     except NotPlain:
         return None
-    return highest if writes and at == size and compares <= max_ops else None
+    return highest if writes and at == size else None
 
 
 def _branches(request: pb.TxnRequest) -> tuple[Sequence[pb.RequestOp], Sequence[pb.RequestOp]]:

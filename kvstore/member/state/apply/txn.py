@@ -4,7 +4,7 @@ All compares, including those of nested transactions, see the state before the t
 write, so a failing operation aborts the whole transaction without any effect. A range sees the transaction's earlier
 puts, whose revision is the store's revision + 1. (etcd server/etcdserver/txn/txn.go)
 
-There are two executors. The fast path runs a transaction on a few single keys in one step, without protobuf. The
+There are two executors. The fast path runs a transaction on single keys in one step, without protobuf. The
 general executor is a job, and may take several steps.
 """
 
@@ -19,6 +19,7 @@ from kvstore.member.state.apply.compares import all_true, is_plain_true
 from kvstore.member.state.encoding.key_ranges import key_range, overlap
 from kvstore.member.state.encoding.protobuf import (
     COMPARE,
+    DELETE,
     FAILURE,
     GET,
     PLAIN_BYTES_MAX,
@@ -35,6 +36,7 @@ from kvstore.member.state.mvcc import ranges
 from kvstore.member.state.mvcc.keyspace import Deleted, Keyspace
 from kvstore.member.state.mvcc.ranges import Parts
 from kvstore.member.state.mvcc.read_view import ReadView
+from kvstore.member.state.storage.write_buffer import Latest
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, TxnRequest
 from kvstore.shared.scheduler import Job
 
@@ -171,40 +173,47 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
     at, size = 0, len(payload)
     if size > PLAIN_BYTES_MAX or keyspace.quotas is not None:
         raise NotPlain
-    succeeded, compared, latest = True, b"", None
-    while at < size and payload[at] == COMPARE:
+    succeeded, budget = True, keyspace.budget
+    current: dict[bytes, Latest | None] = {}  # the keys that have been looked up
+    compares = 0
+    while at < size and payload[at] == COMPARE and compares < budget.items:
         key, target, result, operand, at = plain_compare(payload, at)
+        compares += 1
         if succeeded:
-            if compared and keyspace.budget.bytes_left <= 0:
+            if current and budget.bytes_left <= 0:
                 raise NotPlain
-            compared, latest = key, keyspace.current(key)
+            latest = current[key] = keyspace.current(key)
             succeeded = is_plain_true(latest, target, result, operand)
     branch = SUCCESS
     if not succeeded:
         branch = FAILURE
         at = end_of_branch(payload, at, SUCCESS)
-    steps, leases = [], []
-    while at < size and payload[at] == branch:
+    steps: list[tuple[int, bytes, bytes, int]] = []
+    while at < size and payload[at] == branch and len(steps) < budget.items:
         kind, key, value, lease, at = plain_operation(payload, at)
         steps.append((kind, key, value, lease))
-        if lease:
-            leases.append(lease)
     if at < size:
         at = end_of_branch(payload, at, FAILURE)
-    if at != size or len(steps) > keyspace.budget.items:
+    if at != size:
         raise NotPlain
-    if len(steps) > FEW and (
-        keyspace.store.has_large_values() or [step[0] for step in steps].count(GET) > FEW
-    ):
-        raise NotPlain
-    for lease in leases:
-        if not writer.lease_exists(lease):
+    if len(steps) > FEW:
+        kinds = [step[0] for step in steps]
+        if kinds.count(GET) > FEW or (kinds.count(DELETE) > FEW and keyspace.store.has_large_values()):
+            raise NotPlain
+    # The previous versions are read before the first write, because they may be too large for one step.
+    bytes_end = budget.bytes_left - budget.bytes_max
+    for kind, key, _, lease in steps:
+        if lease and not writer.lease_exists(lease):
             raise errors.LeaseNotFound
+        if kind == PUT and key not in current:
+            if len(current) >= FEW and budget.bytes_left <= bytes_end:
+                raise NotPlain
+            current[key] = keyspace.current(key)
     parts = [_SUCCEEDED] if succeeded else []
-    keyspace.budget.charge(len(steps))
+    budget.charge(len(steps))
     for kind, key, value, lease in steps:
         if kind == PUT:
-            writer.write_pair(key, value, lease, latest if key == compared else keyspace.current(key))
+            writer.write_pair(key, value, lease, current[key])
             parts.append(_response(_PUT, keyspace.read_revision, b""))
         elif kind == GET:
             keyspace.meter.ranges += 1

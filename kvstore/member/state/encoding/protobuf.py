@@ -16,9 +16,11 @@ _SMALL: Final[list[bytes | None]] = [None] * _SMALL_END
 # Fields 1 to 3 of PutRequest. A RangeRequest begins with its key, too.
 _KEY, _VALUE, _LEASE = 0x0A, 0x12, 0x18
 _SERIALIZABLE: Final = b"\x38\x01"  # of a RangeRequest
-PLAIN_BYTES_MAX: Final = 0x3FFF
-"""The size in bytes of the largest request that the fast path decodes. Every length prefix in such a request has at
-most two bytes, because a longer varint would encode a length greater than the request itself."""
+PLAIN_BYTES_MAX: Final = 512 << 10
+"""The size in bytes of the largest transaction that the fast path decodes, which it does in a single step."""
+_PART_BYTES_MAX: Final = 0x3FFF
+"""The size in bytes of the largest comparison or operation on the fast path, which reads only two bytes of a length
+prefix. The first two bytes of a longer prefix yield a greater size."""
 COMPARE: Final = 0x0A
 SUCCESS: Final = 0x12
 FAILURE: Final = 0x1A
@@ -133,6 +135,8 @@ def plain_compare(payload: bytes, at: int) -> tuple[bytes, int, int, int | bytes
         if length > 0x7F:
             length += (payload[at] << 7) - 0x80
             at += 1
+        if length > _PART_BYTES_MAX:
+            raise NotPlain
         end = at + length
         result = target = 0
         if payload[at] == _RESULT:
@@ -163,7 +167,7 @@ def plain_compare(payload: bytes, at: int) -> tuple[bytes, int, int, int | bytes
     except IndexError:
         raise NotPlain from None
     if operand > 0x7F or stop + 2 != end:
-        operand = last_varint(payload[:end], stop + 1)
+        operand = last_varint(payload[stop + 1 : end], 0)
         if operand < 0:
             raise NotPlain
     return key, target, result, operand, end
@@ -178,6 +182,8 @@ def plain_operation(payload: bytes, at: int) -> tuple[int, bytes, bytes, int, in
         if length > 0x7F:
             length += (payload[at] << 7) - 0x80
             at += 1
+        if length > _PART_BYTES_MAX:
+            raise NotPlain
         end = at + length
         kind, length = payload[at], payload[at + 1]
         at += 2
@@ -207,7 +213,13 @@ def end_of_branch(payload: bytes, at: int, branch: int) -> int:
     try:
         while at < size and payload[at] == branch:
             length = payload[at + 1]
-            at += 2 + length if length < 0x80 else 3 + length - 0x80 + (payload[at + 2] << 7)
+            at += 2
+            if length > 0x7F:
+                length += (payload[at] << 7) - 0x80
+                at += 1
+            if length > _PART_BYTES_MAX:
+                raise NotPlain
+            at += length
     except IndexError:
         raise NotPlain from None
     return at

@@ -18,14 +18,14 @@ from tests.unit.state.harness import Replica, delete, get, nested, put
 
 UNKNOWN_FIELD = b"\x78\x00"
 KEYS = (*(b"a", b"b", b"c") * 20, b"k" * 127, b"k" * 128, b"")
-VALUES = (*(b"1", b"2", b"v" * 125, b"v" * 300) * 3, b"")
+VALUES = (*(b"1", b"2", b"v" * 125, b"v" * 300) * 8, b"", b"v" * 16_370, b"v" * 16_384)
 LEASES = (*(0,) * 8, 7, 1 << 62, 99, -7)
 UNIONS = ("version", "create_revision", "mod_revision", "value", "lease")
 
 
 class Member(Serving):
-    def __init__(self, folder):
-        super().__init__(Replica(folder), ["--max-txn-ops=4"])
+    def __init__(self, folder, max_ops=4):
+        super().__init__(Replica(folder), [f"--max-txn-ops={max_ops}"])
         self._txn = self.context.guard.wrap(KvService(self.context).methods())["/etcdserverpb.KV/Txn"]
 
     def txn(self, payload):
@@ -150,6 +150,31 @@ def test_both_ways_agree(members, seed, oddness, damage):
         written += plain.replica.machine.revision > revision
         assert plain.state() == general.state(), payload
     assert decoded > 40 and written > 40, (decoded, written)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_both_ways_agree_on_many_large_operations(tmp_path, seed):
+    """Some transactions exceed the limits of one step: by their operations, or by the values that they replace."""
+    random, plain, general = Random(seed), Member(tmp_path / "plain", 300), Member(tmp_path / "protobuf", 300)
+    decoded = 0
+    for _ in range(25):
+        keys = [b"%d" % key for key in random.sample(range(310), random.choice((5, 100, 250, 251, 300, 301)))]
+        value = random.randbytes(random.choice((1, 4100)))
+        operations = [put(key, value) if random.random() < 0.97 else delete(key) for key in keys]
+        compares = [
+            pb.Compare(key=key, result=pb.Compare.LESS, version=20) for key in keys[: random.choice((1, 400))]
+        ]
+        payload = pb.TxnRequest(
+            compare=compares, success=[*operations[:-1], get(keys[0])]
+        ).SerializeToString()
+        assert plain.txn(payload) == general.txn(UNKNOWN_FIELD + payload)
+        assert plain.state() == general.state()
+        decoded += plain_write_cost(payload, 300) is not None
+        for member in (plain, general):
+            member.replica.turns()
+    assert decoded > 10
+    for member in (plain, general):
+        member.replica.machine.abandon()
 
 
 def test_a_compare_behind_the_operations_counts(members):
