@@ -1,7 +1,10 @@
 """Measures the CPU time that a call takes on each member and in the client. Where members share cores, that is what
 limits the calls a second; and it varies less than these."""
 
+import contextlib
+import os
 import resource
+import time
 from collections import defaultdict
 from pathlib import Path
 
@@ -41,14 +44,23 @@ async def _of_row(bench, row):
 
 
 def cpu_s(pid):
-    """Of a process and its child processes, since they started."""
-    return sum(map(own_cpu_s, (pid, *descendants(pid))))
+    """Returns the CPU time of a process and its child processes since they started, including exited children."""
+    total = own_cpu_s(pid) + _reaped_cpu_s(pid)
+    for child in descendants(pid):
+        with contextlib.suppress(OSError):  # it has just exited
+            total += own_cpu_s(child) + _reaped_cpu_s(child)
+    return total
 
 
 def own_cpu_s(pid):
-    """Of the threads that it has."""
-    tasks = Path(f"/proc/{pid}/task").iterdir()
-    return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e9
+    """Returns the CPU time of all threads of a process, including those that have exited."""
+    return time.clock_gettime(~pid << 3 | 2)  # the clock that clock_getcpuclockid(3) returns on Linux
+
+
+def _reaped_cpu_s(pid):
+    """Returns cutime plus cstime of proc_pid_stat(5), in seconds."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
 
 
 def _children_cpu_s():

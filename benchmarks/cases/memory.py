@@ -10,6 +10,7 @@ Python, libraries, and the database. These rules count each page once:
 For a server with one process, the result is its resident memory.
 """
 
+import contextlib
 from collections import defaultdict
 from pathlib import Path
 from typing import NamedTuple
@@ -62,6 +63,9 @@ def mappings(smaps):
 def descendants(pid):
     found = []
     for task in Path(f"/proc/{pid}/task").iterdir():
-        for child in (task / "children").read_text().split():
-            found += [int(child), *descendants(int(child))]
+        with contextlib.suppress(
+            FileNotFoundError, ProcessLookupError
+        ):  # the thread or its child has just exited
+            for child in (task / "children").read_text().split():
+                found += [int(child), *descendants(int(child))]
     return found

@@ -24,3 +24,23 @@ def test_a_busy_child_counts():
         before = cpu_s(parent.pid)
         wait_for(lambda: cpu_s(parent.pid) >= before + 0.1)
         parent.communicate()
+
+
+EXITED = """
+import subprocess, sys, threading
+BURN = "import time\\nwhile time.thread_time() < 0.1: pass"
+thread = threading.Thread(target=exec, args=(BURN, {}))
+thread.start()
+thread.join()
+subprocess.run([sys.executable, "-c", BURN])
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+def test_threads_and_children_that_have_exited_count():
+    with subprocess.Popen(
+        [sys.executable, "-c", EXITED], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as parent:
+        parent.stdout.readline()
+        assert cpu_s(parent.pid) >= 0.18  # each of the two times of children is rounded down to 10 ms
