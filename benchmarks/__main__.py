@@ -40,6 +40,7 @@ from benchmarks.cases import (
     watch,
 )
 from benchmarks.cases.routed import case as routed
+from benchmarks.cases.routed import request_rate
 from benchmarks.cases.workloads import compaction, defrag, kubernetes, large_values
 from benchmarks.harness import place
 from benchmarks.harness.bench import Bench
@@ -53,6 +54,7 @@ from tools.programs import ProgramFailed, Programs
 # Those that leave much behind come last.
 CASES = {
     "kubernetes": ("CPU time for the requests of a Kubernetes control plane", kubernetes.measure),
+    "proxy": ("the request rate of the built-in proxy, compared with Caddy", request_rate.measure),
     "one-machine": ("common calls, three members on one machine", summary.one_machine),
     "tls": ("the same with TLS, for clients and between members", summary.encrypted),
     "machines": ("puts, members on machines of their own; the leader is lost", summary.apart),

@@ -16,6 +16,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from benchmarks.cases.summary import HEADLINE
 from benchmarks.harness.bench import Bench
 from benchmarks.reports.figures import KVSTORE, Figure
 from tests.support.programs import KVCTL
@@ -69,7 +70,11 @@ async def measure(bench: Bench) -> list[Figure]:
         folder = Path(tempfile.mkdtemp(prefix="proxy-", dir=bench.folder))
         cluster = await LocalCluster.start(bench.program(KVSTORE), folder, programs, 1)
         values = await rates(bench, cluster.endpoints[0], folder)
-    return [Figure("built-in proxy", "small responses, 32 connections, one core", "/s", values, at_least=1.5)]
+    return [
+        Figure(
+            HEADLINE, "built-in proxy, small responses, 32 connections, one core", "/s", values, at_least=1.5
+        )
+    ]
 
 
 async def rates(bench: Bench, endpoint: str, folder: Path) -> dict[str, list[float]]:
