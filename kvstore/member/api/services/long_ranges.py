@@ -6,7 +6,6 @@ fit into memory is rejected, because it would crash every member when applied, a
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final
 
 from kvstore import errors
@@ -33,18 +32,17 @@ inline key-value pairs."""
 
 def has_ranges(request: TxnRequest) -> bool:
     """Returns whether any branch of the transaction compares or deletes a range rather than a single key."""
-    return any(
-        any(compare.range_end for compare in transaction.compare)
-        or any(op.request_delete_range.range_end for op in (*transaction.success, *transaction.failure))
-        for transaction in _with_nested(request)
-    )
-
-
-def _with_nested(request: TxnRequest) -> Iterator[TxnRequest]:
-    yield request
-    for op in (*request.success, *request.failure):
-        if op.HasField("request_txn"):
-            yield from _with_nested(op.request_txn)
+    for compare in request.compare:
+        if compare.range_end:
+            return True
+    for ops in (request.success, request.failure):
+        for op in ops:
+            kind = op.WhichOneof("request")
+            if kind == "request_delete_range" and op.request_delete_range.range_end:
+                return True
+            if kind == "request_txn" and has_ranges(op.request_txn):
+                return True
+    return False
 
 
 def prepare(machine: StateMachine, request: TxnRequest, bytes_max: int) -> Job[tuple[bytes, list[Selection]]]:

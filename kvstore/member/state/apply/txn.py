@@ -174,7 +174,7 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
     if size > PLAIN_BYTES_MAX or keyspace.quotas is not None:
         raise NotPlain
     succeeded, budget = True, keyspace.budget
-    current: dict[bytes, Latest | None] = {}  # the keys that have been looked up
+    current: dict[bytes, Latest | None] = {}  # the keys that have been looked up, until they are written
     compares = 0
     while at < size and payload[at] == COMPARE and compares < budget.items:
         key, target, result, operand, at = plain_compare(payload, at)
@@ -213,12 +213,15 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
     budget.charge(len(steps))
     for kind, key, value, lease in steps:
         if kind == PUT:
-            writer.write_pair(key, value, lease, current[key])
+            writer.write_pair(
+                key, value, lease, current.pop(key) if key in current else keyspace.current(key)
+            )
             parts.append(_response(_PUT, keyspace.read_revision, b""))
         elif kind == GET:
             keyspace.meter.ranges += 1
             parts.append(_response(_RANGE, keyspace.read_revision, ranges.answer_get(keyspace, key)))
         else:
+            current.pop(key, None)
             body = writer.write_delete(key, False)
             parts.append(_response(_DELETE, keyspace.read_revision, body))
     return b"".join(parts)
