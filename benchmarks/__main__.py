@@ -41,7 +41,7 @@ from benchmarks.cases import (
 )
 from benchmarks.cases.routed import case as routed
 from benchmarks.cases.routed import request_rate
-from benchmarks.cases.workloads import compaction, defrag, kubernetes, large_values
+from benchmarks.cases.workloads import compaction, defrag, kubernetes, large_values, restore
 from benchmarks.harness import place
 from benchmarks.harness.bench import Bench
 from benchmarks.harness.load import LoadFailed
@@ -62,6 +62,7 @@ CASES = {
     "large-values": ("values of 4 kB: put rate, CPU time, bytes written, file size", large_values.measure),
     "defrag": ("the database file after a compaction and a defragmentation", defrag.measure),
     "compaction": ("the slowest put during a compaction", compaction.measure),
+    "restore": ("restoring 1 GiB of small keys, and copying them in a takeover", restore.measure),
     "put": ("puts of several shapes and sizes, and the members' memory", put.measure),
     "get": ("gets and ranges", get.measure),
     "txn": ("compare-and-swap under contention", txn.measure),

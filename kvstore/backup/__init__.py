@@ -5,6 +5,7 @@ New data directories
   offline.py           makes a snapshot of a stopped etcd
   new_directory.py     writes the state and the first log file
   import_etcd.py       converts etcd's buckets to the member's state
+  bulk_load/           loads the versions of keys, on several cores
 
 Reading an archive
   archive.py           opens it and chooses a history

@@ -252,8 +252,8 @@ def _incomplete(path: str, what: str) -> str:
 def _cannot_write(path: str, files: EtcdFiles, problem: OSError) -> str:
     why = problem.strerror or str(problem)
     if problem.errno in (errno.ENOSPC, errno.EDQUOT):
-        needed = 32 + (2 * os.path.getsize(files.database) >> 20)
-        why += f" (up to {needed} MiB are needed, about twice the size of etcd's database)"
+        needed = 32 + (3 * os.path.getsize(files.database) >> 20)
+        why += f" (up to {needed} MiB are needed, about three times the size of etcd's database)"
     return (
         f"cannot take over etcd's data in {path}: {why}. etcd's files are unchanged. To use another disk, run "
         f"`kvctl migrate --from {shlex.quote(path)} --bump-revision=0 --data-dir DIR`, then start with that directory"

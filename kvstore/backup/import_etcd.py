@@ -1,38 +1,25 @@
-"""Loads etcd's database into an empty LMDB database. Reads the history once, in batches, to use little memory.
+"""Loads etcd's database into an empty LMDB database.
 
 All versions of keys with their revisions and leases are loaded, as are the leases, users, roles, authentication state
 and compaction progress. Members and alarms are not loaded, because they belong to the old cluster.
 
-The links between versions of a key (kvstore/member/state/encoding/records.py) are created as for new writes. A version
-whose predecessor was compacted has no link, as after a compaction by kvstore.
+The package bulk_load loads the versions of keys, and this module loads everything else.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from kvstore.backup.bulk_load.plan import Plan, Progress
 from kvstore.etcd_db import schema
 from kvstore.etcd_db.pages import BadDatabase
 from kvstore.etcd_db.reader import Bucket, Database
 from kvstore.member.snapshot import users
-from kvstore.member.state.encoding.records import (
-    ANCHOR_AT,
-    ANCHOR_EVERY,
-    DEPTH_AND_FLAGS,
-    DEPTH_AT,
-    FLAGS_AT,
-    KV_AT,
-    LEASE_KEYS,
-    LEASES,
-    NO_REVISION,
-    QUOTAS,
-    REVISION,
-    SUB_MAX,
-)
+from kvstore.member.state.encoding.key_ranges import prefix_range
+from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT, LEASE_KEYS, LEASES, QUOTAS
 from kvstore.member.state.mvcc.quotas import PREFIX_BYTES_MAX, Quota, Quotas
 from kvstore.member.state.storage.process import commit, encode_frame
 from kvstore.member.state.storage.reader import Reader
@@ -42,11 +29,6 @@ from kvstore.pb.leasepb_pb2 import Lease
 from kvstore.pb.mvccpb_pb2 import KeyValue
 
 BATCH_RECORDS = 20_000
-BATCH_BYTES = 8 << 20
-_REVISION_MAX = (1 << 63) - 1
-
-Progress = Callable[[int], object]
-"""Called with the number of bytes loaded so far."""
 
 
 @dataclass
@@ -68,33 +50,27 @@ class Loaded:
     members: int = 0
 
 
-def load(database: Database, env: Any, tables: list[Any], progress: Progress | None = None) -> Loaded:
-    """Loads the database into empty LMDB tables. Raises BadDatabase, after which the tables are incomplete."""
-    loading = _Loading(database, env, tables, progress)
+def load(database: Database, env: Any, tables: list[Any], progress: Progress) -> Loaded:
+    """Loads the database into empty LMDB tables. Raises BadDatabase and OSError, which leave them incomplete."""
     try:
-        return loading.run()
+        return _Loading(database, env, tables, progress).run()
     except DecodeError as error:
         raise BadDatabase(f"cannot parse a message: {error}") from None
-    finally:
-        loading.reader.close()
 
 
 class _Loading:
     """Holds the state of one call of load()."""
 
-    def __init__(self, database: Database, env: Any, tables: list[Any], progress: Progress | None) -> None:
+    def __init__(self, database: Database, env: Any, tables: list[Any], progress: Progress) -> None:
         self._database = database
         self._env = env
         self._tables = tables
         self._progress = progress
-        self._done_bytes = 0
-        self._generation = 0  # number of the last commit
         for name, bucket in database.root:
             if not isinstance(bucket, Bucket):
                 raise BadDatabase(f"{name[:64]!r} is not a bucket")
         if database.bucket(schema.KEY) is None:
             raise BadDatabase("the database has no bucket of keys, so it is not etcd's")
-        self.reader = Reader(env, tables)
         self.loaded = Loaded()
 
     def run(self) -> Loaded:
@@ -103,58 +79,34 @@ class _Loading:
         loaded.finished_compaction = _revision_in(meta, schema.FINISHED_COMPACT)
         scheduled = _revision_in(meta, schema.SCHEDULED_COMPACT)
         loaded.compact_revision = max(scheduled, loaded.finished_compaction)
-        self._versions()
+        self._versions(self._leases())
         # Compaction may have deleted all versions of the last revisions, but the revision itself must stay.
         loaded.revision = max(loaded.revision, loaded.compact_revision)
-        leases = self._leases()
         quotas = self._quotas()
-        self._count_and_attach(leases, quotas)
-        self._store([], {(QUOTAS, prefix): record for prefix, record in quotas.take_changed()})
+        self._count_usage(quotas)
+        self._store({(QUOTAS, prefix): record for prefix, record in quotas.take_changed()})
         self._users()
         loaded.alarms = sum(1 for _ in self._database.values(schema.ALARM))
         loaded.members = sum(1 for _ in self._database.values(schema.MEMBERS))
         return loaded
 
-    def _versions(self) -> None:
-        """Stores all versions of all keys."""
-        records: list[bytes] = []
-        latest: dict[bytes, bytes] = {}  # key -> its latest record in this batch
-        size, main, stored = 0, 1, self.reader.latest
-        for revision, value in self._database.values(schema.KEY):
-            main, sub, tombstone = schema.decode_revision(revision)
-            if not 0 < main <= _REVISION_MAX or sub > SUB_MAX:
-                raise BadDatabase(f"revision {main} sub {sub} is out of range")
-            kv = KeyValue.FromString(value)
-            key = kv.key
-            if not key:
-                continue  # the marker of a revision that `etcdutl snapshot restore --bump-revision` has set
-            if tombstone:
-                value = KeyValue(key=key, mod_revision=main).SerializeToString()
-            elif kv.mod_revision != main:
-                raise BadDatabase(f"{key[:64]!r} of revision {kv.mod_revision} is stored at {main}")
-            elif value[0] != 0x0A:
-                value = kv.SerializeToString()  # the key must come first
-            before = latest.get(key) or stored(key)
-            record = b"".join((REVISION.pack(main, sub), _links(before, tombstone), value))
-            latest[key] = record
-            records.append(record)
-            size += len(record)
-            if size >= BATCH_BYTES or len(records) >= BATCH_RECORDS:
-                self._store(records, {})
-                records, latest, size = [], {}, 0
-        self._store(records, {})
-        self.loaded.revision = main
+    def _versions(self, leases: set[int]) -> None:
+        """Stores all versions of all keys, and attaches each key to the lease of its latest version, as etcd does at
+        its start."""
+        loaded = self.loaded
+        with Plan(self._database, self._env, self._tables, self._progress) as plan:
+            loaded.versions, loaded.revision = plan.index()
+            for count, leased in plan.store_keys(with_leases=bool(leases)):
+                rows = [attachment(lease, key) for lease, key in leased if lease in leases]
+                self._store({(LEASE_KEYS, row_key): content for row_key, content in rows})
+                loaded.keys += count
+                loaded.attached += len(rows)
+            plan.store_history()
 
-    def _store(self, records: list[bytes], operations: dict[tuple[int, bytes], bytes | None]) -> None:
-        """Commits versions and rows to LMDB. `operations` maps (table, key) to a value, or to None to delete it."""
-        self._generation += 1
-        frame = encode_frame(self._generation, records, [], [], operations)
-        commit(self._env, self._tables, memoryview(frame))
-        self.reader.renew()
-        self.loaded.versions += len(records)
-        if self._progress is not None and records:
-            self._done_bytes += len(frame)
-            self._progress(self._done_bytes)
+    def _store(self, operations: dict[tuple[int, bytes], bytes | None]) -> None:
+        """Commits rows to LMDB. `operations` maps (table, key) to a value."""
+        if operations:
+            commit(self._env, self._tables, memoryview(encode_frame(0, [], [], [], operations)))
 
     def _leases(self) -> set[int]:
         operations: dict[tuple[int, bytes], bytes | None] = {}
@@ -171,9 +123,9 @@ class _Loading:
                 raise BadDatabase(f"lease {lease.ID} holds the record of {record.ID}, {record.ttl_ms} ms")
             operations[LEASES, lease_place(lease.ID)] = record.SerializeToString()
             if len(operations) >= BATCH_RECORDS:
-                self._store([], operations)
+                self._store(operations)
                 operations = {}
-        self._store([], operations)
+        self._store(operations)
         self.loaded.leases = len(leases)
         return leases
 
@@ -192,45 +144,20 @@ class _Loading:
         auth = users.from_etcd(
             *map(self._database.values, (schema.AUTH, schema.AUTH_ROLES, schema.AUTH_USERS))
         )
-        self._store([], auth.operations)
+        self._store(auth.operations)
         loaded = self.loaded
         loaded.users, loaded.roles, loaded.auth_enabled = auth.users, auth.roles, auth.enabled
 
-    def _count_and_attach(self, leases: set[int], quotas: Quotas) -> None:
-        """Counts keys, and attaches each to the lease of its latest version, as etcd does at its start. Uses a separate
-        reader, because _store() renews the other one."""
-        operations: dict[tuple[int, bytes], bytes | None] = {}
-        loaded, reader = self.loaded, Reader(self._env, self._tables)
+    def _count_usage(self, quotas: Quotas) -> None:
+        reader = Reader(self._env, self._tables)
         try:
-            for key, record in reader.keys(b"", None):
-                if record[FLAGS_AT]:
-                    continue
-                loaded.keys += 1
-                if not leases and not quotas:
-                    continue
-                kv = KeyValue.FromString(bytes(record[KV_AT:]))
-                quotas.put(key, len(kv.value), None)
-                lease = kv.lease
-                if lease not in leases:
-                    continue
-                loaded.attached += 1
-                row_key, content = attachment(lease, key)
-                operations[LEASE_KEYS, row_key] = content
-                if len(operations) >= BATCH_RECORDS:
-                    self._store([], operations)
-                    operations = {}
+            for quota in quotas.all():
+                if quota.outer is None:
+                    for key, record in reader.keys(*prefix_range(quota.prefix)):
+                        if not record[FLAGS_AT]:
+                            quotas.put(key, len(KeyValue.FromString(bytes(record[KV_AT:])).value), None)
         finally:
             reader.close()
-        self._store([], operations)
-
-
-def _links(before: bytes | None, tombstone: bool) -> bytes:
-    """Returns the encoded fields previous, anchor, depth and flags of the version that follows `before`."""
-    if before is None:
-        return NO_REVISION + NO_REVISION + DEPTH_AND_FLAGS[0][tombstone]
-    depth, own = before[DEPTH_AT], before[: REVISION.size]
-    anchor = before[ANCHOR_AT:DEPTH_AT] if depth else own
-    return own + anchor + DEPTH_AND_FLAGS[(depth + 1) % ANCHOR_EVERY][tombstone]
 
 
 def _revision_in(meta: dict[bytes, bytes], name: bytes) -> int:

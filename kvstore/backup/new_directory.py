@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import secrets
+import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 from kvstore.backup import import_etcd
 from kvstore.backup.import_etcd import Loaded
@@ -23,6 +27,9 @@ from kvstore.member.wal.log import Batch, Wal, WalFailed, WalMetadata
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember, Member
 from kvstore.pb.internal_pb2 import MemberRecord
 from raft import ConfState, HardState, SnapshotMeta, membership
+
+SYNC_PAUSE_S = 0.05
+"""Seconds between syncs during a load. A small load finishes before the first sync."""
 
 
 def database_dir(folder: str) -> str:
@@ -52,7 +59,7 @@ def write_state(
     env = open_environment(file, map_bytes=MAP_BYTES, sync=False)
     try:
         stores = open_tables(env, create=True)
-        with Database(source) as database:
+        with Database(source) as database, _syncing(env):
             loaded = import_etcd.load(database, env, stores, lambda done: progress(done, database.size))
         operations: dict[tuple[int, bytes], bytes | None] = {
             (META, tables.APPLIED_KEY): tables.APPLIED.pack(*position(loaded)),
@@ -73,6 +80,24 @@ def write_state(
         env.close()
     os.unlink(file + "-lock")
     return loaded
+
+
+@contextlib.contextmanager
+def _syncing(env: Any) -> Iterator[None]:
+    """Syncs the database repeatedly in a thread, so that the disk works during the load instead of after it."""
+    done = threading.Event()
+
+    def sync() -> None:
+        while not done.wait(SYNC_PAUSE_S):
+            env.sync(True)
+
+    with ThreadPoolExecutor(1) as pool:
+        syncs = pool.submit(sync)
+        try:
+            yield
+        finally:
+            done.set()
+        syncs.result()  # the kernel reports a failed write only once
 
 
 def create_log(

@@ -35,6 +35,7 @@ MAX_INLINE_BYTES = PAGE_BYTES // 4  # the largest bucket that is stored in its p
 
 HEADER = struct.Struct("<QHHI")
 ELEMENT_BYTES = 16
+LEAF_ELEMENT = struct.Struct("<IIII")
 BRANCH_ELEMENT = struct.Struct("<IIQ")
 BUCKET = struct.Struct("<QQ")
 _META = struct.Struct("<IIIIQQQQQ")

@@ -10,7 +10,7 @@ import mmap
 import os
 import stat
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import TracebackType
 from typing import Self
 
@@ -23,6 +23,7 @@ from kvstore.etcd_db.pages import (
     HEADER,
     IS_BUCKET,
     LEAF,
+    LEAF_ELEMENT,
     LONG_FREELIST,
     META_BYTES,
     NO_FREELIST,
@@ -34,6 +35,9 @@ from kvstore.etcd_db.pages import (
 MAX_DEPTH = 64  # limits both the depth of a tree and the nesting of buckets
 _RELEASE_EVERY_BYTES = 64 << 20
 _PAGE_SIZES = [512 << shift for shift in range(8)]
+
+Leaf = tuple[int, int, int]
+"""The start and end of a leaf in the file, and the number of its elements."""
 
 
 class Database:
@@ -78,7 +82,7 @@ class Database:
 
     @property
     def root(self) -> Bucket:
-        return Bucket(self, self.meta.root, b"", 0)
+        return Bucket(self, self.meta.root, (0, 0), 0)
 
     def bucket(self, name: bytes) -> Bucket | None:
         """Returns a top-level bucket, or None if it does not exist."""
@@ -117,6 +121,9 @@ class Database:
     @property
     def bytes_(self) -> mmap.mmap:
         return self._map
+
+    def fileno(self) -> int:
+        return self._file.fileno()
 
     def begin_verify(self) -> None:
         """Starts to record the pages that are read. From then on, reading a page twice raises BadDatabase."""
@@ -167,7 +174,8 @@ class Database:
 class Bucket:
     """Iterates over (key, value) in key order. The value is a Bucket for a nested bucket."""
 
-    def __init__(self, database: Database, root: int, inline: bytes, depth: int) -> None:
+    def __init__(self, database: Database, root: int, inline: tuple[int, int], depth: int) -> None:
+        """If `root` is 0, `inline` holds the start and end of the bucket's only leaf in the file."""
         if depth > MAX_DEPTH:
             raise BadDatabase("buckets are nested too deeply")
         self._database = database
@@ -176,19 +184,28 @@ class Bucket:
         self._depth = depth
 
     def __iter__(self) -> Iterator[tuple[bytes, Element]]:
-        if self._root:
-            return self._walk()
-        if len(self._inline) < HEADER.size:
-            raise BadDatabase(f"an inline bucket of {len(self._inline)} bytes is too short")
-        _, kind, count, _ = HEADER.unpack_from(self._inline)
-        if kind != LEAF:
-            raise BadDatabase(f"an inline bucket of kind {kind} is not a leaf")
-        return self._leaf(self._inline, 0, len(self._inline), count, b"")
+        before = b""
+        for leaf in self.leaves():
+            for is_bucket, key, start, end in elements(self._database.bytes_, [leaf], before):
+                yield key, self._nested(start, end) if is_bucket else self._database.bytes_[start:end]
+                before = key
 
-    def _walk(self) -> Iterator[tuple[bytes, Element]]:
-        """Depth-first traversal. Each entry of the stack iterates over the children of a branch page."""
-        database, before = self._database, b""
-        stack: list[Iterator[int]] = [iter((self._root,))]
+    def leaves(self) -> Iterator[Leaf]:
+        """Yields the bucket's leaves in order, without reading their elements. The caller must read them with
+        elements() as it goes, because only the order of the keys reveals a cycle of pages."""
+        database = self._database
+        if not self._root:
+            start, end = self._inline
+            if end - start < HEADER.size:
+                raise BadDatabase(f"an inline bucket of {end - start} bytes is too short")
+            _, kind, count, _ = HEADER.unpack_from(database.bytes_, start)
+            if kind != LEAF:
+                raise BadDatabase(f"an inline bucket of kind {kind} is not a leaf")
+            yield start, end, count
+            return
+        stack: list[Iterator[int]] = [
+            iter((self._root,))
+        ]  # each entry iterates over the children of a branch
         while stack:
             page_id = next(stack[-1], None)
             if page_id is None:
@@ -198,9 +215,7 @@ class Bucket:
             if kind == BRANCH and count and len(stack) <= MAX_DEPTH:
                 stack.append(self._children(page_id, start, end, count))
             elif kind == LEAF and (count or page_id == self._root):
-                for key, value in self._leaf(database.bytes_, start, end, count, before):
-                    yield key, value
-                    before = key
+                yield start, end, count
             else:
                 raise BadDatabase(f"page {page_id} of kind {kind} with {count} elements in a tree")
 
@@ -210,33 +225,35 @@ class Bucket:
         data, at = self._database.bytes_, start + HEADER.size
         return iter([BRANCH_ELEMENT.unpack_from(data, at + 16 * i)[2] for i in range(count)])
 
-    def _leaf(
-        self, data: bytes | mmap.mmap, start: int, end: int, count: int, before: bytes
-    ) -> Iterator[tuple[bytes, Element]]:
-        at = start + HEADER.size
-        if at + count * ELEMENT_BYTES > end:
-            raise BadDatabase(f"the leaf at byte {start} is too small for {count} elements")
-        numbers = iter(struct.unpack_from(f"<{4 * count}I", data, at))
-        for flags, position, key_size, value_size in zip(numbers, numbers, numbers, numbers):
-            middle = at + position + key_size
-            if middle + value_size > end:
-                raise BadDatabase(f"an element of the leaf at byte {start} extends past the leaf's end")
-            key: bytes = data[middle - key_size : middle]
-            if not before < key:
-                raise BadDatabase(f"keys do not ascend in the leaf at byte {start}: {key[:64]!r}")
-            before = key
-            value: bytes = data[middle : middle + value_size]
-            yield key, self._nested(value) if flags & IS_BUCKET else value
-            at += ELEMENT_BYTES
-
-    def _nested(self, value: bytes) -> Bucket:
-        if len(value) < BUCKET.size:
-            raise BadDatabase(f"a bucket's value of {len(value)} bytes is too short")
-        root, _ = BUCKET.unpack_from(value)
-        return Bucket(self._database, root, value[BUCKET.size :], self._depth + 1)
+    def _nested(self, start: int, end: int) -> Bucket:
+        if end - start < BUCKET.size:
+            raise BadDatabase(f"a bucket's value of {end - start} bytes is too short")
+        root, _ = BUCKET.unpack_from(self._database.bytes_, start)
+        return Bucket(self._database, root, (start + BUCKET.size, end), self._depth + 1)
 
 
 Element = bytes | Bucket
+
+
+def elements(data: mmap.mmap, leaves: Iterable[Leaf], before: bytes) -> Iterator[tuple[int, bytes, int, int]]:
+    """Yields (whether it is a bucket, key, start of the value, end of the value) for each element of the leaves. All
+    keys must be greater than `before`. Raises BadDatabase."""
+    for start, end, count in leaves:
+        at = start + HEADER.size
+        if at + count * ELEMENT_BYTES > end:
+            raise BadDatabase(f"the leaf at byte {start} is too small for {count} elements")
+        for flags, position, key_size, value_size in LEAF_ELEMENT.iter_unpack(
+            data[at : at + count * ELEMENT_BYTES]
+        ):
+            middle = at + position + key_size
+            if middle + value_size > end:
+                raise BadDatabase(f"an element of the leaf at byte {start} extends past the leaf's end")
+            key = data[middle - key_size : middle]
+            if not before < key:
+                raise BadDatabase(f"keys do not ascend in the leaf at byte {start}: {key[:64]!r}")
+            before = key
+            yield flags & IS_BUCKET, key, middle, middle + value_size
+            at += ELEMENT_BYTES
 
 
 def _mark(claimed: bytearray, page_id: int, use: str) -> None:

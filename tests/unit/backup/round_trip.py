@@ -1,17 +1,46 @@
 """Exports a store to etcd's file format and restores it, without starting processes."""
 
+import hashlib
 import shutil
 import tempfile
 from pathlib import Path
 
 from kvstore.backup.restore import Choices, configuration, restore
+from kvstore.etcd_db import schema
 from kvstore.etcd_db.status import verify_digest
+from kvstore.etcd_db.writer import write_database
 from kvstore.member.snapshot.export_process import run, save
 from kvstore.member.snapshot.spool import NUMBER
 from kvstore.member.state.storage.backend import DATABASE
+from kvstore.pb.mvccpb_pb2 import KeyValue
 from tests.unit.state.harness import MAP_BYTES, open_machine
 
 UNCHANGED = Choices(bump_revisions=0, mark_compacted=False, skip_hash_check=True)
+
+
+def version(main, key, **fields):
+    kv = KeyValue(key=key, create_revision=main, mod_revision=main, version=1, value=b"v")
+    for name, value in fields.items():
+        setattr(kv, name, value)
+    return schema.encode_revision(main, 0), kv.SerializeToString()
+
+
+def etcd_file(path, *versions, leases=(), meta=(), auth=(), roles=(), users=()):
+    with path.open("wb") as file:
+        write_database(
+            file,
+            [
+                (schema.AUTH, auth),
+                (schema.AUTH_ROLES, roles),
+                (schema.AUTH_USERS, users),
+                (schema.KEY, versions),
+                (schema.LEASE, leases),
+                (schema.META, meta),
+            ],
+        )
+    data = path.read_bytes()
+    path.write_bytes(data + hashlib.sha256(data).digest())
+    return path
 
 
 def export(replica, path):

@@ -1,7 +1,6 @@
 """Restoring a snapshot: an atomic result, a new cluster id, and a revision above all that clients have seen."""
 
 import gzip
-import hashlib
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -14,36 +13,10 @@ from kvstore.etcd_db.reader import Database
 from kvstore.etcd_db.writer import write_database
 from kvstore.pb.authpb_pb2 import Permission, Role, User
 from kvstore.pb.leasepb_pb2 import Lease
-from kvstore.pb.mvccpb_pb2 import KeyValue
-from tests.unit.backup.round_trip import UNCHANGED, export, restore_file, settings_for
+from tests.unit.backup.round_trip import UNCHANGED, etcd_file, export, restore_file, settings_for, version
 from tests.unit.state.harness import Replica, open_machine
 
 CLUSTER = "n1=http://127.0.0.1:1,n2=http://127.0.0.1:2"
-
-
-def version(main, key, **fields):
-    kv = KeyValue(key=key, create_revision=main, mod_revision=main, version=1, value=b"v")
-    for name, value in fields.items():
-        setattr(kv, name, value)
-    return schema.encode_revision(main, 0), kv.SerializeToString()
-
-
-def etcd_file(path, *versions, leases=(), meta=(), auth=(), roles=(), users=()):
-    with path.open("wb") as file:
-        write_database(
-            file,
-            [
-                (schema.AUTH, auth),
-                (schema.AUTH_ROLES, roles),
-                (schema.AUTH_USERS, users),
-                (schema.KEY, versions),
-                (schema.LEASE, leases),
-                (schema.META, meta),
-            ],
-        )
-    data = path.read_bytes()
-    path.write_bytes(data + hashlib.sha256(data).digest())
-    return path
 
 
 @pytest.fixture

@@ -1,0 +1,159 @@
+"""A bulk load writes the same tables as committing the versions one by one, however it is divided into batches."""
+
+import os
+import random
+import re
+import signal
+from pathlib import Path
+
+import pytest
+
+from kvstore.backup.bulk_load import plan, workers
+from kvstore.backup.restore import RestoreFailed, restore
+from kvstore.etcd_db import schema
+from kvstore.etcd_db.pages import BRANCH, HEADER, PAGE_BYTES
+from kvstore.member.state.encoding.records import CHECKS, HISTORY, KEYS, LEASE_KEYS, SHORT_MAX
+from kvstore.member.state.storage.backend import DATABASE
+from kvstore.member.state.storage.process import open_environment, open_tables
+from kvstore.pb.mvccpb_pb2 import KeyValue
+from tests.support.depth import scaled
+from tests.unit.backup.round_trip import UNCHANGED, etcd_file, export, restore_file, settings_for, version
+from tests.unit.state.harness import MAP_BYTES, Replica, hash_kv
+
+LEASES = (1, 0x30, 1 << 62)
+
+
+@pytest.fixture
+def children(monkeypatch):
+    """Makes batches small, and returns the worker processes that are started."""
+    started, start = [], workers.ChildProcess
+
+    def record(*arguments, **options):
+        started.append(start(*arguments, **options))
+        return started[-1]
+
+    monkeypatch.setattr(plan, "BATCH_BYTES", 16 << 10)
+    monkeypatch.setattr(plan, "_worker_count", lambda size: 2)
+    monkeypatch.setattr(workers, "ChildProcess", record)
+    yield started
+    assert started
+    assert all(child.popen.poll() is not None for child in started)
+
+
+def write_history(replica, rng):
+    """Writes tombstones, hundreds of versions of one key, keys around the length limit of LMDB, leases and large
+    values."""
+    keys = [rng.randbytes(rng.choice((1, 2, 9, 127, 128))) for _ in range(150)]
+    for stem in (b"l" * (SHORT_MAX - 1), b"m" * (SHORT_MAX - 1)):
+        keys += [stem + end for end in (b"", b"\0", b"\0\0", b"\0a", b"a", b"a\0", b"ab", b"a" * 3000)]
+    for lease in LEASES:
+        replica.grant(lease)
+    for _ in range(700):
+        key = b"hot" if rng.random() < 0.3 else rng.choice(keys)
+        if rng.random() < 0.1:
+            replica.delete(key, rng.choice((b"", b"", bytes([min(255, key[0] + 9)]))))
+        else:
+            size = rng.choices((0, 9, 300, 5_000, 70_000), (5, 50, 30, 5, 1))[0]
+            replica.put(key, rng.randbytes(size), rng.choice((0, 0, *LEASES)))
+
+
+def rows(directory):
+    """Returns the tables that a bulk load writes, after verifying the checksums of all tables."""
+    env = open_environment(str(Path(directory) / DATABASE), map_bytes=MAP_BYTES, sync=False)
+    with env:
+        tables = open_tables(env, create=False)
+        with env.begin() as txn:
+            found = [list(txn.cursor(tables[number])) for number in (HISTORY, CHECKS, KEYS, LEASE_KEYS)]
+        open_tables(env, create=True)
+    return found
+
+
+def assert_same_after_restore(tmp_path, seed):
+    (tmp_path / "original").mkdir()
+    replica = Replica(str(tmp_path / "original"))
+    write_history(replica, random.Random(seed))
+    snapshot = export(replica, tmp_path / "x.db")
+    expected = hash_kv(replica.machine), replica.machine.keyspace.key_count
+    replica.machine.flush_and_close()
+    reported = []
+    made = restore(
+        str(snapshot), settings_for(tmp_path / "to"), UNCHANGED, lambda *step: reported.append(step)
+    )
+    tables = rows(replica.directory)
+    assert rows(tmp_path / "to" / "member" / "db") == tables
+    assert (made.loaded.versions, made.loaded.attached) == (len(tables[0]), len(tables[3]))
+    restored = Replica(str(tmp_path / "to" / "member" / "db"))
+    assert (hash_kv(restored.machine), made.loaded.keys) == expected
+    restored.machine.abandon()
+    done = [done / whole for step, done, whole in reported if step == "load"]
+    assert done == sorted(done)
+    assert done[-1] == 1
+
+
+@pytest.mark.parametrize("seed", range(scaled(4)))
+def test_generated_history_in_one_process(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(plan, "BATCH_BYTES", (1, 8 << 10, 200 << 10, 8 << 20)[seed % 4])
+    monkeypatch.setattr(plan, "_worker_count", lambda size: 0)
+    assert_same_after_restore(tmp_path, seed)
+
+
+def test_generated_history_in_worker_processes(tmp_path, children):
+    assert_same_after_restore(tmp_path, -1)
+
+
+def test_key_that_is_not_the_first_field_is_moved_there(tmp_path):
+    revision, canonical = version(2, b"a")
+    reordered = canonical.removeprefix(KeyValue(key=b"a").SerializeToString()) + b"\x0a\x01a"
+    for name, value in (("one", canonical), ("other", reordered)):
+        restore_file(etcd_file(tmp_path / "x.db", (revision, value)), tmp_path / name)[1].abandon()
+    assert rows(tmp_path / "one" / "member" / "db") == rows(tmp_path / "other" / "member" / "db")
+
+
+def many_versions(path, *more):
+    return etcd_file(path, *(version(main, b"%d" % main) for main in range(2, 2_000)), *more)
+
+
+def assert_fails(source, text, progress=lambda *step: None):
+    with pytest.raises(RestoreFailed, match=text):
+        restore(str(source), settings_for(source.parent / "to"), UNCHANGED, progress)
+    assert os.listdir(source.parent) == [source.name]
+
+
+@pytest.mark.parametrize(
+    ("value", "text"), [(b"\xff\xff", "cannot parse a message"), (version(2, b"a")[1], "is stored at 9000")]
+)
+def test_corruption_that_a_worker_finds_is_reported(tmp_path, children, value, text):
+    assert_fails(many_versions(tmp_path / "x.db", (schema.encode_revision(9000, 0), value)), text)
+
+
+def test_leaf_that_two_batches_share_is_rejected(tmp_path, monkeypatch):
+    monkeypatch.setattr(plan, "BATCH_BYTES", 1)
+    monkeypatch.setattr(plan, "_worker_count", lambda size: 0)
+    path = many_versions(tmp_path / "x.db")
+    data = bytearray(path.read_bytes())
+    at = next(at for at in range(0, len(data), PAGE_BYTES) if HEADER.unpack_from(data, at)[1] == BRANCH)
+    data[at + 40 : at + 48] = data[at + 24 : at + 32]  # the second child is the first one again
+    path.write_bytes(data)
+    assert_fails(path, "do not ascend")
+
+
+def test_killed_worker_fails_the_restore(tmp_path, children):
+    def kill(step, done, whole):
+        if step == "load" and done > whole / 2:
+            children[0].popen.send_signal(signal.SIGKILL)
+
+    assert_fails(
+        many_versions(tmp_path / "x.db"), re.escape("killed by signal 9: is there enough memory?"), kill
+    )
+
+
+def test_file_that_changes_after_its_validation_is_rejected(tmp_path):
+    path = many_versions(tmp_path / "x.db")
+    os.utime(path, (0, 0))
+
+    def overwrite(step, done, whole):
+        if step == "load":
+            with path.open("r+b") as file:
+                file.write(path.read_bytes().replace(b"\x2a\x01v", b"\x2a\x01w"))
+
+    assert_fails(path, "modified while it was read", overwrite)
