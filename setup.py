@@ -28,7 +28,7 @@ from setuptools.build_meta import *  # noqa: F403 - this file is the build backe
 from setuptools.command.build_ext import build_ext
 
 PATTERNS = {
-    "kvstorage": ["kvstore/member/state/encoding/records.py"],
+    "kvstorage": [f"kvstore/member/state/encoding/{name}.py" for name in ("large_records", "records")],
     "kvproxy": [
         f"kvstore/services/routing/builtin/{name}.py"
         for name in (
@@ -55,7 +55,7 @@ PATTERNS = {
         *(f"kvstore/member/api/services/{name}.py" for name in ("kv", "lease", "readiness", "watch")),
     ],
 }
-"""The modules of each shared library. The storage process needs only one module, and members do not need the built-in
+"""The modules of each shared library. The storage process needs only two modules, and members do not need the built-in
 proxy, so separate libraries keep unused code out of their memory."""
 SELDOM_RUN = [  # compiling these would cost memory and save no measurable time
     "kvstore/transport/wire/http1_bridge.py",
@@ -94,6 +94,7 @@ LEFT_AS_THEY_ARE = {
     "raft/invariants.py": "inherits from a built-in exception that mypyc does not support",
     "kvstore/member/state/storage/process.py": "a separate process that must stay small",
     "kvstore/member/state/encoding/checksums.py": "used by the storage process",
+    "kvstore/member/state/storage/verification.py": "used by the storage process",
     "kvstore/member/state/storage_process.py": "a former entry point",
     "kvstore/member/state/check_process.py": "a former entry point",
 }

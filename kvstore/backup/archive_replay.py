@@ -14,10 +14,10 @@ from kvstore.member.archive.repository import BadFile, Repository
 from kvstore.member.commands import Kind, decode_commands
 from kvstore.member.replication.driver import apply_config
 from kvstore.member.state.apply.applier import Outcome
-from kvstore.member.state.encoding.checksums import check_database
 from kvstore.member.state.machine import MAP_BYTES, StateMachine
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.storage.verification import check_database
 from kvstore.pb.internal_pb2 import LeaseExpire
 from raft import Entry, EntryKind
 

@@ -18,6 +18,7 @@ from kvstore.member.commands import (
     decode_header,
     encode_batch,
 )
+from kvstore.member.state.encoding.large_records import SPLIT_VERSION
 from kvstore.pb import internal_pb2 as internal
 from kvstore.pb import quota_pb2 as quota
 from kvstore.pb.etcdserverpb_pb2 import AlarmType
@@ -95,7 +96,7 @@ def test_new_commands_need_a_new_level():
     and only then write it down here."""
     levels = {Kind[name]: level for level, names in KINDS.items() for name in names.split()}
     assert levels == {kind: REQUIRED_VERSIONS.get(kind, 0) for kind in Kind}
-    assert max(*KINDS, *FIELDS, *ALARMS) == FEATURE_VERSION
+    assert max(*KINDS, *FIELDS, *ALARMS, SPLIT_VERSION) == FEATURE_VERSION
     assert AlarmType.keys() == " ".join(ALARMS.values()).split()
     assert "take_over" in FIELDS[TAKE_OVER_VERSION][internal.Announce]
     assert "grant_indexes" in FIELDS[EXPIRED_GRANTS_VERSION][internal.LeaseExpire]

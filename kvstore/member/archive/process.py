@@ -32,10 +32,10 @@ from kvstore.member.archive.repository import Repository
 from kvstore.member.archive.stores import StoreFailed, open_store
 from kvstore.member.archive.tracker import Observation
 from kvstore.member.archive.writer import Environment, Session, Task, Writer
-from kvstore.member.state.encoding.checksums import check_database
 from kvstore.member.state.storage import snapshot, tables
 from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
+from kvstore.member.state.storage.verification import check_database
 
 LOG_DELAY_S: Final = 0.05
 """The time to wait for an applied entry to reach the leader's own write-ahead log."""

@@ -29,7 +29,7 @@ from kvstore.shared import disk_sync
 
 LOCK_TIMEOUT_S = 5.0
 _TRANSFERRED = re.compile(
-    r"(out|in)-\d+\.db(-lock|\.crc32)?|out-etcd-\d+-\d+\.db|[0-9a-f]{16}-[0-9a-f]{16}\.snapshot(-lock|\.crc32)?|.+\.snapshot\.tmp"
+    r"(out|in|defrag)-\d+\.db(-lock|\.crc32)?|out-etcd-\d+-\d+\.db|[0-9a-f]{16}-[0-9a-f]{16}\.snapshot(-lock|\.crc32)?|.+\.snapshot\.tmp"
 )
 """Names of snapshots that are sent to members and clients, or received from members."""
 

@@ -32,6 +32,7 @@ from kvstore.member.state.apply.applier import Applier, Outcome
 from kvstore.member.state.apply.deletions import Deletions
 from kvstore.member.state.auth.store import AuthStore
 from kvstore.member.state.cluster import Cluster
+from kvstore.member.state.encoding.large_records import SPLIT_VERSION, WHOLE_BYTES_MAX
 from kvstore.member.state.encoding.records import ALARMS, META, QUOTAS
 from kvstore.member.state.housekeeping import CallLater, Housekeeping
 from kvstore.member.state.lessor import Lessor, load_leases
@@ -545,6 +546,7 @@ class StateMachine:
 
     def _add_position(self, memtable: MemTable) -> None:
         """Adds the index, revision and counters at which a memtable ends."""
+        self._enable_splitting(memtable)
         memtable.applied_index = self.applied_index
         memtable.last_revision = self.keyspace.revision
         memtable.compacted_to = self._compaction.progress
@@ -558,6 +560,16 @@ class StateMachine:
         memtable.operations[META, tables.KEY_COUNT_KEY] = self.keyspace.key_count.to_bytes(8, "big")
         for prefix, record in self.quotas.take_changed():
             memtable.operations[QUOTAS, prefix] = record
+
+    def _enable_splitting(self, memtable: MemTable) -> None:
+        """Switches to data format 2 with the first large record that is stored after all members have been upgraded.
+        Until then, the database can be sent to older members, and the cluster can be downgraded."""
+        if (
+            self.feature_version < SPLIT_VERSION
+            and max(map(len, memtable.records), default=0) > WHOLE_BYTES_MAX
+            and not self.cluster.members_older_than(SPLIT_VERSION)
+        ):
+            self._applier.record_feature_version(SPLIT_VERSION)
 
     def _committed(self, memtable: MemTable) -> None:
         """Called when LMDB has committed the memtable. From now on, its records are read from LMDB."""

@@ -9,8 +9,10 @@ import hashlib
 from itertools import islice
 
 from kvstore.member.state.encoding.checksums import CHECK_SIZE
+from kvstore.member.state.encoding.large_records import whole_entries
 from kvstore.member.state.encoding.records import (
     ALARMS,
+    BODIES,
     CHANGES,
     CHECKS,
     FLAGS_AT,
@@ -78,11 +80,10 @@ def database_state(machine):
     """Returns the whole database. Comparable only between members that have flushed everything, and have removed
     everything that was compacted."""
     env = machine.storage.reader.env
-    records = []
+    records, tables = [], open_tables(env, create=False)
     with env.begin() as transaction:
-        for name, table in zip(TABLES, open_tables(env, create=False), strict=True):
-            number = TABLES.index(name)
-            for key, value in transaction.cursor(table).iternext():
+        for number, name in enumerate(TABLES[:BODIES]):
+            for key, value in whole_entries(transaction, tables, number):
                 line = _comparable_record(number, key, value)
                 if line is not None:
                     records.append((name.decode(), line))

@@ -28,17 +28,12 @@ from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.replication import recovery, repair, state_comparison
 from kvstore.member.server import fatal
 from kvstore.member.settings.config import load
-from kvstore.member.state.encoding.checksums import (
-    CHECK_SIZE,
-    check_database,
-    load_sums,
-    store_sums,
-    with_check,
-)
+from kvstore.member.state.encoding.checksums import CHECK_SIZE, load_sums, store_sums, with_check
 from kvstore.member.state.encoding.records import HISTORY, KEYS
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables, store_latest
 from kvstore.member.state.storage.salvage import salvage
+from kvstore.member.state.storage.verification import check_database
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.simulation.member.member import WAL, SimulatedMember
 from tests.simulation.member.nemesis import Nemesis

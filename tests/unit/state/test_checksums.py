@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from kvstore.errors import Compacted
-from kvstore.member.state.encoding import checksums
 from kvstore.member.state.encoding.checksums import CHECK_SIZE, SUMS_KEY, Damaged, has_check, with_check
 from kvstore.member.state.encoding.records import (
     CHECKS,
@@ -24,6 +23,7 @@ from kvstore.member.state.encoding.records import (
     records_in,
 )
 from kvstore.member.state.mvcc.keyspace import Keyspace
+from kvstore.member.state.storage import verification
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.process import open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
@@ -276,15 +276,15 @@ def killed_after(count, function):
 
 def test_database_of_a_version_without_checks(replica, monkeypatch):
     """It is given checks, as a whole, where that version has written since, or where an earlier start was killed."""
-    monkeypatch.setattr(checksums, "_COMMIT_BYTES_MAX", 1_000)
+    monkeypatch.setattr(verification, "_COMMIT_BYTES_MAX", 1_000)
     with opened(replica) as (txn, tables):
         for place, stored in list(txn.cursor(tables[KEYS])):
             txn.put(place, without_checks(place, stored), db=tables[KEYS])
         txn.delete(SUMS_KEY, db=tables[META])
-    monkeypatch.setattr(checksums, "with_check", killed_after(50, checksums.with_check))
+    monkeypatch.setattr(verification, "with_check", killed_after(50, with_check))
     with pytest.raises(KeyboardInterrupt):
         replica.reopen(crash=True)
-    monkeypatch.setattr(checksums, "with_check", with_check)
+    monkeypatch.setattr(verification, "with_check", with_check)
     with opened(replica) as (txn, tables):
         records = [each for place, each in txn.cursor(tables[KEYS]) if not is_bucket(place)]
         assert 0 < sum(map(has_check, records)) < len(records)

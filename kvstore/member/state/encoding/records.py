@@ -9,6 +9,8 @@ version at or below a revision, readers go back from anchor to anchor and then a
 steps for n versions. `previous` and `anchor` may point to versions that compaction has removed, but readers never
 follow these links below the compaction point.
 
+Large records are stored in two parts (large_records.py).
+
 A tombstone's KeyValue has only the key and the revision, as in etcd's delete events.
 
 An LMDB key has at most 511 bytes. A key of up to 500 bytes is used as it is. All longer keys with the same first 500
@@ -30,10 +32,10 @@ if TYPE_CHECKING:
 
 Buffer = bytes | bytearray | memoryview
 
-HISTORY, KEYS, META, LEASES, LEASE_KEYS, MEMBERS, ALARMS, AUTH, QUOTAS, CHANGES, CHECKS = range(11)
+HISTORY, KEYS, META, LEASES, LEASE_KEYS, MEMBERS, ALARMS, AUTH, QUOTAS, CHANGES, CHECKS, BODIES = range(12)
 TABLES = (
     *(b"history", b"keys", b"meta", b"leases", b"lease_keys", b"members", b"alarms", b"auth", b"quotas"),
-    *(b"changes", b"checks"),
+    *(b"changes", b"checks", b"bodies"),
 )
 """The names of the tables in LMDB. storage/tables.py describes their contents."""
 

@@ -271,8 +271,11 @@ class Keyspace:
     def has_more_than(self, bounds: Bounds, start: bytes, end: bytes | None) -> bool:
         """Returns whether a range exceeds the bounds. Deleted keys count until they are compacted."""
         newest = self.newest_in(start, end, to_count=True)
-        sizes = accumulate(map(len, map(itemgetter(1), islice(newest, bounds.keys_max))))
-        return any(size > bounds.bytes_max for size in sizes) or next(newest, None) is not None
+        first = islice(newest, bounds.keys_max)
+        sizes: Iterator[int] = map(len, map(itemgetter(1), first))
+        if self.store.has_large_values():  # a stored record may be only the head of a large one
+            sizes = (max(len(record), self.store.size_of(key)) for key, record in first)
+        return any(size > bounds.bytes_max for size in accumulate(sizes)) or next(newest, None) is not None
 
     def version(self, position: bytes) -> bytes | None:
         """The record at a position; None if it has been removed."""

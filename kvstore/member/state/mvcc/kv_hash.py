@@ -12,10 +12,10 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from kvstore import errors
+from kvstore.member.state.encoding.checksums import crc32
 from kvstore.member.state.encoding.records import FLAGS_AT, bound, main_of
 from kvstore.member.state.mvcc.keyspace import Keyspace
 from kvstore.member.state.mvcc.read_view import ReadView
-from kvstore.member.state.storage.reader import fast_crc32
 from kvstore.shared.scheduler import Job
 
 KEPT_MAX: Final = 10
@@ -60,7 +60,7 @@ class CompactedHashes:
             new = versions[first:end]
             if new:
                 hashed = b"".join([part for own, rest in new for part in (own, rest[FLAGS_AT - 12 :])])
-                running.value, running.last = fast_crc32()(hashed, running.value), new[-1][0]
+                running.value, running.last = crc32(hashed, running.value), new[-1][0]
 
     def get(self, revision: int) -> Begun | None:
         return next((each for each in self._begun if each.revision == revision), None)
@@ -80,7 +80,7 @@ def hash_versions(keyspace: Keyspace, revision: int = 0, begun: Begun | None = N
     with ReadView(keyspace, main_of(last) - (begun is not None)):
         for records, has_more in keyspace.changes(last, revision):
             hashed = [part for record in records for part in (record[:12], record[FLAGS_AT:])]
-            value = fast_crc32()(b"".join(hashed), value)
+            value = crc32(b"".join(hashed), value)
             if has_more:
                 yield
         return KvHash(value, compact_revision, revision)

@@ -10,8 +10,8 @@ import sys
 from typing import Final
 
 from kvstore.member.child_exit import exit_with
-from kvstore.member.state.encoding.checksums import check_database
 from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.storage.verification import check_database
 
 MAP_BYTES: Final = 1 << 40
 BACKGROUND_NICENESS: Final = 19

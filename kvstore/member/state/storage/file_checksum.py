@@ -15,14 +15,13 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import zlib
 from concurrent.futures import ThreadPoolExecutor
 from time import monotonic
 from typing import Final
 
 from kvstore import log
-from kvstore.member.state.encoding.checksums import PROGRESS_EVERY_S, Damaged
-from kvstore.member.state.storage.reader import fast_crc32
+from kvstore.member.state.encoding.checksums import Damaged, crc32
+from kvstore.member.state.storage.verification import PROGRESS_EVERY_S
 
 SUFFIX: Final = ".crc32"
 """The filename suffix of the checksum file."""
@@ -62,7 +61,6 @@ def _checksum_of(path: str, limit_s: float) -> str:
     due, checksums = began + PROGRESS_EVERY_S, []
     with open(path, "rb", buffering=0) as file, ThreadPoolExecutor(os.cpu_count()) as pool:
         size = os.fstat(file.fileno()).st_size
-        crc32 = fast_crc32() if size > PART_BYTES else zlib.crc32
         checksums.append(f"{crc32(os.pread(file.fileno(), FIRST_PAGES_BYTES, 0)):08x}")
 
         def checksum_of_part(start: int) -> str:

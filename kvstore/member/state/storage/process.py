@@ -22,20 +22,29 @@ from __future__ import annotations
 import os
 import struct
 import sys
-from zlib import adler32
 
 import lmdb
 
 from kvstore.member.state.encoding.checksums import (
-    check_database,
+    adler32,
     checks_of,
     load_sums,
     store_sums,
     sum_of,
     sum_of_newest,
 )
+from kvstore.member.state.encoding.large_records import (
+    WHOLE_BYTES_MAX,
+    Bodies,
+    append_split,
+    bodies_in,
+    may_split,
+    split_newest,
+    whole_entries,
+)
 from kvstore.member.state.encoding.records import (
     BATCH_RECORDS,
+    BODIES,
     CHECKS,
     HISTORY,
     KEYS,
@@ -49,13 +58,14 @@ from kvstore.member.state.encoding.records import (
     place_of,
     records_in,
 )
+from kvstore.member.state.storage.verification import check_database
 from kvstore.shared import disk_sync
 
 TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
 if TYPE_CHECKING:
     from typing import Any
 
-    from kvstore.member.state.encoding.checksums import Progress
+    from kvstore.member.state.storage.verification import Progress
 
 HEAD = struct.Struct(">QIIII")
 FORGET = struct.Struct(">I12s")
@@ -123,7 +133,11 @@ def open_tables(
     """Returns the tables in the order of their numbers. With `create`, it creates missing tables and checks all stored
     data, which takes a few seconds per GiB. `is_whole` skips the check for a database that is known to be intact.
     Raises Damaged."""
-    tables = [env.open_db(name, create=create) for name in TABLES]
+    tables = [env.open_db(name, create=create) for name in TABLES[:BODIES]]
+    try:  # noqa: SIM105 - saves the import of contextlib
+        tables.append(env.open_db(TABLES[BODIES], create=create))
+    except lmdb.NotFoundError:
+        pass  # a database in format 1 that only older versions have opened
     if create and not is_whole:
         check_database(env, tables, progress)
     return tables
@@ -166,21 +180,16 @@ def commit(env: Any, tables: list[Any], frames: memoryview) -> int:
 def _store(txn: Any, tables: list[Any], frame: memoryview, sums: list[int]) -> int:
     """Stores the first frame, updates the table checksums in `sums`, and returns the offset at which the frame ends."""
     _, records, drops, forgets, operations = HEAD.unpack_from(frame)
-    at, latest, added = _store_history(txn, tables, frame, records)
-    sums[HISTORY] += added
-    for _ in range(drops):
-        own = frame[at : at + 12]
-        sums[HISTORY] -= _sum_of_one(own, txn.pop(own, db=tables[HISTORY]))
-        txn.delete(own, db=tables[CHECKS])
-        at += 12
+    sizes = struct.unpack_from(f">{records}I", frame, HEAD.size)
+    drops_at = HEAD.size + 4 * records + sum(sizes)
+    at = drops_at + 12 * drops
     gone: dict[bytes, bytes] = {}
     for _ in range(forgets):
         size, own = FORGET.unpack_from(frame, at)
         at += FORGET.size
         gone[bytes(frame[at : at + size])] = own
         at += size
-    sums[KEYS] += store_latest(txn, tables[KEYS], latest, gone)
-    for _ in range(operations):
+    for _ in range(operations):  # before the records, because an operation may enable format 2
         table, key_size, value_size = OPERATION.unpack_from(frame, at)
         at += OPERATION.size
         key = frame[at : at + key_size]
@@ -195,7 +204,24 @@ def _store(txn: Any, tables: list[Any], frame: memoryview, sums: list[int]) -> i
         sums[table] -= _sum_of_one(key, before)
     if at > len(frame):
         raise BadFrame(f"frame of {len(frame)} bytes, {at} expected")
-    return at
+    splits = max(sizes, default=0) > WHOLE_BYTES_MAX and may_split(txn, tables)
+    latest = _store_history(txn, tables, frame, sizes, sums, splits=splits)
+    sums[KEYS] += store_latest(txn, tables[KEYS], latest, gone, bodies_in(txn, tables), splits=splits)
+    _drop(txn, tables, frame[drops_at : drops_at + 12 * drops], sums)
+    return int(at)
+
+
+def _drop(txn: Any, tables: list[Any], positions: memoryview, sums: list[int]) -> None:
+    """Removes compacted versions from the history."""
+    bodies = bodies_in(txn, tables)
+    for at in range(0, len(positions), 12):
+        own = positions[at : at + 12]
+        rest = txn.pop(own, db=tables[HISTORY])
+        if rest is not None and bodies is not None:
+            rest, body_bytes = bodies.remove(own, rest)
+            sums[BODIES] -= body_bytes
+        sums[HISTORY] -= _sum_of_one(own, rest)
+        txn.delete(own, db=tables[CHECKS])
 
 
 def _sum_of_one(key: Buffer, value: Buffer | None) -> int:
@@ -276,14 +302,14 @@ def _lower_priority() -> None:
 
 
 def _store_history(
-    txn: Any, tables: list[Any], frame: memoryview, count: int
-) -> tuple[int, dict[bytes, bytes], int]:
-    """Appends the records, which are in ascending order. Returns their end offset in the frame, the last record of each
-    key with its checksum, and the amount to add to the table's checksum. Raises BadFrame."""
+    txn: Any, tables: list[Any], frame: memoryview, sizes: tuple[int, ...], sums: list[int], *, splits: bool
+) -> dict[bytes, bytes]:
+    """Appends the frame's records, which are in ascending order, and updates `sums`. Returns the last record of each
+    key with its checksum. Raises BadFrame."""
     latest: dict[bytes, bytes] = {}
-    at, total = HEAD.size + 4 * count, 0
+    count = len(sizes)
+    at = HEAD.size + 4 * count
     history, checks = txn.cursor(tables[HISTORY]), txn.cursor(tables[CHECKS])
-    sizes = struct.unpack_from(f">{count}I", frame, HEAD.size)
     for first in range(0, count, BATCH_RECORDS):
         batch_sizes = sizes[first : first + BATCH_RECORDS]
         # One unpack call for the batch is several times faster than slicing each record.
@@ -293,19 +319,33 @@ def _store_history(
         batch_checks = list(checks_of(items))
         records = list(map(b"".join, zip(parts[::2], parts[1::2], batch_checks)))
         latest.update(zip(map(key_of, records), records))
-        if history.putmulti(items, append=True)[1]:
+        if splits:
+            added, body_bytes = append_split(txn, tables, items)
+            sums[BODIES] += body_bytes
+        else:
+            added = history.putmulti(items, append=True)[1]
+        if added:
             checks.putmulti(zip(parts[::2], batch_checks), append=True)
-            total += sum_of(items)
+            sums[HISTORY] += sum_of(items)
             continue
         for own, rest in items:  # not above the highest revision: this frame was stored before
-            if txn.get(own, db=tables[HISTORY]) != rest:
+            if next(whole_entries(txn, tables, HISTORY, own), None) != (own, rest):
                 raise BadFrame(f"revision {own.hex()} is below the highest stored and differs from it")
-    return at, latest, total
+    return latest
 
 
-def store_latest(txn: Any, table: Any, latest: dict[bytes, bytes], gone: dict[bytes, bytes]) -> int:
+def store_latest(
+    txn: Any,
+    table: Any,
+    latest: dict[bytes, bytes],
+    gone: dict[bytes, bytes],
+    bodies: Bodies | None = None,
+    *,
+    splits: bool = False,
+) -> int:
     """Stores the newest records, which include their checksums, and removes the compacted tombstones in `gone`. Returns
-    the amount to add to the table's checksum."""
+    the amount to add to the table's checksum. `bodies` is required if the database has split records. `splits` says
+    that the history has split the large records in `latest`."""
     buckets: dict[bytes, dict[bytes, Buffer | None]] = {}
     short: list[bytes] = []
     total = 0
@@ -319,8 +359,11 @@ def store_latest(txn: Any, table: Any, latest: dict[bytes, bytes], gone: dict[by
     for at in range(0, len(short), BATCH_RECORDS):
         keys = short[at : at + BATCH_RECORDS]
         items = [(key, latest[key]) for key in keys]
-        total += sum_of_newest(items) - sum_of_newest(cursor.getmulti(keys))
-        cursor.putmulti(items)
+        replaced = cursor.getmulti(keys)
+        total += sum_of_newest(items) - sum_of_newest(
+            replaced if bodies is None else map(bodies.newest, replaced)
+        )
+        cursor.putmulti([(key, split_newest(key, stored)) for key, stored in items] if splits else items)
     for key, own in gone.items():  # tombstones do not count towards the sum
         if key in latest:
             continue

@@ -4,7 +4,7 @@ Returned views point into the memory map and are valid until renew(), so callers
 transaction is renewed after every commit, because an old one would prevent LMDB from reusing pages.
 
 Keys and their versions are verified when they are read (encoding/checksums.py). Reading a corrupt record raises
-Damaged.
+Damaged. Large records are joined as they are read (encoding/large_records.py).
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from functools import cache
 from itertools import accumulate, islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeVar
-from zlib import crc32
 
-from kvstore.member.state.encoding.checksums import CHECK_SIZE, Damaged, is_vouched_for
+from kvstore.member.state.encoding.checksums import CHECK_SIZE, Damaged, crc32, is_vouched_for, load_sums
 from kvstore.member.state.encoding.key_ranges import Bounds
+from kvstore.member.state.encoding.large_records import Bodies, bodies_in, whole_entries
 from kvstore.member.state.encoding.records import (
+    BODIES,
     CHANGES,
     CHECKS,
     FLAGS_AT,
@@ -75,6 +75,8 @@ class Reader:
         self._key_stat: dict[str, int] | None = None
         self._cache = RangeCache()  # caches reads of _copying
         self._gap = b"", b""  # there is no key between these two
+        self._bodies: Bodies | None = bodies_in(self._txn, tables)
+        self._copying_bodies: Bodies | None = bodies_in(self._copying, tables)
 
     def renew(self, *, map_anew: bool = False) -> None:
         """Makes everything committed so far visible, and invalidates all views. `map_anew` also remaps the file, which
@@ -85,6 +87,8 @@ class Reader:
             self.env.set_mapsize(self.env.info()["map_size"])
         self._txn = self.env.begin(buffers=True)
         self._copying = self.env.begin()
+        self._bodies = bodies_in(self._txn, self._tables)
+        self._copying_bodies = bodies_in(self._copying, self._tables)
         self._key_stat = None
         self._gap = b"", b""
         self._cache.clear()
@@ -101,7 +105,9 @@ class Reader:
                 if not self._gap[0] < key < self._gap[1]:
                     self._check_gap(key)
                 return None
-            record = stored[:-CHECK_SIZE] if stored and not _crc32_of(stored) else bytes(self._whole(stored))
+            if self._copying_bodies is not None:
+                stored = self._copying_bodies.newest((key, stored))[1]
+            record = stored[:-CHECK_SIZE] if stored and not crc32(stored) else bytes(self._whole(stored))
             if not record.startswith(key, KV_AT + 2 + (len(key) > 0x7F)):
                 raise Damaged(f"the entry for {key!r} holds a different key")
             return record
@@ -110,14 +116,19 @@ class Reader:
         return None if in_bucket is None else bytes(in_bucket)
 
     def size_of(self, key: bytes) -> int:
-        """Returns the size of the LMDB value that holds the key, without copying or verifying it."""
-        return len(self._txn.get(place_of(key), b"", self._keys))
+        """Returns the stored size of the key's newest record or of its bucket, without copying or verifying it."""
+        stored = self._txn.get(place_of(key), b"", self._keys)
+        if self._bodies is None or len(key) > SHORT_MAX:
+            return len(stored)
+        return 12 + self._bodies.version_size((stored[:12], stored[12:]))
 
     def latest_of(self, keys: list[bytes]) -> dict[bytes, bytes]:
         """Returns latest() for each of the keys, which must all exist."""
         rows: list[tuple[bytes, bytes]] = self._copying.cursor(self._keys).getmulti(
             [key for key in keys if len(key) <= SHORT_MAX]
         )
+        if self._copying_bodies is not None:
+            rows = list(map(self._copying_bodies.newest, rows))
         if not crc32(b"".join(map(_RECORD_OF, rows))):
             records = {key: stored[:-CHECK_SIZE] for key, stored in rows}
         else:
@@ -145,7 +156,7 @@ class Reader:
 
     def _whole(self, stored: Buffer) -> Buffer:
         """Verifies a stored record, and returns it without its checksum. Raises Damaged."""
-        if stored and not _crc32_of(stored):
+        if stored and not crc32(stored):
             return stored[:-CHECK_SIZE]
         if is_vouched_for(self._txn, self._tables):
             raise Damaged(f"the newest version of {_name(stored)} does not match its checksum")
@@ -166,8 +177,10 @@ class Reader:
         rest, check = self._txn.get(position, db=self._history), self._txn.get(position, db=self._checks)
         if rest is None and check is None:
             return None
+        if rest is not None and self._bodies is not None:
+            rest = self._bodies.version((position, rest))[1]
         record = b"".join((position, rest or b""))
-        if crc32(check or b"", _crc32_of(record)):
+        if crc32(check or b"", crc32(record)):
             raise Damaged(f"the version at {position.hex()} does not match its checksum")
         return record
 
@@ -175,11 +188,11 @@ class Reader:
         self, start: bytes, end: bytes | None, *, to_count: bool = False
     ) -> Iterator[tuple[bytes, Buffer]]:
         """Yields (key, newest record) for start <= key < end in order, including tombstones. An `end` of None means no
-        upper bound. With `to_count`, large records are not verified, so their pages are not read."""
+        upper bound. With `to_count`, only the header of a large record is valid, because the rest is not read."""
         cursor = (self._txn if to_count else self._copying).cursor(self._keys)
         if not cursor.set_range(place_of(start)):
             return
-        stored, batch = cursor.iternext(), 1
+        stored, batch = cursor.iternext() if to_count else self._joined(cursor.iternext()), 1
         # Work in batches, because a range may have a million keys.
         while items := self._batch(stored, batch, _CHECKED_TOGETHER_BYTES):
             size = sum(map(len, map(_RECORD_OF, items)))
@@ -194,6 +207,10 @@ class Reader:
                 return
             yield from verified
             batch = max(1, min(2 * batch, _BATCH_MAX, _CHECKED_TOGETHER_BYTES * len(items) // (size + 1)))
+
+    def _joined(self, entries: Entries) -> Entries:
+        """Joins the split records among entries of the key table, which must be read through `_copying`."""
+        return entries if self._copying_bodies is None else map(self._copying_bodies.newest, entries)
 
     def _whole_items(
         self, items: list[tuple[Buffer, Buffer]], size: int, to_count: bool
@@ -249,7 +266,7 @@ class Reader:
         if not cursor.set_range(start):
             return pairs
         visits, bytes_left = bounds.keys_max, bounds.bytes_max
-        stored, batch = cursor.iternext(), _FIRST_BATCH
+        stored, batch = self._joined(cursor.iternext()), _FIRST_BATCH
         while visits and (not limit or len(pairs.keys) < limit):
             batch_size = min(batch, visits, limit - len(pairs.keys) if limit else batch)
             # Each operation below processes the entire batch, which is faster than a loop over its records.
@@ -269,7 +286,7 @@ class Reader:
             kv_of, concatenated = _STORED_KV_OF, b"".join(records)
             # A record begins with its position. Most keys have not changed since the revision that is read.
             is_changed = highest is not None and max(map(_RECORD_OF, items), default=b"")[:12] > highest
-            if is_changed or not all(records) or _crc32_of(concatenated):
+            if is_changed or not all(records) or crc32(concatenated):
                 records, kv_of = list(map(self._whole, records)), _KV_OF
                 if highest is not None:
                     records = [as_of(record, highest) for record in records]
@@ -296,7 +313,7 @@ class Reader:
 
     def history(self, position: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yields (position, rest of the record) in ascending order, starting at `position`. Raises Damaged."""
-        versions, checks = self._from(self._history, position), self._from(self._checks, position)
+        versions, checks = self._from(HISTORY, position), self._from(CHECKS, position)
         batch = _FIRST_BATCH
         while entries := self._versions(versions, checks, batch, _CHECKED_TOGETHER_BYTES):
             yield from entries
@@ -304,7 +321,7 @@ class Reader:
 
     def history_slice(self, position: bytes, count_max: int, bytes_max: int) -> list[tuple[bytes, bytes]]:
         """Returns the leading entries of history(), up to and including the one that reaches a limit."""
-        versions, checks = self._from(self._history, position), self._from(self._checks, position)
+        versions, checks = self._from(HISTORY, position), self._from(CHECKS, position)
         return self._versions(versions, checks, count_max, bytes_max)
 
     def _versions(
@@ -313,32 +330,29 @@ class Reader:
         entries = _batch(versions, count_max, bytes_max)
         listed = list(islice(checks, len(entries) or 1))
         parts = [part for (own, rest), (_, check) in zip(entries, listed) for part in (own, rest, check)]
-        if list(map(_KEY_OF, entries)) != list(map(_KEY_OF, listed)) or _crc32_of(b"".join(parts)):
+        if list(map(_KEY_OF, entries)) != list(map(_KEY_OF, listed)) or crc32(b"".join(parts)):
             raise Damaged(
                 f"the history from {(entries or listed)[0][0].hex()} on does not match its checksum"
             )
         return entries
 
-    def _from(self, table: Any, start: bytes) -> Entries:
+    def _from(self, table: int, start: bytes) -> Entries:
         """Returns the entries of a table, starting at the key `start`."""
-        cursor = self._copying.cursor(table)
-        entries: Entries = cursor.iternext() if cursor.set_range(start) else iter(())
-        return entries
+        return whole_entries(self._copying, self._tables, table, start)
 
     def history_records(
         self, position: bytes = b"", *, views: bool = False
     ) -> Iterator[tuple[Buffer, Buffer]]:
-        """Like history(), but runs no Python code per record. Call see_one_commit() first. With `views`, it returns
-        views into the map instead of bytes, which is cheaper for records above 1 KiB."""
-        cursor = (self._txn if views else self._copying).cursor(self._history)
-        if not cursor.set_range(position):
-            return iter(())
-        records: Iterator[tuple[Buffer, Buffer]] = cursor.iternext()
-        return records
+        """Like history(), but faster, because it verifies nothing. Call see_one_commit() first. With `views`, it
+        returns views into the map instead of bytes, which is cheaper for records above 1 KiB."""
+        return whole_entries(self._txn if views else self._copying, self._tables, HISTORY, position)
 
     def history_sizes(self) -> Iterator[int]:
         """Yields the size of each record of history_records(), excluding its position. Does not read large records."""
-        return map(len, self._txn.cursor(self._history).iternext(keys=False))
+        cursor, bodies = self._txn.cursor(self._history), self._bodies
+        if bodies is None:
+            return map(len, cursor.iternext(keys=False))
+        return map(bodies.version_size, cursor.iternext())
 
     def see_one_commit(self) -> None:
         """Renews both transactions until they see the same commit. They can differ while another process writes."""
@@ -366,12 +380,15 @@ class Reader:
         return self._stat_of_keys()["entries"]
 
     def has_large_values(self) -> bool:
-        """Returns whether the key table has too many overflow pages to read in one step."""
+        """Returns whether the large values take too many pages to read in one step."""
         return self._stat_of_keys()["overflow_pages"] > _FEW_PAGES
 
     def _stat_of_keys(self) -> dict[str, int]:
         if self._key_stat is None:
             self._key_stat = self._copying.stat(self._keys)
+            if self._copying_bodies is not None:
+                bodies = self._copying.stat(self._tables[BODIES])
+                self._key_stat["overflow_pages"] += bodies["overflow_pages"] + bodies["leaf_pages"]
         return self._key_stat
 
     def _batch(self, stored: Iterator[Item], count_max: int, bytes_max: int) -> list[Item]:
@@ -390,16 +407,17 @@ class Reader:
 
         LMDB stores each value above 2 KiB in dedicated overflow pages and wastes half a page on average, whereas bbolt
         stores two or more values together. Half a page per value is therefore subtracted, up to a quarter of the
-        overflow pages."""
+        overflow pages. The bodies of split records count with their exact size."""
         page = self.env.stat()["psize"]
         used, stored = 2.0, 2  # the meta pages
         for number, table in enumerate(self._tables):
             stat = self._txn.stat(table)
             small, large = stat["branch_pages"] + stat["leaf_pages"], stat["overflow_pages"]
             stored += small + large
-            if number not in (KEYS, CHANGES, CHECKS):
+            if number not in (KEYS, CHANGES, CHECKS, BODIES):
                 used += small + large - min(large / 4, stat["entries"] / 2)
-        return Sizes(int(used * page), stored * page)
+        body_bytes = 0 if self._bodies is None else load_sums(self._txn, self._tables)[BODIES]
+        return Sizes(int(used * page) + body_bytes, stored * page)
 
 
 def _batch(stored: Iterator[Item], count_max: int, bytes_max: int) -> list[Item]:
@@ -411,21 +429,6 @@ def _batch(stored: Iterator[Item], count_max: int, bytes_max: int) -> list[Item]
         if bytes_max <= 0:
             break
     return items
-
-
-def _crc32_of(data: Buffer) -> int:
-    return crc32(data) if len(data) < _LARGE_BYTES else fast_crc32()(data)
-
-
-@cache
-def fast_crc32() -> Callable[..., int]:
-    """Returns zlib-ng's CRC-32 if available, which is four times as fast as zlib's. It is imported lazily, because idle
-    members do not need it."""
-    try:
-        from zlib_ng.zlib_ng import crc32 as fast
-    except ImportError:
-        return crc32
-    return fast
 
 
 def _checked_place(db_key: Buffer, stored: Buffer) -> bytes:

@@ -1,7 +1,7 @@
 """Writes a defragmented copy of a database and verifies it. Runs in a child process, so that it can be canceled.
 
 LMDB's own compacting copy only omits free pages. Appending the entries to a new file also fills the pages that
-deletions have left partly empty.
+deletions have left partly empty. In format 2, the copy also splits the large records that were written before.
 """
 
 from __future__ import annotations
@@ -15,13 +15,19 @@ from typing import Any, Final
 import lmdb
 
 from kvstore.member.child_exit import exit_with
-from kvstore.member.state.encoding.checksums import Damaged, check_database
+from kvstore.member.state.encoding.checksums import Damaged, load_sums, store_sums
+from kvstore.member.state.encoding.large_records import append_split, may_split, split_newest, whole_entries
+from kvstore.member.state.encoding.records import BODIES, HISTORY, KEYS
 from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.storage.verification import check_database
 
 MAP_BYTES: Final = 1 << 40
 COMMIT_BYTES: Final = 8 << 20
 """The size of one transaction. Each is synced, because one large sync at the end would delay the write-ahead log."""
+ENTRY_OVERHEAD_BYTES: Final = 200  # the memory of an entry's key and Python objects
+
+Entry = tuple[bytes, bytes]
 
 
 def repack(database: str, target: str) -> None:
@@ -32,27 +38,40 @@ def repack(database: str, target: str) -> None:
         with closing(open_environment(database, map_bytes=MAP_BYTES, sync=False, read_only=True)) as source:
             originals = open_tables(source, create=False)
             with source.begin() as reading:
-                for original, table in zip(originals, tables, strict=True):
-                    _append(reading.cursor(original).iternext(), copy, table)
+                splits = may_split(reading, originals)
+                body_bytes = sum(
+                    _append(whole_entries(reading, originals, number), copy, tables, number, splits=splits)
+                    for number in range(BODIES)
+                )
+        with copy.begin(write=True) as txn:
+            store_sums(txn, tables, [*load_sums(txn, tables)[:BODIES], body_bytes])
         check_database(copy, tables, lambda what, percent: None)
     os.unlink(target + "-lock")
 
 
-def _append(entries: Iterator[tuple[bytes, bytes]], env: Any, table: Any) -> None:
-    def of_one_commit() -> Iterator[tuple[bytes, bytes]]:
-        size = 0
-        for entry in entries:
-            yield entry
-            size += len(entry[0]) + len(entry[1])
-            if size >= COMMIT_BYTES:
-                return
-
-    while True:
+def _append(entries: Iterator[Entry], env: Any, tables: list[Any], number: int, *, splits: bool) -> int:
+    """Appends whole entries to a table, and returns the bytes that this added to `bodies`. Raises Damaged."""
+    if splits and number == KEYS:
+        entries = ((db_key, split_newest(db_key, stored)) for db_key, stored in entries)
+    total = 0
+    while batch := list(_of_one_commit(entries)):
         with env.begin(write=True) as txn:
-            read, added = txn.cursor(table).putmulti(of_one_commit(), append=True)
-        if read != added:
+            if splits and number == HISTORY:
+                added, body_bytes = append_split(txn, tables, batch)
+                total += body_bytes
+            else:
+                added = txn.cursor(tables[number]).putmulti(batch, append=True)[1]
+        if added != len(batch):
             raise Damaged("entries are out of order")
-        if not read:
+    return total
+
+
+def _of_one_commit(entries: Iterator[Entry]) -> Iterator[Entry]:
+    size = 0
+    for entry in entries:
+        yield entry
+        size += len(entry[1]) + ENTRY_OVERHEAD_BYTES
+        if size >= COMMIT_BYTES:
             return
 
 
@@ -63,7 +82,7 @@ def main() -> None:
         with lmdb_errors(os.path.dirname(target)):
             try:
                 repack(database, target)
-            except (*DAMAGE, lmdb.BadValsizeError) as error:
+            except (*DAMAGE, lmdb.BadValsizeError, ValueError) as error:
                 exit_with(str(error), is_corruption=True)
     except OSError as error:
         exit_with(str(error))

@@ -1,7 +1,9 @@
 """Rebuilds an intact database from a corrupt one. Runs in a separate process, because corruption may crash LMDB.
 
 The newest version of each key is stored twice, in the tables `history` and `keys`, so either table can be rebuilt from
-the other. The table checksums prove that the result matches what was originally written.
+the other. The exception is the body of a split record (encoding/large_records.py), which is stored once: its CRC-32
+can only correct a single byte. The table checksums prove that the result matches what was originally written. The
+result has only whole records.
 """
 
 from __future__ import annotations
@@ -18,14 +20,17 @@ from kvstore.member.state.encoding.checksums import (
     CHECK_SIZE,
     SUMS_KEY,
     Damaged,
+    crc32,
     load_sums,
     store_sums,
     sum_of,
     sum_of_keys,
     with_check,
 )
+from kvstore.member.state.encoding.large_records import WHOLE_BYTES_MAX, whole_entries
 from kvstore.member.state.encoding.records import (
     BATCH_RECORDS,
+    BODIES,
     CHANGES,
     CHECKS,
     FLAGS_AT,
@@ -55,13 +60,16 @@ def salvage(damaged: str, target: str, *, may_lose: bool) -> bool:
     new = open_environment(target, map_bytes=MAP_BYTES, sync=False)
     tables = open_tables(new, create=True)
     damaged_tables = [_opened(source, name) for name in TABLES]
+    if damaged_tables[BODIES] is None:
+        del damaged_tables[BODIES]
     with source.begin() as txn:
         expected = load_sums(txn, damaged_tables)
         sums = [
-            0 if number == CHECKS else _copied(txn, table, new, tables, number)  # CHECKS is rebuilt on open
-            for number, table in enumerate(damaged_tables)
+            # CHECKS is rebuilt on open, and the bodies are copied as parts of their records.
+            0 if number in (CHECKS, BODIES) else _copied(txn, damaged_tables, new, tables, number)
+            for number in range(len(TABLES))
         ]
-    lost = {number for number, total in enumerate(sums) if total != expected[number]}
+    lost = {number for number in range(BODIES) if sums[number] != expected[number]}
     if not lost <= (MADE_AGAIN | {CHANGES} if may_lose else MADE_AGAIN) or {HISTORY, KEYS} <= lost:
         raise Damaged(f"lost: {', '.join(TABLES[number].decode() for number in sorted(lost))}")
     left_out = {CHANGES} & lost if may_lose else set()
@@ -98,16 +106,18 @@ def _opened(source: Any, name: bytes) -> Any:
         return None
 
 
-def _copied(reading: Any, table: Any, new: Any, tables: list[Any], number: int) -> int:
+def _copied(reading: Any, originals: list[Any], new: Any, tables: list[Any], number: int) -> int:
     """Copies the readable part of a table. Returns the table's checksum, or -1 after an error."""
     total = 0
-    if table is None:
+    if originals[number] is None:
         return -1
 
     def items() -> Iterator[tuple[bytes, bytes]]:
         nonlocal total
-        for db_key, stored in reading.cursor(table).iternext():
+        for db_key, stored in whole_entries(reading, originals, number):
             if number == KEYS:
+                if len(stored) > WHOLE_BYTES_MAX and not is_bucket(db_key):
+                    stored = corrected(stored)
                 checksum, unchecked = sum_of_keys([(db_key, stored)])
                 if unchecked:
                     raise Damaged("a record differs from its check")
@@ -124,6 +134,29 @@ def _copied(reading: Any, table: Any, new: Any, tables: list[Any], number: int) 
             return total if copied == added else -1
     except lmdb.Error:
         return -1
+
+
+def corrected(stored: bytes) -> bytes:
+    """Corrects one corrupt byte in a record that ends with its check. Any other corruption stays, or in rare cases is
+    miscorrected, so the caller must still compare the table checksums.
+
+    A CRC is linear: the CRC-32 of the corrupt record depends only on the error, and on the number of bytes after it.
+    Running the CRC backwards over zero bytes therefore leads to the error itself, at the error's offset."""
+    error = crc32(stored)
+    if not error:
+        return stored
+    steps = [crc32(bytes((byte,)), 0xFFFF_FFFF) ^ 0xFFFF_FFFF for byte in range(256)]
+    undo = {step >> 24: (step, byte) for byte, step in enumerate(steps)}
+    candidates = []
+    for at in reversed(range(len(stored))):
+        step, byte = undo[error >> 24]
+        error = (error ^ step) << 8 | byte
+        if error < 256:
+            candidates.append((error.bit_count(), at, error))
+    if not candidates:
+        return stored
+    _, at, error = min(candidates)  # the fewest flipped bits are the most likely
+    return stored[:at] + bytes((stored[at] ^ error,)) + stored[at + 1 :]
 
 
 def _add_newest(txn: Any, tables: list[Any]) -> None:

@@ -5,7 +5,8 @@
                 b"applied" -> index, term, revision, compaction point, compaction progress (u64 each)
                 b"batches" + origin u64 -> incarnation u64 | sequence u64
                 b"keys" -> how many keys there are, u64
-                b"level" -> the highest feature version of any command that changed the state, u64; default 0
+                b"level" -> the highest feature version of any command that changed the state, u64; default 0.
+                            From 7 on, the database is in format 2                    (large_records.py)
                 b"sums" -> checksums of all tables                                    (checksums.py)
     leases      id -> kvstore.internal.LeaseRecord
     lease_keys  id | key (or a long key's beginning and its SHA-256) -> b"" (or the long key)
@@ -29,6 +30,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.member.commands import FEATURE_VERSION, UnknownState
 from kvstore.member.state.encoding.checksums import APPLIED_KEY as APPLIED_KEY
+from kvstore.member.state.encoding.checksums import FEATURE_VERSION_KEY as FEATURE_VERSION_KEY
 from kvstore.member.state.encoding.checksums import SUMS_KEY
 from kvstore.member.state.encoding.records import (
     ALARMS,
@@ -47,7 +49,6 @@ batch_key = partial(struct.Struct(">7sQ").pack, BATCHES_PREFIX)
 """Returns the key under which the last batch from an origin is recorded."""
 CONF_KEY: Final = b"conf"
 KEY_COUNT_KEY: Final = b"keys"
-FEATURE_VERSION_KEY: Final = b"level"
 REMOVED_PREFIX: Final = b"removed"
 APPLIED: Final = struct.Struct(">QQQQQ")
 BATCH_MARK: Final = struct.Struct(">QQ")

@@ -182,13 +182,13 @@ def _closed_loop(call):
 
 READS_SLOWLY = """
 import sys
-from kvstore.member.state.storage.process import HISTORY, open_environment, open_tables
+from kvstore.member.state.storage.process import BODIES, open_environment, open_tables
 env = open_environment(sys.argv[1], map_bytes=1 << 30, sync=False, read_only=True)
-history = open_tables(env, create=False)[HISTORY]
+bodies = open_tables(env, create=False)[BODIES]
 with env.begin() as txn:
     print("begun", flush=True)
     sys.stdin.readline()
-    print(sum(len(value) for _, value in txn.cursor(history)))
+    print(sum(len(value) for _, value in txn.cursor(bodies)))
 """
 
 
@@ -207,5 +207,5 @@ def test_another_process_still_reads_the_former_database(tmp_path):
         replica.machine.switch_to(replica.machine.open_snapshot(str(tmp_path / "copy")))()
         reader.stdin.write("\n")
         reader.stdin.flush()
-        assert int(reader.stdout.readline()) > 20 << 20
+        assert int(reader.stdout.readline()) > 19 << 20
     replica.machine.flush_and_close()

@@ -1,0 +1,154 @@
+"""Stores large records once, and in whole pages. This is what data format 2 adds to format 1.
+
+LMDB rounds an entry above 2 KiB up to whole pages, and a key's newest record is in both `history` and `keys`, so a
+value of 4,100 bytes would take 16 KiB. A large record is therefore split. Its head stays in both tables, with the top
+bit of its depth byte set, and its body is stored once in the table `bodies`
+(docs/explanation/decisions/0010-large-records.md).
+
+    history: position -> head, without the position
+    keys:    key      -> head | check of the whole record | check of the preceding bytes
+    bodies:  position -> body
+
+Joining yields exactly the entries of format 1, which the checks and table sums cover. A missing or corrupt body
+therefore fails the same verification as any other corruption. The storage process imports this module.
+"""
+
+from __future__ import annotations
+
+from kvstore.member.state.encoding.checksums import CHECK_SIZE, FEATURE_VERSION_KEY, crc32, with_check
+from kvstore.member.state.encoding.records import (
+    BODIES,
+    DEPTH_AT,
+    HISTORY,
+    KEYS,
+    KV_AT,
+    META,
+    SHORT_MAX,
+    Buffer,
+    key_of,
+)
+
+TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+    from typing import Any
+
+SPLIT_VERSION = 7
+"""The feature version of format 2. Records are split only in a database that has recorded it, so a release that would
+misread them refuses to open the file."""
+_SPLIT = 0x80
+WHOLE_BYTES_MAX = 2_000
+"""The size of the largest record that is never split."""
+_PAGE_BYTES, _PAGE_HEADER_BYTES = 4096, 16
+_NUMBERS_BYTES = 40
+"""The room for the encoded key length, revisions and version of a KeyValue, which always stay in the head."""
+_EXCESS_BYTES_MAX = 1_000
+"""Up to this many bytes stay in the head if that saves the body a page."""
+
+
+def _head_size(record: bytes, size: int) -> int:
+    """Returns where to split a record of `size` bytes, or 0 to keep it whole. Records in buckets are never split."""
+    if size <= WHOLE_BYTES_MAX:
+        return 0
+    key_size = len(key_of(record))
+    if key_size > SHORT_MAX:
+        return 0
+    least = KV_AT + key_size + _NUMBERS_BYTES
+    pages, excess = divmod(_PAGE_HEADER_BYTES + size - least, _PAGE_BYTES)
+    return least + excess if pages and excess <= _EXCESS_BYTES_MAX else least
+
+
+def append_split(txn: Any, tables: list[Any], entries: Iterable[tuple[bytes, bytes]]) -> tuple[int, int]:
+    """Appends whole entries to the history, splitting the large ones. Returns the number of entries that were added,
+    which excludes any that are out of order, and the bytes that were added to `bodies`."""
+    history, bodies = txn.cursor(tables[HISTORY]), txn.cursor(tables[BODIES])
+    count = body_bytes = 0
+    for position, rest in entries:
+        record = position + rest
+        at = _head_size(record, len(record))
+        if history.put(position, _marked(record[:at], DEPTH_AT)[12:] if at else rest, append=True):
+            count += 1
+            if at:
+                bodies.put(position, memoryview(record)[at:], append=True)
+                body_bytes += len(record) - at
+    return count, body_bytes
+
+
+def split_newest(db_key: bytes, stored: bytes) -> bytes:
+    """Returns the value to store in `keys`, given a whole record with its check, or a bucket."""
+    at = _head_size(stored, len(stored) - CHECK_SIZE) if len(db_key) <= SHORT_MAX else 0
+    return with_check(_marked(stored[:at], DEPTH_AT) + stored[-CHECK_SIZE:]) if at else stored
+
+
+def _is_head(rest: Buffer) -> bool:
+    """Returns whether a value in `history` is the head of a split record."""
+    return len(rest) > DEPTH_AT - 12 and rest[DEPTH_AT - 12] >= _SPLIT
+
+
+class Bodies:
+    """Joins heads with their bodies. The heads must come from the same transaction, because a later commit may have
+    compacted their bodies."""
+
+    def __init__(self, txn: Any, table: Any) -> None:
+        self._txn = txn
+        self._table = table
+
+    def remove(self, position: Buffer, rest: bytes) -> tuple[bytes, int]:
+        """Deletes the body of a version that was removed from the history, if it has one. Returns the whole value of
+        the version, and the size of the body."""
+        if not _is_head(rest):
+            return rest, 0
+        body = self._txn.pop(position, db=self._table) or b""
+        return _marked(rest, DEPTH_AT - 12) + body, len(body)
+
+    def _body(self, position: Buffer) -> Any:
+        """Returns the body of the record at a position, or b"" if there is none."""
+        return self._txn.get(position, b"", self._table)
+
+    def version(self, entry: tuple[Any, Any]) -> tuple[Any, Any]:
+        """Returns the whole entry for an entry of `history`."""
+        position, rest = entry
+        if not _is_head(rest):
+            return entry
+        return position, b"".join((_marked(bytes(rest), DEPTH_AT - 12), self._body(position)))
+
+    def version_size(self, entry: tuple[Any, Any]) -> int:
+        """Returns the size of the whole value for an entry of `history`."""
+        position, rest = entry
+        return len(rest) + (len(self._body(position)) if _is_head(rest) else 0)
+
+    def newest(self, entry: tuple[Any, Any]) -> tuple[Any, Any]:
+        """Returns the whole entry for an entry of `keys`. A corrupt head is returned unchanged, and fails its check."""
+        db_key, stored = entry
+        if len(stored) <= KV_AT or stored[DEPTH_AT] < _SPLIT or len(db_key) > SHORT_MAX or crc32(stored):
+            return entry
+        head, check = bytes(stored[: -2 * CHECK_SIZE]), stored[-2 * CHECK_SIZE : -CHECK_SIZE]
+        return db_key, b"".join((_marked(head, DEPTH_AT), self._body(head[:12]), check))
+
+
+def whole_entries(txn: Any, tables: list[Any], number: int, start: bytes = b"") -> Iterator[tuple[Any, Any]]:
+    """Returns the entries of any table from the key `start` on, with split records joined."""
+    cursor = txn.cursor(tables[number])
+    if not cursor.set_range(start):
+        return iter(())
+    entries: Iterator[tuple[Any, Any]] = cursor.iternext()
+    if number not in (HISTORY, KEYS) or (bodies := bodies_in(txn, tables)) is None:
+        return entries
+    return map(bodies.newest if number == KEYS else bodies.version, entries)
+
+
+def bodies_in(txn: Any, tables: list[Any]) -> Bodies | None:
+    """Returns the bodies that a transaction sees, or None in format 1. A head that is not joined would pass for a whole
+    record, so either sign of format 2 suffices, in case the other is corrupt."""
+    is_split = len(tables) > BODIES and (may_split(txn, tables) or txn.stat(tables[BODIES])["entries"])
+    return Bodies(txn, tables[BODIES]) if is_split else None
+
+
+def may_split(txn: Any, tables: list[Any]) -> bool:
+    """Returns whether the database is in format 2."""
+    return int.from_bytes(txn.get(FEATURE_VERSION_KEY, b"", tables[META]), "big") >= SPLIT_VERSION
+
+
+def _marked(head: bytes, at: int) -> bytes:
+    """Returns the bytes with the bit that marks a head, at offset `at`, inverted."""
+    return b"".join((head[:at], bytes((head[at] ^ _SPLIT,)), head[at + 1 :]))

@@ -1,0 +1,200 @@
+"""Verifies a whole database against its checksums, and adds the checksums that older versions did not write. The
+storage process imports this module."""
+
+from __future__ import annotations
+
+import os
+import struct
+from itertools import islice
+from time import monotonic
+
+import lmdb
+
+from kvstore.member.state.encoding.checksums import (
+    APPLIED_KEY,
+    SUM_MASK,
+    SUMS_KEY,
+    Damaged,
+    checks_of,
+    decode_sums,
+    has_check,
+    store_sums,
+    sum_of,
+    sum_of_keys,
+    with_check,
+)
+from kvstore.member.state.encoding.large_records import whole_entries
+from kvstore.member.state.encoding.records import (
+    BATCH_RECORDS,
+    BODIES,
+    CHECKS,
+    HISTORY,
+    KEYS,
+    META,
+    Buffer,
+    is_bucket,
+    joined,
+    records_in,
+)
+
+TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+    Progress = Callable[[str, int], object]
+    """A callback that receives the current activity and its progress in percent, about once per second."""
+
+_BATCHES_PER_COMMIT = 400
+_COMMIT_BYTES_MAX = 8 << 20
+PROGRESS_EVERY_S = 1.0
+
+
+def check_database(env: Any, tables: list[Any], progress: Progress) -> None:
+    """Reads the entire database and compares it with the stored sums. Adds the checks that are missing because an older
+    version wrote the records. Raises Damaged."""
+    # No sum covers LMDB's free list, and the only way to read that list is to copy the database.
+    with open(os.devnull, "wb") as nowhere:
+        try:
+            env.copyfd(nowhere.fileno(), compact=True)
+        except lmdb.Error as error:
+            raise Damaged(f"the database cannot be copied: {error}") from None
+    with env.begin() as txn:
+        try:
+            computed, unchecked, has_all = _sums_of_all(txn, tables, env.info()["last_pgno"], progress)
+        except (lmdb.BadValsizeError, IndexError, ValueError, struct.error) as error:
+            raise Damaged(f"an entry has an impossible size: {error}") from None
+        stored = txn.get(SUMS_KEY, db=tables[META])
+        position = txn.get(APPLIED_KEY, default=b"", db=tables[META])
+    if stored is not None:
+        computed[META] -= sum_of([(SUMS_KEY, stored)])
+        expected, before = decode_sums(stored)
+        damaged = _different(computed, expected)
+        if not damaged and not unchecked:
+            if len(expected) < len(tables):  # written by an older version, or _add_checks() was interrupted
+                with env.begin(write=True) as txn:
+                    store_sums(txn, tables, computed)
+            if not has_all:
+                _list_checks(env, tables, progress)
+            return
+        if position == before:
+            raise Damaged("what is stored differs from what was written")
+        moved = sum_of([(APPLIED_KEY, position)]) - sum_of([(APPLIED_KEY, before)])
+        as_before = [*computed[:META], computed[META] - moved, *computed[META + 1 :]]
+        if expected and not _different(as_before, expected):
+            # Either only the position is corrupt, or a version without checks has applied entries that changed nothing
+            # else. Restore the earlier position: the log still has the entries after it.
+            computed = as_before
+            with env.begin(write=True) as txn:
+                txn.put(APPLIED_KEY, before, db=tables[META])
+    if any(computed):
+        _add_checks(env, tables, computed, progress, some_have=stored is not None)
+        _list_checks(env, tables, progress)
+
+
+def _different(computed: list[int], expected: list[int]) -> list[int]:
+    """Returns the numbers of the tables whose sums differ. `expected` is shorter if an earlier version with fewer
+    tables wrote it."""
+    return [number for number, (one, other) in enumerate(zip(computed, expected)) if (one - other) & SUM_MASK]
+
+
+def _sums_of_all(
+    txn: Any, tables: list[Any], last_page: int, progress: Progress
+) -> tuple[list[int], int, bool]:
+    """Computes the sums of all tables. Also looks up each entry by its key, because a corrupt branch page may misdirect
+    lookups. Returns the sums, the number of records without a check, and whether the table `checks` is complete."""
+    sums, unchecked, done = [0] * len(tables), 0, 0
+    checks = txn.cursor(tables[CHECKS]).iternext()
+    has_all = True
+    stats = [txn.stat(table) for table in tables]
+    pages = sum(each["branch_pages"] + each["leaf_pages"] + each["overflow_pages"] for each in stats)
+    if pages > last_page:  # no sum covers LMDB's page counters, but the quota depends on them
+        raise Damaged(f"the tables claim {pages} pages, and the file has only {last_page}")
+    has_bodies = len(tables) > BODIES and stats[BODIES]["entries"]
+    total_entries = sum(each["entries"] for each in stats)
+    due = monotonic() + PROGRESS_EVERY_S
+    for number, (table, stat) in enumerate(zip(tables, stats)):
+        seek, remaining = txn.cursor(table), stat["entries"]
+        items = whole_entries(txn, tables, number)
+        # Read large values in smaller batches, to limit memory use.
+        is_large = stat["overflow_pages"] or (number in (HISTORY, KEYS) and has_bodies)
+        batch_size = 8 if is_large else BATCH_RECORDS
+        while batch := list(islice(items, batch_size)):
+            if number == KEYS:
+                total, without = sum_of_keys(batch)
+                sums[number] += total
+                unchecked += without
+            elif number == BODIES:
+                sums[number] += sum([len(body) for _, body in batch])
+            elif number != CHECKS:
+                sums[number] += sum_of(batch)
+            if number == HISTORY and has_all:
+                positions = [db_key for db_key, _ in batch]
+                has_all = list(zip(positions, checks_of(batch))) == list(islice(checks, len(batch)))
+            remaining -= len(batch)
+            done += len(batch)
+            if remaining < 0 or not all(map(seek.set_key, [db_key for db_key, _ in batch])):
+                raise Damaged("entries cannot be found by their keys")
+            if monotonic() > due:
+                due = monotonic() + PROGRESS_EVERY_S
+                progress("checking the database", 100 * done // total_entries)
+        if remaining:
+            raise Damaged(f"{remaining} entries are missing")
+    return sums, unchecked, has_all and next(checks, None) is None
+
+
+def _list_checks(env: Any, tables: list[Any], progress: Progress) -> None:
+    """Rebuilds the table `checks`, in small transactions to limit memory use."""
+    with env.begin(write=True) as txn:
+        txn.drop(tables[CHECKS], delete=False)
+    next_position, done = b"", 0
+    while True:
+        with env.begin(write=True) as txn:
+            if not txn.cursor(tables[HISTORY]).set_range(next_position):
+                return
+            items, checks = whole_entries(txn, tables, HISTORY, next_position), txn.cursor(tables[CHECKS])
+            for _ in range(_BATCHES_PER_COMMIT):
+                if batch := list(islice(items, BATCH_RECORDS)):
+                    positions = [position for position, _ in batch]
+                    checks.putmulti(zip(positions, checks_of(batch)), append=True)
+                    next_position = positions[-1] + b"\0"
+                    done += len(batch)
+            progress("adding checksums to the database", 100 * done // txn.stat(tables[HISTORY])["entries"])
+
+
+def _add_checks(env: Any, tables: list[Any], sums: list[int], progress: Progress, *, some_have: bool) -> None:
+    """Adds the missing checks to the table `keys`, in small transactions to limit memory use. If the process is killed,
+    the work resumes at the next start. `some_have` means that some records may already have a check, because a version
+    without checks has written to a database with checks, or an earlier call was interrupted."""
+
+    def checked(record: Buffer) -> Buffer:
+        if not has_check(record):
+            return with_check(record)
+        if not some_have:
+            raise Damaged("the sums of the tables are missing")
+        return record
+
+    done, due, db_key = 0, monotonic() + PROGRESS_EVERY_S, b""
+    while True:
+        with env.begin(write=True) as txn:
+            txn.put(SUMS_KEY, b"\0", db=tables[META])  # no sums, so is_vouched_for() is false
+            cursor = txn.cursor(tables[KEYS])
+            batch, size = [], 0
+            if cursor.set_range(db_key):
+                for db_key, stored in cursor.iternext():
+                    is_many = is_bucket(db_key)
+                    batch.append(
+                        (db_key, joined(map(checked, records_in(stored))) if is_many else checked(stored))
+                    )
+                    size += len(stored)
+                    if size > _COMMIT_BYTES_MAX:
+                        break
+            if not batch:
+                store_sums(txn, tables, sums)
+                return
+            cursor.putmulti(batch)
+            db_key += b"\0"
+            done += len(batch)
+            if monotonic() > due:
+                due = monotonic() + PROGRESS_EVERY_S
+                progress("adding checksums to the database", 100 * done // txn.stat(tables[KEYS])["entries"])
