@@ -17,7 +17,7 @@ A payload is the client's encoded request, unless the member has to add somethin
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from itertools import groupby
@@ -29,6 +29,8 @@ from kvstore.version import VERSION
 BATCH: Final = struct.Struct(">QQQI")
 COMMAND: Final = struct.Struct(">BI")
 COMMAND_SIZE: Final = COMMAND.size
+# The return type lets mypyc compute with machine integers instead of objects.
+_unpack_command: Final[Callable[[bytes, int], tuple[int, int]]] = COMMAND.unpack_from
 _AUTHORS_HEAD: Final = struct.Struct(">BIB")
 _AT_MS_TAG: Final = 0x09
 AT_MS_BYTES: Final = 9
@@ -206,12 +208,12 @@ def decode_header(data: bytes) -> BatchHeader:
 
 def decode_commands(data: bytes) -> list[tuple[int, bytes]]:
     """Returns (kind, payload) of each command. Raises MalformedBatch."""
-    offset, end, unpack = BATCH.size, len(data), COMMAND.unpack_from
+    offset, end = BATCH.size, len(data)
     commands = []
     for _ in range(decode_header(data).command_count):
         if offset + COMMAND_SIZE > end:
             raise MalformedBatch("command header is truncated")
-        kind, size = unpack(data, offset)
+        kind, size = _unpack_command(data, offset)
         start = offset + COMMAND_SIZE
         offset = start + size
         if offset > end:

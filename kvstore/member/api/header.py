@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.member.state.encoding.protobuf import varint
+from kvstore.member.state.encoding.protobuf import CONTINUED, varint
 from raft import RawNode
 
 HEADER_TAG: Final = b"\x0a"  # field 1 of every response
@@ -31,7 +31,7 @@ class HeaderEncoder:
             self._header_end = end = varint(high) + (b"\x20" + varint(term) if term else b"")
             self._header_start = whole[: len(whole) - len(end) - 1]
         if high:
-            return b"%b%c%b" % (self._header_start, revision & 0x7F | 0x80, self._header_end)
+            return self._header_start + CONTINUED[revision & 0x7F] + self._header_end
         return self._whole_header(revision, term)
 
     def _whole_header(self, revision: int, term: int) -> bytes:

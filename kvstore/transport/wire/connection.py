@@ -58,6 +58,14 @@ _SMALL_REQUEST_BYTES: Final = 32 << 10
 block ordinary calls."""
 TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"  # clients know that such a request had no effect
 
+# The return types let mypyc compute with machine integers instead of objects.
+_unpack_frame: Final[Callable[[bytes, int], tuple[int, int, int, int, int]]] = FRAME.unpack_from
+_unpack_heads: Final[Callable[[bytes, int], tuple[int, int, int, int, int, int, int]]] = (
+    MESSAGE_HEADS.unpack_from
+)
+_unpack_prefix: Final[Callable[[bytes], tuple[int, int]]] = PREFIX.unpack_from
+_HEADS_BYTES: Final = MESSAGE_HEADS.size
+
 TakeMessages = Callable[[list[bytes]], None]
 
 OpenHttp = Callable[[Stream, bool], StreamHandler]
@@ -165,7 +173,7 @@ class Connection:
             self.is_throttled = False
         budget, seen, last = self._limits.slice_frames, self.heads.seen, self.last_stream
         while end - at >= FRAME_BYTES and budget > 0:
-            high, low, kind, flags, number = FRAME.unpack_from(data, at)
+            high, low, kind, flags, number = _unpack_frame(data, at)
             size = high << 8 | low
             if size > h2.MAX_FRAME_BYTES:
                 raise ConnectionFault(h2.FRAME_SIZE_ERROR, f"a frame of {size} bytes")
@@ -231,19 +239,19 @@ class Connection:
         Returns the offset after that frame. If anything is unusual, it does nothing and returns 0, and the general path
         takes over. This saves a tenth of a put's CPU time on the leader."""
         if (
-            len(data) - at < MESSAGE_HEADS.size
+            len(data) - at < _HEADS_BYTES
+            or data[at + 3] != h2.DATA  # the frame's type; some clients send the headers of all RPCs first
             or number <= self.last_stream
             or not number & 1
             or self.is_closing
             or len(self.streams) >= self._limits.max_concurrent_streams
         ):
             return 0
-        high, low, kind, flags, data_stream, compressed, length = MESSAGE_HEADS.unpack_from(data, at)
-        size: int = high << 8 | low
+        high, low, _, flags, data_stream, compressed, length = _unpack_heads(data, at)
+        size = high << 8 | low
         stop = at + FRAME_BYTES + size
         if (
-            kind != h2.DATA
-            or flags != h2.END_STREAM
+            flags != h2.END_STREAM
             or data_stream & 0x7FFF_FFFF != number
             or compressed
             or length != size - PREFIX_BYTES
@@ -261,7 +269,7 @@ class Connection:
         counts.started += 1
         if not counts.started & self._call_metrics.time_mask:
             self._call_metrics.start_timing(stream)
-        handler(stream, data[at + MESSAGE_HEADS.size : stop])
+        handler(stream, data[at + _HEADS_BYTES : stop])
         return stop
 
     def _batch(self, number: int, data: bytes, at: int, count_max: int) -> tuple[int, int]:
@@ -401,7 +409,7 @@ class Connection:
     def _unary_data(self, stream: Stream, flags: int, payload: bytes) -> None:
         if stream.reader is None:
             if flags & h2.END_STREAM and len(payload) >= PREFIX_BYTES:
-                compressed, size = PREFIX.unpack_from(payload)
+                compressed, size = _unpack_prefix(payload)
                 if not compressed and size == len(payload) - PREFIX_BYTES:
                     stream.remote_closed = True  # the whole request came in one frame, as usual
                     method = stream.head.method

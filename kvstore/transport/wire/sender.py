@@ -30,10 +30,12 @@ if TYPE_CHECKING:
     from kvstore.transport.wire.connection import Connection
 
 # A small reply is packed in two steps. Before the message: HEADERS, DATA's header and the gRPC prefix …
-_REPLY_HEAD: Final = Struct(f">HBBBI{len(REPLY_HEADERS)}sHBBBIBI")
+_pack_head: Final = Struct(f">5sI{len(REPLY_HEADERS)}sIxIxI").pack
 # … and after it: the trailers.
-_REPLY_TAIL: Final = Struct(f">HBBBI{len(OK_TRAILERS)}s")
-_HEADERS_SIZE, _TRAILERS_SIZE = len(REPLY_HEADERS), len(OK_TRAILERS)
+_pack_tail: Final = Struct(f">5sI{len(OK_TRAILERS)}s").pack
+# The length, type and flags of the two HEADERS frames.
+_HEADERS_START: Final = frame(h2.HEADERS, h2.END_HEADERS, 0, REPLY_HEADERS)[:5]
+_TRAILERS_START: Final = frame(h2.HEADERS, h2.END_HEADERS | h2.END_STREAM, 0, OK_TRAILERS)[:5]
 _COPIED_BYTES_MAX: Final = 64 << 10
 """A larger message is queued separately from its prefix, so that the message is not copied."""
 
@@ -111,16 +113,11 @@ class Sender:
         self.window -= size
         self._output_bytes += size
         self.ping_strikes = 0
-        # fmt: off
         self.output += (
-            _REPLY_HEAD.pack(
-                0, _HEADERS_SIZE, h2.HEADERS, h2.END_HEADERS, number, REPLY_HEADERS,
-                size >> 8, size & 0xFF, h2.DATA, 0, number, 0, len(message),
-            ),
+            _pack_head(_HEADERS_START, number, REPLY_HEADERS, size << 8 | h2.DATA, number, len(message)),
             message,
-            _REPLY_TAIL.pack(0, _TRAILERS_SIZE, h2.HEADERS, h2.END_HEADERS | h2.END_STREAM, number, OK_TRAILERS),
+            _pack_tail(_TRAILERS_START, number, OK_TRAILERS),
         )
-        # fmt: on
         stream.head.counts.ok += 1
         if stream.opened_at < self._call_metrics.now - self._call_metrics.slow_after_s:
             self._call_metrics.record_latency(stream, 0, len(message))

@@ -13,8 +13,12 @@ from typing import Final
 _SMALL_END: Final = 0x1000
 _SMALL: Final[list[bytes | None]] = [None] * _SMALL_END
 """A cache of the varints of small numbers, filled on first use."""
+CONTINUED: Final = [bytes((low | 0x80,)) for low in range(0x80)]
+"""Maps the low 7 bits of a varint to a byte with the continuation bit set."""
 # Fields 1 to 3 of PutRequest. A RangeRequest begins with its key, too.
-_KEY, _VALUE, _LEASE = 0x0A, 0x12, 0x18
+_KEY: Final = 0x0A
+_VALUE: Final = 0x12
+_LEASE: Final = 0x18
 _SERIALIZABLE: Final = b"\x38\x01"  # of a RangeRequest
 PLAIN_BYTES_MAX: Final = 512 << 10
 """The size in bytes of the largest transaction that the fast path decodes, which it does in a single step."""
@@ -41,8 +45,8 @@ def varint(value: int) -> bytes:
         if cached is None:
             cached = _SMALL[value] = _encoded(value)
         return cached
-    if 1 << 14 <= value < 1 << 21:  # three bytes, as most revisions
-        return bytes((value & 0x7F | 0x80, value >> 7 & 0x7F | 0x80, value >> 14))
+    if 0 < value < _SMALL_END << 14:  # most revisions, versions and lengths
+        return CONTINUED[value & 0x7F] + varint(value >> 7)
     return _encoded(value if value >= 0 else value + (1 << 64))
 
 

@@ -29,6 +29,7 @@ import struct
 TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
+    from typing import Final
 
 Buffer = bytes | bytearray | memoryview
 
@@ -42,15 +43,19 @@ TABLES = (
 REVISION = struct.Struct(">QI")
 NO_REVISION = bytes(REVISION.size)
 SUB_MAX = 0xFFFF_FFFF
-PREVIOUS_AT, ANCHOR_AT, DEPTH_AT, FLAGS_AT, KV_AT = 12, 24, 36, 37, 38
+PREVIOUS_AT: Final = 12
+ANCHOR_AT: Final = 24
+DEPTH_AT: Final = 36
+FLAGS_AT: Final = 37
+KV_AT: Final = 38
 TOMBSTONE = 1
 ANCHOR_EVERY = 64
 BATCH_RECORDS = 500
 """The number of records that a child process stores or checks per LMDB call. Larger batches only use more memory."""
 DEPTH_AND_FLAGS = [[bytes((depth, flags)) for flags in (0, TOMBSTONE)] for depth in range(ANCHOR_EVERY)]
-_KEY_TAG = 0x0A
+_KEY_TAG: Final = 0x0A
 
-SHORT_MAX = 500
+SHORT_MAX: Final = 500
 _LENGTH = struct.Struct(">I")
 
 

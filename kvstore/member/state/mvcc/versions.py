@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvstore.member.state.encoding.protobuf import varint
+from kvstore.member.state.encoding.protobuf import CONTINUED, varint
 from kvstore.member.state.encoding.records import (
     ANCHOR_AT,
     ANCHOR_EVERY,
@@ -24,17 +24,13 @@ _pack: Final = REVISION.pack
 # Creates a named tuple without calling its Python constructor: 0.12 us instead of 0.23.
 _new: Final = tuple.__new__
 _FIRST: Final = NO_REVISION + NO_REVISION + DEPTH_AND_FLAGS[0][0]
-_CONTINUED: Final = [bytes((low | 0x80,)) for low in range(0x80)]
-"""Maps the low 7 bits of a varint to a byte with the continuation bit set."""
-_KEY, _CREATE_REVISION, _MOD_REVISION, _VERSION, _VALUE, _LEASE = (
-    b"\x0a",
-    b"\x10",
-    b"\x18",
-    b"\x20",
-    b"\x2a",
-    b"\x30",
-)
-"""The tags of KeyValue's fields, in the order in which protobuf writes them."""
+# The tags of KeyValue's fields, in the order in which protobuf writes them.
+_KEY: Final = b"\x0a"
+_CREATE_REVISION: Final = b"\x10"
+_MOD_REVISION: Final = b"\x18"
+_VERSION: Final = b"\x20"
+_VALUE: Final = b"\x2a"
+_LEASE: Final = b"\x30"
 _LEASE_AT_END: Final = re.compile(_LEASE + rb"[\x80-\xff]*[\x00-\x7f]\Z").search
 _LEASE_BYTES_MAX: Final = 11
 _TAGS: Final = _KEY + _CREATE_REVISION + _MOD_REVISION  # the tags in Latest.head
@@ -52,7 +48,7 @@ class VersionEncoder:
         if main >> 7 != self._high_of:
             self._high_of = main >> 7
             self._high = varint(self._high_of)
-        mod = _CONTINUED[main & 0x7F] + self._high if main > 0x7F else varint(main)
+        mod = CONTINUED[main & 0x7F] + self._high if main > 0x7F else varint(main)
         if before is None:
             links = _FIRST
             is_new = True
