@@ -176,7 +176,9 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
     succeeded, budget = True, keyspace.budget
     current: dict[bytes, Latest | None] = {}  # the keys that have been looked up, until they are written
     compares = 0
-    while at < size and payload[at] == COMPARE and compares < budget.items:
+    while at < size and payload[at] == COMPARE:
+        if compares >= budget.items:
+            raise NotPlain
         key, target, result, operand, at = plain_compare(payload, at)
         compares += 1
         if succeeded:
@@ -189,7 +191,9 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
         branch = FAILURE
         at = end_of_branch(payload, at, SUCCESS)
     steps: list[tuple[int, bytes, bytes, int]] = []
-    while at < size and payload[at] == branch and len(steps) < budget.items:
+    while at < size and payload[at] == branch:
+        if len(steps) >= budget.items:
+            raise NotPlain
         kind, key, value, lease, at = plain_operation(payload, at)
         steps.append((kind, key, value, lease))
     if at < size:

@@ -1,5 +1,7 @@
 """Transactions as in etcd: compares, order of operations, and errors."""
 
+from random import Random
+
 import pytest
 
 from kvstore import errors
@@ -7,7 +9,7 @@ from kvstore.member.commands import Kind, encode_batch
 from kvstore.member.state.apply.txn import LateRange
 from kvstore.pb.etcdserverpb_pb2 import Compare, TxnRequest, TxnResponse
 from kvstore.shared.scheduler import run_to_end
-from tests.unit.state.harness import Replica, delete, get, nested, put, whole
+from tests.unit.state.harness import Replica, delete, get, nested, put, tiny, whole
 
 GREATER, LESS, NOT_EQUAL = Compare.GREATER, Compare.LESS, Compare.NOT_EQUAL
 
@@ -128,3 +130,21 @@ def test_ranges_are_left_to_the_member_that_answers(replica):
         if each.HasField("response_range")
     ]
     assert found == [[b"k", b"l"], [b"a"], [b"k", b"l"], [b"l"]]
+
+
+@pytest.mark.parametrize("items", [1, 2, 3])
+def test_result_does_not_depend_on_the_budget_of_a_step(tmp_path, items):
+    """The fast path must run all operations of either branch, or leave the transaction to the general executor."""
+    rng, keys = Random(items), [b"%d" % number for number in range(5)]
+    limited, unlimited = Replica(tmp_path / "limited", budget=tiny(items)), Replica(tmp_path / "unlimited")
+
+    def branch():
+        return [
+            rng.choice([put(key, b"v"), get(key), delete(key)]) for key in rng.sample(keys, rng.randrange(6))
+        ]
+
+    for _ in range(200):
+        compares = [Compare(key=key, result=GREATER, version=0) for key in rng.sample(keys, rng.randrange(4))]
+        request = TxnRequest(compare=compares, success=branch(), failure=branch())
+        assert limited.txn(request) == unlimited.txn(request)
+        assert limited.values() == unlimited.values()
