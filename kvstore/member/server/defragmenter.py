@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 from collections.abc import Callable
 from typing import Final
 
@@ -113,7 +112,8 @@ class Defragmenter:
         while machine.storage.is_committing:  # noqa: ASYNC110
             await asyncio.sleep(COMMIT_POLL_S)
         try:
-            needed, free = machine.space.stored_bytes + SPARE_BYTES, shutil.disk_usage(self._directory).free
+            disk = os.statvfs(self._directory)
+            needed, free = machine.space.stored_bytes + SPARE_BYTES, disk.f_bavail * disk.f_frsize
             if needed > free:
                 raise errors.DefragmentationFailed(
                     f"it needs {needed >> 20} MiB of disk space for a copy, but only {free >> 20} MiB are free. "

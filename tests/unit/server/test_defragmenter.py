@@ -3,7 +3,6 @@
 import asyncio
 import os
 import random
-import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -117,7 +116,7 @@ async def test_every_concurrent_request_is_answered(member):
 
 
 async def test_full_disk_is_reported_before_anything_is_written(member, monkeypatch):
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=3 << 20))
+    monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=768, f_frsize=4096))
     assert (
         "needs 64 MiB of disk space for a copy, but only 3 MiB are free" in (await member.defragment()).text
     )
