@@ -11,12 +11,12 @@ from tests.support.waiting import wait_for
 
 IDLE = set(
     # ours, and packages
-    "kvstore raft google lmdb hpack uvloop cython_runtime kvstorage__mypyc kvstore__mypyc "
+    "kvstore raft google lmdb hpack uvloop zlib_ng cython_runtime kvstorage__mypyc kvstore__mypyc "
     # of the standard library
     "array asyncio atexit base64 binascii bisect collections concurrent contextlib contextvars copy copyreg "
-    "dataclasses datetime dis errno fcntl fnmatch gc heapq importlib inspect json logging math ntpath opcode pathlib "
-    "pkgutil pwd queue random re resource select selectors shlex signal socket string struct subprocess termios "
-    "textwrap threading token traceback typing urllib warnings weakref zlib "
+    "dataclasses datetime dis errno fcntl fnmatch gc gzip heapq importlib inspect json logging math ntpath opcode "
+    "pathlib pkgutil pwd queue random re resource select selectors shlex signal socket string struct subprocess "
+    "termios textwrap threading token traceback typing urllib warnings weakref zlib "
     # which Python imports at its start in some environments
     "functools io itertools keyword operator reprlib".split()
 )

@@ -19,7 +19,6 @@ frame, and a torn flush would be mistaken for corruption in the middle of the lo
 from __future__ import annotations
 
 import struct
-import zlib
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -27,6 +26,7 @@ from operator import attrgetter
 from typing import Final
 
 from kvstore.member.wal.raft_codec import decode_conf_state, encode_conf_state
+from kvstore.shared.crc import crc32
 from raft.log import Entry, EntryKind, HardState
 from raft.types import ConfState, SnapshotMeta
 
@@ -121,12 +121,12 @@ class Frame:
 
 
 def salt_of(metadata: WalMetadata) -> int:
-    return zlib.crc32(encode_record(metadata))
+    return crc32(encode_record(metadata))
 
 
 def encode_preamble(sequence: int, salt: int) -> bytes:
     body = PREAMBLE.pack(SEGMENT_MAGIC, sequence, salt, 0)[:-4]
-    return body + zlib.crc32(body).to_bytes(4, "big")
+    return body + crc32(body).to_bytes(4, "big")
 
 
 def decode_preamble(data: bytes) -> tuple[int, int]:
@@ -136,7 +136,7 @@ def decode_preamble(data: bytes) -> tuple[int, int]:
     magic, sequence, salt, crc = PREAMBLE.unpack_from(data)
     if magic != SEGMENT_MAGIC:
         raise DecodeError("not a segment of this format")
-    if crc != zlib.crc32(data[: PREAMBLE.size - 4]):
+    if crc != crc32(data[: PREAMBLE.size - 4]):
         raise DecodeError("preamble fails its CRC")
     return sequence, salt
 
@@ -179,9 +179,9 @@ def encode_frame(payload: bytes, *, number: int, chain: int, salt: int) -> tuple
     """Returns the frame's buffers, their total size and its chain value. `chain` is the previous frame's value."""
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise ValueError(f"frame of {len(payload)} bytes is larger than {PAYLOAD_BYTES_MAX}")
-    chain = zlib.crc32(payload, chain)
+    chain = crc32(payload, chain)
     head = HEADER.pack(FRAME_MAGIC, len(payload), number, chain, 0)[:_HEADER_CRC_AT]
-    buffers = [head + zlib.crc32(head, salt).to_bytes(4, "big"), payload]
+    buffers = [head + crc32(head, salt).to_bytes(4, "big"), payload]
     padding = -len(payload) % ALIGNMENT
     if padding:
         buffers.append(bytes(padding))
@@ -197,7 +197,7 @@ def _decode_header(data: bytes, offset: int, salt: int) -> tuple[int, int, int] 
     if offset + HEADER.size > len(data):
         return None
     magic, length, number, chain, crc = HEADER.unpack_from(data, offset)
-    if magic != FRAME_MAGIC or crc != zlib.crc32(data[offset : offset + _HEADER_CRC_AT], salt):
+    if magic != FRAME_MAGIC or crc != crc32(data[offset : offset + _HEADER_CRC_AT], salt):
         return None
     return length, number, chain
 
@@ -215,7 +215,7 @@ def decode_frame(data: bytes, offset: int, *, number: int | None, chain: int, sa
     if end > len(data):
         raise DecodeError(f"frame {actual_number} of {length} bytes does not fit its segment")
     payload = data[start : start + length]
-    if zlib.crc32(payload, chain) != expected_chain:
+    if crc32(payload, chain) != expected_chain:
         raise DecodeError(f"frame {actual_number} fails its chained CRC")
     if any(data[start + length : end]):
         raise DecodeError(f"frame {actual_number} has non-zero padding")

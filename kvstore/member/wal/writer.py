@@ -20,18 +20,23 @@ from __future__ import annotations
 import collections
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from time import perf_counter
 from typing import Final
 
 from kvstore import log
+from kvstore.member.commands import BATCH, decode_header
 from kvstore.member.wal.log import Batch, Wal, WalError, WalFailed
 from kvstore.shared.meters import DISK_SECONDS, Histogram
-from raft import Entry, HardState, Ready, StoredEntries
+from raft import Entry, EntryKind, HardState, Ready, StoredEntries
 
 IDLE_S: Final = 0.05
-DIRECT_WRITE_BYTES_MAX: Final = 1 << 10
+DIRECT_WRITE_BYTES_MAX: Final = 64 << 10
+DIRECT_WRITE_COMMANDS_MAX: Final = 8
+"""More commands in one frame mean that the event loop is busy, and has better things to do than wait for a sync."""
 DIRECT_WRITE_LATENCY_MAX_S: Final = 0.002
+DIRECT_WRITE_SPARE_BYTES: Final = 1 << 10
+"""A direct write must leave this much room in the segment, because starting a new segment takes milliseconds."""
 SLOW_WRITES_MAX: Final = 3
 """After this many consecutive frames slower than DIRECT_WRITE_LATENCY_MAX_S, the event loop leaves writes to the
 thread. A single slow write says little about the next one, and a busy host would wake the thread late."""
@@ -56,6 +61,17 @@ class _Submission:
 
 _Item = _Submission | int | None
 """An item in the queue. An int is a log index up to which segments may be deleted, and None closes the writer."""
+
+
+def _is_light(batch: Batch, entries: Sequence[Entry]) -> bool:
+    """Returns whether a frame is small enough, and has few enough commands, for the event loop to write it."""
+    if batch.size > DIRECT_WRITE_BYTES_MAX:
+        return False
+    commands = 0
+    for entry in entries:
+        is_batch = entry.kind != EntryKind.CONFIG and len(entry.data) >= BATCH.size
+        commands += decode_header(entry.data).command_count if is_batch else 1
+    return commands <= DIRECT_WRITE_COMMANDS_MAX
 
 
 class WalWriter:
@@ -118,11 +134,7 @@ class WalWriter:
             batch.add(hard_state, ready.snapshot, ready.entries)
             nothing_queued = self._persisted_number >= self._synced_number
             self._synced_number = number
-            if (
-                nothing_queued
-                and batch.size <= DIRECT_WRITE_BYTES_MAX
-                and self._write_directly(number, batch)
-            ):
+            if nothing_queued and _is_light(batch, ready.entries) and self._write_directly(number, batch):
                 return True
             if not self._failed:
                 self._queue.put(_Submission(number, batch))
@@ -145,7 +157,7 @@ class WalWriter:
         ):
             return False
         try:
-            if self._wal.free_bytes <= 2 * DIRECT_WRITE_BYTES_MAX:  # starting a segment takes milliseconds
+            if self._wal.free_bytes <= batch.size + DIRECT_WRITE_SPARE_BYTES:
                 return False
             if batch.hard_state is not None:
                 self._written_hard_state = number

@@ -7,10 +7,12 @@ from itertools import chain, pairwise
 
 import pytest
 
+from kvstore.member.commands import Kind, encode_batch
 from kvstore.member.wal.disk import RealDisk
 from kvstore.member.wal.log import TRUNCATE_STEP_BYTES, Wal
 from kvstore.member.wal.writer import (
     DIRECT_WRITE_BYTES_MAX,
+    DIRECT_WRITE_COMMANDS_MAX,
     DIRECT_WRITE_LATENCY_MAX_S,
     SLOW_WRITES_MAX,
     WalWriter,
@@ -183,6 +185,16 @@ def test_large_frame_and_later_ones_are_left_to_the_thread():
     harness.writer.flush()
     harness.submit(3, None, [entry(3)])
     assert harness.persisted == [2, 3]
+
+
+@pytest.mark.parametrize(
+    ("count", "size", "is_direct"), [(3, 4_000, True), (DIRECT_WRITE_COMMANDS_MAX + 1, 1, False)]
+)
+def test_number_of_commands_decides_who_writes(count, size, is_direct):
+    harness = WriterHarness(direct=True)
+    data = encode_batch([(Kind.PUT, bytes(size))] * count, origin=1, incarnation=1, sequence=1)
+    harness.submit(1, None, [Entry(1, 1, data)])
+    assert harness.persisted == ([1] if is_direct else [])
 
 
 def test_reported_numbers_never_decrease():

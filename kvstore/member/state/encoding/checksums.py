@@ -34,13 +34,7 @@ from kvstore.member.state.encoding.records import (
     is_bucket,
     records_in,
 )
-
-try:  # zlib-ng returns the same values as zlib, three to seven times as fast
-    from zlib_ng.zlib_ng import adler32 as adler32
-    from zlib_ng.zlib_ng import crc32 as crc32
-except ImportError:
-    from zlib import adler32 as adler32  # type: ignore[no-redef, unused-ignore]
-    from zlib import crc32 as crc32  # type: ignore[no-redef, unused-ignore]
+from kvstore.shared.crc import adler32, crc32
 
 TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
 if TYPE_CHECKING:

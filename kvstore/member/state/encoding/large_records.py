@@ -15,7 +15,7 @@ therefore fails the same verification as any other corruption. The storage proce
 
 from __future__ import annotations
 
-from kvstore.member.state.encoding.checksums import CHECK_SIZE, FEATURE_VERSION_KEY, crc32, with_check
+from kvstore.member.state.encoding.checksums import CHECK_SIZE, FEATURE_VERSION_KEY, with_check
 from kvstore.member.state.encoding.records import (
     BODIES,
     DEPTH_AT,
@@ -27,6 +27,7 @@ from kvstore.member.state.encoding.records import (
     Buffer,
     key_of,
 )
+from kvstore.shared.crc import crc32
 
 TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
 if TYPE_CHECKING:
@@ -58,19 +59,22 @@ def _head_size(record: bytes, size: int) -> int:
     return least + excess if pages and excess <= _EXCESS_BYTES_MAX else least
 
 
-def append_split(txn: Any, tables: list[Any], entries: Iterable[tuple[bytes, bytes]]) -> tuple[int, int]:
-    """Appends whole entries to the history, splitting the large ones. Returns the number of entries that were added,
-    which excludes any that are out of order, and the bytes that were added to `bodies`."""
+def append_split(txn: Any, tables: list[Any], records: Iterable[bytes], trailer: int = 0) -> tuple[int, int]:
+    """Appends whole records to the history, splitting the large ones. The last `trailer` bytes of each are ignored.
+    Returns the number of records that were added, which excludes any that are out of order, and the bytes that were
+    added to `bodies`."""
     history, bodies = txn.cursor(tables[HISTORY]), txn.cursor(tables[BODIES])
     count = body_bytes = 0
-    for position, rest in entries:
-        record = position + rest
-        at = _head_size(record, len(record))
-        if history.put(position, _marked(record[:at], DEPTH_AT)[12:] if at else rest, append=True):
+    for record in records:
+        position, size = record[:12], len(record) - trailer
+        at = _head_size(record, size)
+        if history.put(
+            position, _marked(record[12:at], DEPTH_AT - 12) if at else record[12:size], append=True
+        ):
             count += 1
             if at:
-                bodies.put(position, memoryview(record)[at:], append=True)
-                body_bytes += len(record) - at
+                bodies.put(position, memoryview(record)[at:size], append=True)
+                body_bytes += size - at
     return count, body_bytes
 
 

@@ -12,10 +12,10 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from kvstore import errors
-from kvstore.member.state.encoding.checksums import crc32
 from kvstore.member.state.encoding.records import FLAGS_AT, bound, main_of
 from kvstore.member.state.mvcc.keyspace import Keyspace
 from kvstore.member.state.mvcc.read_view import ReadView
+from kvstore.shared.crc import crc32
 from kvstore.shared.scheduler import Job
 
 KEPT_MAX: Final = 10

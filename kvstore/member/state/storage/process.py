@@ -26,7 +26,7 @@ import sys
 import lmdb
 
 from kvstore.member.state.encoding.checksums import (
-    adler32,
+    CHECK_SIZE,
     checks_of,
     load_sums,
     store_sums,
@@ -60,6 +60,7 @@ from kvstore.member.state.encoding.records import (
 )
 from kvstore.member.state.storage.verification import check_database
 from kvstore.shared import disk_sync
+from kvstore.shared.crc import adler32
 
 TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
 if TYPE_CHECKING:
@@ -77,6 +78,8 @@ META_BYTES = 2 * 4096  # the minimum size of LMDB's two meta pages, which hold n
 COMMITS_A_MAP = 8
 """After this many commits the database file is mapped again, which takes 0.1 ms. Otherwise all pages that were ever
 read stay mapped and count as memory of this process and of the member."""
+LARGE_BATCH_RECORDS = 50
+"""A batch of large records is read several times, so it should fit into the CPU cache."""
 OK, FAILED, DAMAGED, WORKING = range(4)
 DAMAGE = (
     *(lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.BadTxnError, lmdb.PanicError),
@@ -310,8 +313,9 @@ def _store_history(
     count = len(sizes)
     at = HEAD.size + 4 * count
     history, checks = txn.cursor(tables[HISTORY]), txn.cursor(tables[CHECKS])
-    for first in range(0, count, BATCH_RECORDS):
-        batch_sizes = sizes[first : first + BATCH_RECORDS]
+    per_batch = LARGE_BATCH_RECORDS if splits else BATCH_RECORDS
+    for first in range(0, count, per_batch):
+        batch_sizes = sizes[first : first + per_batch]
         # One unpack call for the batch is several times faster than slicing each record.
         parts = struct.Struct("".join([f"12s{size - 12}s" for size in batch_sizes])).unpack_from(frame, at)
         at += sum(batch_sizes)
@@ -320,7 +324,7 @@ def _store_history(
         records = list(map(b"".join, zip(parts[::2], parts[1::2], batch_checks)))
         latest.update(zip(map(key_of, records), records))
         if splits:
-            added, body_bytes = append_split(txn, tables, items)
+            added, body_bytes = append_split(txn, tables, records, CHECK_SIZE)
             sums[BODIES] += body_bytes
         else:
             added = history.putmulti(items, append=True)[1]

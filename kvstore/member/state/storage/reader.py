@@ -16,7 +16,7 @@ from itertools import accumulate, islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeVar
 
-from kvstore.member.state.encoding.checksums import CHECK_SIZE, Damaged, crc32, is_vouched_for, load_sums
+from kvstore.member.state.encoding.checksums import CHECK_SIZE, Damaged, is_vouched_for, load_sums
 from kvstore.member.state.encoding.key_ranges import Bounds
 from kvstore.member.state.encoding.large_records import Bodies, bodies_in, whole_entries
 from kvstore.member.state.encoding.records import (
@@ -36,6 +36,7 @@ from kvstore.member.state.encoding.records import (
     records_in,
 )
 from kvstore.member.state.storage.range_cache import Pairs, RangeCache
+from kvstore.shared.crc import crc32
 
 _KEY_OF: Final = itemgetter(0)
 _RECORD_OF: Final = itemgetter(1)

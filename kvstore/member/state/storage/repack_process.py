@@ -57,7 +57,7 @@ def _append(entries: Iterator[Entry], env: Any, tables: list[Any], number: int, 
     while batch := list(_of_one_commit(entries)):
         with env.begin(write=True) as txn:
             if splits and number == HISTORY:
-                added, body_bytes = append_split(txn, tables, batch)
+                added, body_bytes = append_split(txn, tables, map(b"".join, batch))
                 total += body_bytes
             else:
                 added = txn.cursor(tables[number]).putmulti(batch, append=True)[1]

@@ -20,7 +20,6 @@ from kvstore.member.state.encoding.checksums import (
     CHECK_SIZE,
     SUMS_KEY,
     Damaged,
-    crc32,
     load_sums,
     store_sums,
     sum_of,
@@ -47,6 +46,7 @@ from kvstore.member.state.encoding.records import (
 from kvstore.member.state.storage.process import open_environment, open_tables, store_latest
 from kvstore.member.state.storage.tables import APPLIED, APPLIED_KEY, Applied, attachment
 from kvstore.pb.mvccpb_pb2 import KeyValue
+from kvstore.shared.crc import crc32
 
 MAP_BYTES: Final = 1 << 40
 MADE_AGAIN: Final = {HISTORY, KEYS, LEASE_KEYS}
