@@ -33,7 +33,7 @@ class WriterHarness:
 
     def __init__(self, *, direct=False, clock=lambda: 0.0):
         """direct: submit() writes small frames itself."""
-        self.disk, wal = new_log(1 << 16)
+        self.disk, wal = new_log(4 * DIRECT_WRITE_BYTES_MAX if direct else 1 << 16)
         self.persisted = []
         self.failures = []
         self.writer = WalWriter(
