@@ -34,6 +34,8 @@ Result = TypeVar("Result")
 MIN_KEEPALIVE_S = 10.0  # as in Go clients; servers close connections that ping much more often
 MAX_MESSAGE_BYTES = 2**31 - 1
 SIZES = ("max_request_bytes", "max_recv_bytes")
+DEFRAG_TIMEOUT_S = 3600.0
+"""The default time to wait for a defragmentation, which copies the whole database."""
 DURATIONS = ("command_timeout", "dial_timeout", "keepalive_time", "keepalive_timeout")
 OFFLINE = (
     *("certs", "completion", "context", "help", "options", "version"),

@@ -14,14 +14,13 @@ from kvstore import client as aio
 from kvstore.cli.commands.member import members_of
 from kvstore.cli.failures import ERROR, CommandFailed, bad_arguments
 from kvstore.cli.lazy import methods, output, pb
-from kvstore.cli.options import INT64, Command, CommandGroup, Settings, flag, switch, takes
+from kvstore.cli.options import DEFRAG_TIMEOUT_S, INT64, Command, CommandGroup, Settings, flag, switch, takes
 from kvstore.cli.run import WRONG_LOGIN, At, ask, read_plainly, with_client, write
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 
 Result = TypeVar("Result")
 SILENT_AFTER_S = 0.5
 LEADER_WITHIN_S = 1.0
-DEFRAG_TIMEOUT_S = 3600.0
 CLUSTER = "kvctl.cluster"  # in click's context: whether --cluster was given before the subcommand
 
 cluster_option = switch("--cluster", "Use all members of the cluster instead of --endpoints.")

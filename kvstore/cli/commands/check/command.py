@@ -23,7 +23,16 @@ from kvstore.cli.commands.check.load import (
 )
 from kvstore.cli.failures import BAD_FEATURE, ERROR, INVALID_INPUT, CommandFailed
 from kvstore.cli.lazy import methods, pb, requests
-from kvstore.cli.options import DURATION, CommandGroup, Settings, flag, one_of, switch, takes
+from kvstore.cli.options import (
+    DEFRAG_TIMEOUT_S,
+    DURATION,
+    CommandGroup,
+    Settings,
+    flag,
+    one_of,
+    switch,
+    takes,
+)
 from kvstore.cli.process import as_bytes
 from kvstore.cli.progress import progress
 from kvstore.cli.run import with_client
@@ -231,7 +240,9 @@ class Check:
         if self.auto_defrag:
             for target in caller.choice.endpoints:
                 click.echo(f'Defragmenting "{target.name}"')
-                await caller.at(target, methods.DEFRAGMENT, pb.DefragmentRequest(), timeout_s=LONG_TIMEOUT_S)
+                await caller.at(
+                    target, methods.DEFRAGMENT, pb.DefragmentRequest(), timeout_s=DEFRAG_TIMEOUT_S
+                )
                 click.echo(f'Defragmented "{target.name}"')
 
 
