@@ -203,9 +203,8 @@ class Bucket:
                 raise BadDatabase(f"an inline bucket of kind {kind} is not a leaf")
             yield start, end, count
             return
-        stack: list[Iterator[int]] = [
-            iter((self._root,))
-        ]  # each entry iterates over the children of a branch
+        # Each entry of the stack iterates over the children of a branch page.
+        stack: list[Iterator[int]] = [iter((self._root,))]
         while stack:
             page_id = next(stack[-1], None)
             if page_id is None:

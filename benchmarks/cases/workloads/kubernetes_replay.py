@@ -36,7 +36,7 @@ class Version(NamedTuple):
 
 
 class Change(NamedTuple):
-    """What a watch event reports."""
+    """The contents of a watch event."""
 
     revision: int
     is_delete: bool

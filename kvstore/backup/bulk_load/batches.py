@@ -68,9 +68,8 @@ class Run(NamedTuple):
     first: bytes  # etcd's first and last revision in the batch
     last: bytes
     entries: range  # offsets in the index file
-    fences: list[
-        bytes
-    ]  # the first key of each block, cut to SHORT_MAX bytes so that no fence divides a bucket
+    # The first key of each block, cut to SHORT_MAX bytes so that no fence divides a bucket.
+    fences: list[bytes]
     offsets: list[int]  # the start of each block in the runs file, and the end of the last block
 
 

@@ -33,7 +33,7 @@ from raft import Entry, EntryKind, HardState, Ready, StoredEntries
 IDLE_S: Final = 0.05
 DIRECT_WRITE_BYTES_MAX: Final = 64 << 10
 DIRECT_WRITE_COMMANDS_MAX: Final = 8
-"""More commands in one frame mean that the event loop is busy, and has better things to do than wait for a sync."""
+"""More commands in one frame mean that the event loop is busy, and should keep working during the sync."""
 DIRECT_WRITE_LATENCY_MAX_S: Final = 0.002
 DIRECT_WRITE_SPARE_BYTES: Final = 1 << 10
 """A direct write must leave this much room in the segment, because starting a new segment takes milliseconds."""

@@ -69,7 +69,7 @@ def append_split(txn: Any, tables: list[Any], records: Iterable[bytes], trailer:
         position, size = record[:12], len(record) - trailer
         at = _head_size(record, size)
         if history.put(
-            position, _marked(record[12:at], DEPTH_AT - 12) if at else record[12:size], append=True
+            position, _toggle_mark(record[12:at], DEPTH_AT - 12) if at else record[12:size], append=True
         ):
             count += 1
             if at:
@@ -81,7 +81,7 @@ def append_split(txn: Any, tables: list[Any], records: Iterable[bytes], trailer:
 def split_newest(db_key: bytes, stored: bytes) -> bytes:
     """Returns the value to store in `keys`, given a whole record with its check, or a bucket."""
     at = _head_size(stored, len(stored) - CHECK_SIZE) if len(db_key) <= SHORT_MAX else 0
-    return with_check(_marked(stored[:at], DEPTH_AT) + stored[-CHECK_SIZE:]) if at else stored
+    return with_check(_toggle_mark(stored[:at], DEPTH_AT) + stored[-CHECK_SIZE:]) if at else stored
 
 
 def _is_head(rest: Buffer) -> bool:
@@ -103,7 +103,7 @@ class Bodies:
         if not _is_head(rest):
             return rest, 0
         body = self._txn.pop(position, db=self._table) or b""
-        return _marked(rest, DEPTH_AT - 12) + body, len(body)
+        return _toggle_mark(rest, DEPTH_AT - 12) + body, len(body)
 
     def _body(self, position: Buffer) -> Any:
         """Returns the body of the record at a position, or b"" if there is none."""
@@ -114,7 +114,7 @@ class Bodies:
         position, rest = entry
         if not _is_head(rest):
             return entry
-        return position, b"".join((_marked(bytes(rest), DEPTH_AT - 12), self._body(position)))
+        return position, b"".join((_toggle_mark(bytes(rest), DEPTH_AT - 12), self._body(position)))
 
     def version_size(self, entry: tuple[Any, Any]) -> int:
         """Returns the size of the whole value for an entry of `history`."""
@@ -127,7 +127,7 @@ class Bodies:
         if len(stored) <= KV_AT or stored[DEPTH_AT] < _SPLIT or len(db_key) > SHORT_MAX or crc32(stored):
             return entry
         head, check = bytes(stored[: -2 * CHECK_SIZE]), stored[-2 * CHECK_SIZE : -CHECK_SIZE]
-        return db_key, b"".join((_marked(head, DEPTH_AT), self._body(head[:12]), check))
+        return db_key, b"".join((_toggle_mark(head, DEPTH_AT), self._body(head[:12]), check))
 
 
 def whole_entries(txn: Any, tables: list[Any], number: int, start: bytes = b"") -> Iterator[tuple[Any, Any]]:
@@ -142,8 +142,8 @@ def whole_entries(txn: Any, tables: list[Any], number: int, start: bytes = b"") 
 
 
 def bodies_in(txn: Any, tables: list[Any]) -> Bodies | None:
-    """Returns the bodies that a transaction sees, or None in format 1. A head that is not joined would pass for a whole
-    record, so either sign of format 2 suffices, in case the other is corrupt."""
+    """Returns the bodies that a transaction sees, or None in format 1. It checks both the feature version and the
+    table, because a head would pass for a whole record if corruption hid the format."""
     is_split = len(tables) > BODIES and (may_split(txn, tables) or txn.stat(tables[BODIES])["entries"])
     return Bodies(txn, tables[BODIES]) if is_split else None
 
@@ -153,6 +153,6 @@ def may_split(txn: Any, tables: list[Any]) -> bool:
     return int.from_bytes(txn.get(FEATURE_VERSION_KEY, b"", tables[META]), "big") >= SPLIT_VERSION
 
 
-def _marked(head: bytes, at: int) -> bytes:
-    """Returns the bytes with the bit that marks a head, at offset `at`, inverted."""
+def _toggle_mark(head: bytes, at: int) -> bytes:
+    """Sets or clears the bit that marks a head. `at` is the offset of the depth byte."""
     return b"".join((head[:at], bytes((head[at] ^ _SPLIT,)), head[at + 1 :]))
