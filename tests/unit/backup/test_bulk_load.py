@@ -12,6 +12,7 @@ from kvstore.backup.bulk_load import plan, workers
 from kvstore.backup.restore import RestoreFailed, restore
 from kvstore.etcd_db import schema
 from kvstore.etcd_db.pages import BRANCH, HEADER, PAGE_BYTES
+from kvstore.member.state.encoding.large_records import whole_entries
 from kvstore.member.state.encoding.records import CHECKS, HISTORY, KEYS, LEASE_KEYS, SHORT_MAX
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.process import open_environment, open_tables
@@ -58,12 +59,15 @@ def write_history(replica, rng):
 
 
 def rows(directory):
-    """Returns the tables that a bulk load writes, after verifying the checksums of all tables."""
+    """Returns the tables that a bulk load writes, and verifies the checksums of all tables. Split records are
+    joined, because a member splits large records and a bulk load does not."""
     env = open_environment(str(Path(directory) / DATABASE), map_bytes=MAP_BYTES, sync=False)
     with env:
         tables = open_tables(env, create=False)
         with env.begin() as txn:
-            found = [list(txn.cursor(tables[number])) for number in (HISTORY, CHECKS, KEYS, LEASE_KEYS)]
+            found = [
+                list(whole_entries(txn, tables, number)) for number in (HISTORY, CHECKS, KEYS, LEASE_KEYS)
+            ]
         open_tables(env, create=True)
     return found
 
