@@ -261,7 +261,7 @@ programs: $(STAMP) ## run Flask, FastAPI, a notebook, kubeadm (KUBEADM=PATH) and
 
 bench verify-speed ready-to-routed: export SERVER_PROGRAM := $(if $(PURE),,$(CURDIR)/$(COMPILED)/bin/kvstore)
 
-bench: $(MEASURED)  ## run all benchmarks against etcd (45 minutes); CASES="put get" selects some, PUBLISH=1 updates docs/, PURE=1 is uncompiled
+bench: $(MEASURED)  ## run all benchmarks against etcd (an hour); CASES="put get" selects some, PUBLISH=1 updates docs/, PURE=1 is uncompiled
 	$(BIN)/python -m benchmarks $(CASES) $(if $(PUBLISH),--publish)
 
 ready-to-routed: $(MEASURED) ## measure routing latency through every proxy (over an hour); ROUNDS=20 is quicker
