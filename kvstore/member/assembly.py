@@ -234,7 +234,7 @@ def assemble(
         call_later=clock.call_later,
         timeout_s=timeout_s,
     )
-    delays = MemberDelays(driver, peers, log.sync_seconds, clock.precise, clock.scheduled_s)
+    delays = MemberDelays(driver, peers, log.disk_seconds, clock.precise, clock.scheduled_s)
     slow_leader = SlowLeader(driver, delays, enabled=config.slow_leader_transfer)
     context = Context(
         config=config,

@@ -1,8 +1,8 @@
 """Measures the disk, CPU and network delays that a write incurs on this host, and reports them to other members. Pure.
 
 All members write and apply the same entries, so their measurements are comparable regardless of which one is the
-leader. The leader's extra work for clients is factored out: CPU wait is taken relative to CPU time, the event loop may
-lag by one iteration, and a ping excludes the time during which the local thread was busy.
+leader. The leader's extra work for clients is factored out: a sync excludes the wait for the GIL, CPU wait is taken
+relative to CPU time, and event loop lag and pings exclude the time during which the local thread was busy.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ TIMEOUT_S: Final = 5.0
 PINGS: Final = 3  # the shortest of this many recent pings is used
 TURN_S: Final = 0.01  # event loop lag that is tolerated
 LATE_TICKS: Final = 30  # the median lag of this many ticks is used
+PROBE_ADDITIONS: Final = 5_000  # the work that tests the CPU's speed; it takes about 50 µs
+PROBES_PER_STEP: Final = 20  # an ordinary step of long work takes as long as this many probes
 USUAL_S: Final = 0.002  # the baseline latency of a write
 _SECONDS: Final = struct.Struct(">f")
 _UNKNOWN: Final = (math.inf,)
@@ -68,8 +70,9 @@ class MemberDelays:
         self._asked: set[int] = set()  # members that have not answered the last ping yet
         self._synced = 0, 0.0  # the count and total seconds of syncs at the last measurement
         self._scheduled = scheduled_s()
-        self._written = 0, 0.0
-        """The log's durable position, and the time since which it has not advanced despite pending writes."""
+        self._persisted_to = 0  # the log's durable position at the last tick
+        self._stalled_since = math.inf
+        """The time since which that position has not advanced despite pending writes, or infinity without any."""
         self._late: deque[float] = deque([0.0] * LATE_TICKS, LATE_TICKS)
         self._measured_at = self._all_pinged_at = -math.inf
         self._last_sync_s = 0.0
@@ -83,10 +86,15 @@ class MemberDelays:
         """Takes a measurement if one is due, and returns whether it did. Call it on every heartbeat, with `late_s` as
         the delay of that heartbeat."""
         driver = self._driver
-        self._late.append(max(0.0, late_s - TURN_S))
-        if driver.persisted_to != self._written[0] or driver.persisted_to == driver.submitted_to:
-            self._written = driver.persisted_to, now
-        is_writing = self._sync_seconds.count > self._synced[0] or self._written[1] < now
+        self._late.append(self._lag_of_host_s(late_s - TURN_S) if late_s > TURN_S else 0.0)
+        if driver.persisted_to == driver.submitted_to:
+            self._stalled_since = math.inf
+        elif driver.persisted_to != self._persisted_to or self._stalled_since == math.inf:
+            self._stalled_since = now  # the write may have been submitted just before this tick
+        else:
+            self._stalled_since += late_s  # a busy event loop cannot learn that a write has finished
+        self._persisted_to = driver.persisted_to
+        is_writing = self._sync_seconds.count > self._synced[0] or self._stalled_since < now
         if now - self._measured_at < (INTERVAL_S if is_writing else IDLE_INTERVAL_S):
             return False
         self._measured_at = now
@@ -110,12 +118,22 @@ class MemberDelays:
         self._synced, sync_s = (meter.count, meter.sum), 0.0
         if meter.count > count:
             sync_s = self._last_sync_s = (meter.sum - seconds) / (meter.count - count)
-        return max(sync_s, now - self._written[1])
+        return max(sync_s, now - self._stalled_since)
+
+    def _lag_of_host_s(self, lag_s: float) -> float:
+        """Returns the part of the event loop's lag that the host has caused. While the thread is busy, lag means either
+        that a request has unusually long steps or that the CPU is slow. Such lag therefore counts only up to the time
+        that an ordinary step takes on this CPU."""
+        busy_s = sum(self._scheduled_s()) - sum(self._scheduled)
+        began = self._clock()
+        sum(range(PROBE_ADDITIONS))
+        step_s = PROBES_PER_STEP * (self._clock() - began)
+        return max(lag_s - busy_s, min(lag_s, step_s))
 
     def _processor_s(self) -> float:
         """Estimates a write's CPU delay, assuming that a write has the same ratio of waiting time to running time as
-        the thread. Event loop lag also reveals delays that the kernel does not count, such as swapping. Lag may come
-        from the leader's own work, so it counts only if it persists."""
+        the thread. Event loop lag also reveals delays that the kernel does not count, such as swapping. Lag counts only
+        if it persists."""
         before, self._scheduled = self._scheduled, self._scheduled_s()
         ran_s, waited_s = self._scheduled[0] - before[0], self._scheduled[1] - before[1]
         return max(USUAL_S * waited_s / max(ran_s, USUAL_S), sorted(self._late)[LATE_TICKS // 2])

@@ -26,6 +26,7 @@ from typing import Final
 
 from kvstore import log
 from kvstore.member.commands import BATCH, decode_header
+from kvstore.member.wal.gil_wait import gil_wait_s, sleeps
 from kvstore.member.wal.log import Batch, Wal, WalError, WalFailed
 from kvstore.shared.meters import DISK_SECONDS, Histogram
 from raft import Entry, EntryKind, HardState, Ready, StoredEntries
@@ -105,7 +106,7 @@ class WalWriter:
         may refer to entries of submission `after`, so the hard state must not be written before those entries."""
         self._synced_number = 0  # last submission that needed a sync; only the event loop uses it
         self._persisted_number = 0  # last submission that was reported as durable
-        self._write_lock = threading.Lock()  # guards the Wal and the fields from here to sync_seconds
+        self._write_lock = threading.Lock()  # guards the Wal and the fields from here to disk_seconds
         self._slow_writes = 0  # the number of consecutive slow frames
         self._written_at = 0.0
         self._thread_sleeps = False  # the thread waits for the queue without a timeout
@@ -113,6 +114,7 @@ class WalWriter:
         self._frames_since_release = 0
         self._written_hard_state = 0  # submission whose hard state was written last
         self.sync_seconds = Histogram(DISK_SECONDS)  # write and sync of each frame
+        self.disk_seconds = Histogram(DISK_SECONDS)  # the same, without the thread's wait for the GIL
         self._closed = False
         self._failed = False
         self._thread: threading.Thread | None = None
@@ -161,7 +163,7 @@ class WalWriter:
                 return False
             if batch.hard_state is not None:
                 self._written_hard_state = number
-            self._append(number, batch)
+            self.disk_seconds.observe(self._append(number, batch))
             self._persisted_number = number
             if self._thread_sleeps:
                 self._thread_sleeps = False
@@ -286,7 +288,9 @@ class WalWriter:
                     frame.extend(item.batch)
         try:
             if frame.parts or frame.hard_state is not None:
-                self._append(number, frame)
+                before = sleeps()
+                took_s = self._append(number, frame)
+                self.disk_seconds.observe(max(0.0, took_s - gil_wait_s(before)))
             if number > self._persisted_number:  # else a direct write has already reported a higher one
                 self._report(self._on_persisted, number)
                 self._persisted_number = number
@@ -296,14 +300,15 @@ class WalWriter:
             self._fail(error)
         return None not in items
 
-    def _append(self, number: int, frame: Batch) -> None:
-        """Writes and syncs a frame. `number` is the last submission in it."""
+    def _append(self, number: int, frame: Batch) -> float:
+        """Writes and syncs a frame, and returns the seconds that this took. `number` is the last submission in it."""
         frame.hard_state = self._take_deferred(number) or frame.hard_state
         began = self._clock()
         self._wal.append(frame)
         self._written_at = now = self._clock()
         self._slow_writes = self._slow_writes + 1 if now - began > DIRECT_WRITE_LATENCY_MAX_S else 0
         self.sync_seconds.observe(now - began)
+        return now - began
 
     def _release_step(self) -> None:
         """Removes one old segment from the log, or frees part of a removed segment. While submissions are waiting, this

@@ -12,7 +12,7 @@ class DelayedLog:
         self.writer = writer
         self._process = process
         self._delay = delay
-        self.sync_seconds = Histogram(DISK_SECONDS)
+        self.disk_seconds = Histogram(DISK_SECONDS)
         self._is_scheduled = False
         self._idle_at = 0.0
 
@@ -40,7 +40,7 @@ class DelayedLog:
     def _flush(self, delay):
         self._is_scheduled = False
         if self.writer.flush():
-            self.sync_seconds.observe(delay)
+            self.disk_seconds.observe(delay)
         self._idle_at = self._process.simulator.now + IDLE_S
         self._process.schedule(IDLE_S, self._idle)
 

@@ -1,5 +1,6 @@
 """When a leader hands over to a quicker member, and what members measure and tell one another for that."""
 
+import itertools
 import math
 import os
 import struct
@@ -106,6 +107,7 @@ def test_a_slow_leader_hands_over_to_the_quickest_member(member, slow):
         [(2 * PAUSE_S, {"sync_s": 1.5 * QUICK})],
         [(2 * PAUSE_S, {"ran_s": 0.060, "waited_s": 0.060})],  # uses all of its half core
         [(1, {"late_s": SLOW}), (3, {})],  # a burst of calls
+        [(PAUSE_S, {"late_s": SLOW, "ran_s": TICK_S})],  # long steps, as in a sorted range of large values
     ],
 )
 def test_moments_small_differences_and_work_change_nothing(member, phases):
@@ -116,6 +118,12 @@ def test_moments_small_differences_and_work_change_nothing(member, phases):
 
 def test_an_event_loop_that_stays_late_hands_over(member):
     member.run((LATE_TICKS // 2 + SLOW_INTERVALS) * TICK_S, late_s=SLOW)
+    assert member.transfers == [3]
+
+
+def test_an_event_loop_that_is_busy_on_a_slow_cpu_causes_a_transfer(member):
+    member.delays._clock = itertools.count(step=0.001).__next__  # any work takes a millisecond
+    member.run((LATE_TICKS // 2 + SLOW_INTERVALS) * TICK_S, late_s=SLOW, ran_s=TICK_S)
     assert member.transfers == [3]
 
 
@@ -178,6 +186,24 @@ def test_a_disk_that_hangs_counts_before_it_has_answered(member):
         member.now += TICK_S
         member.slow_leader.tick(member.now, 0.0)
     assert member.transfers == [3]
+
+
+def test_writes_that_began_just_before_each_tick_are_not_a_slow_disk(member):
+    """The previous write was reported between two ticks, or a tick saw no pending write at all."""
+    for _ in range(5 * SLOW_INTERVALS):
+        for pending in (0, 1):
+            member.driver.persisted_to = member.driver.submitted_to
+            member.driver.submitted_to += pending
+            member.run(TICK_S)
+            assert member.delays.own.disk == pytest.approx(QUICK)
+
+
+def test_a_write_whose_report_waits_for_a_busy_event_loop_is_not_a_slow_disk(member):
+    member.driver.submitted_to += 1
+    member.run(TICK_S)
+    for _ in range(2 * SLOW_INTERVALS):
+        member.run(TICK_S, late_s=TICK_S)
+    assert member.transfers == []
 
 
 def test_only_members_that_can_take_over_are_chosen(member):
