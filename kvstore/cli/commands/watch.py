@@ -137,7 +137,7 @@ async def follow(
         click.echo(f"watch was canceled ({ended.message})", err=True)
         has_begun = isinstance(ended, aio.Compacted) or not ended.refused
         end = pb.WatchResponse(
-            header=asdict(ended.header) if has_begun else None,
+            header=asdict(ended.header) if has_begun else {},
             compact_revision=ended.compact_revision if isinstance(ended, aio.Compacted) else 0,
             canceled=True,
         )

@@ -29,9 +29,10 @@ class Printer(output.Printer):
         return dump(records)
 
     def watch(self, response: pb.WatchResponse) -> bytes:
+        is_rejected = not response.header.ByteSize()
         found = {
             "Header": plain(response.header),
-            "Events": [plain(event) for event in response.events] if response.HasField("header") else None,
+            "Events": None if is_rejected else [plain(event) for event in response.events],
             "CompactRevision": response.compact_revision,
             "Canceled": response.canceled,
             "Created": False,

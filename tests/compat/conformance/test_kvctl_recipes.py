@@ -171,6 +171,14 @@ def test_watches_print_the_same_as_etcdctl_in_every_format(endpoint, start):
         assert seen["kvctl", f] == seen["etcdctl", f]
 
 
+def test_a_rejected_watch_prints_the_same_as_etcdctl_in_every_format(start):
+    """The server rejects the watch because its range is empty."""
+    for name in FORMATS:
+        running = [start(program, "watch", "b", "a", "-w", name) for program in ("etcdctl", "kvctl")]
+        theirs, ours = ((process.communicate(timeout=30)[0], process.returncode) for process in running)
+        assert ours == theirs, name
+
+
 def until_said(process, word):
     """Reads the output until it contains the word, plain or in base64. Returns everything that was read."""
     said = b""
