@@ -1,13 +1,14 @@
 """Flips bits in a database, one at a time, and reads all of it through the code of a member, without starting one.
 
-Whatever is read from a database that was whole when it was opened must be right, or an error. A few damaged pointers
-between LMDB's pages are found only by the next check of the whole database: they lead to a page that fits.
+Every read must return the right result or an error. The documented exception is a corrupt pointer that leads to another
+plausible page (docs/how-to/recovery.md). Such flips must be rare, and the next check of all records must detect them.
 
   python -m tests.integration.crash.running_flips 2000
   python -m tests.integration.crash.running_flips 2000 --structure
 """
 
 import argparse
+import asyncio
 import os
 import sys
 import tempfile
@@ -17,6 +18,7 @@ from random import Random
 
 import lmdb
 
+from kvstore.member.replication.database_check import find_corruption
 from kvstore.member.state.mvcc.keyspace import Keyspace
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.process import open_environment, open_tables
@@ -27,6 +29,8 @@ from tests.unit.state.harness import MAP_BYTES, Replica, read_page, scan
 PAGE_BYTES = 4096
 KINDS = {0x01: "branch page", 0x02: "leaf page", 0x04: "overflow page", 0x08: "meta page"}
 KEYS = [b"k%04d" % (2 * number) for number in range(600)]
+LATE_SHARE_MAX = 0.01
+"""The fraction of flips that only the next check may detect. The measured fraction in LMDB's structure is 0.002."""
 MISSING = [b"k%04d" % (2 * number + 1) for number in range(0, 600, 3)]
 
 
@@ -85,7 +89,8 @@ def search(folder, jobs):
     revision = fill(folder)
     path, outcomes = Path(folder) / DATABASE, Counter()
     data = path.read_bytes()
-    jobs = list(jobs(data))
+    assert not is_rejected(data)
+    jobs, pointers = list(jobs(data)), set(structure(data))
     while jobs:
         reading, writing = os.pipe()
         child = os.fork()
@@ -103,11 +108,21 @@ def search(folder, jobs):
         for (offset, bit), outcome in zip(jobs, found):
             page = offset // PAGE_BYTES * PAGE_BYTES
             kind = kind_of(data[page : page + PAGE_BYTES], offset - page)
-            outcomes[kind, outcome.partition(":")[0]] += 1
             if outcome.startswith("wrong"):
                 print(f"bit {bit} at {offset}, {kind}: {outcome}", flush=True)
+                flipped = data[:offset] + bytes((data[offset] ^ 1 << bit,)) + data[offset + 1 :]
+                outcome = "late" if offset in pointers and is_rejected(flipped) else "wrong"
+            outcomes[kind, outcome] += 1
         del jobs[: len(found)]
     return outcomes
+
+
+def is_rejected(data):
+    """Returns whether the check of all records finds this database corrupt."""
+    with tempfile.TemporaryDirectory(prefix="kvstore-flip-") as folder:
+        path = Path(folder) / DATABASE
+        path.write_bytes(data)
+        return bool(asyncio.run(find_corruption(str(path), is_in_use=False)))
 
 
 def _flip_all(path, data, revision, jobs, told):
@@ -150,7 +165,8 @@ def main():
         outcomes = search(name, jobs)
     for (kind, outcome), count in sorted(outcomes.items()):
         print(f"{count:6} {outcome:6} {kind}")
-    return any(outcome == "wrong" for _, outcome in outcomes)
+    late = sum(count for (_, outcome), count in outcomes.items() if outcome == "late")
+    return late > LATE_SHARE_MAX * options.count or any(outcome == "wrong" for _, outcome in outcomes)
 
 
 if __name__ == "__main__":
