@@ -2,18 +2,28 @@
 
 import contextlib
 import subprocess
+import sys
 from types import SimpleNamespace
 
 from tests.support.programs import KVCTL, run_kvctl
 from tests.support.waiting import wait_for
 
+WITHOUT_PROGRESS_REQUESTS = """
+import asyncio, runpy
+from kvstore.client.watch import Watch
+assert Watch.request_progress
+Watch.request_progress = lambda self: asyncio.sleep(0)
+runpy.run_module("kvstore.cli.main", run_name="__main__")
+"""
+
 
 @contextlib.contextmanager
-def checking(endpoints, *flags):
+def checking(endpoints, *flags, requests_progress=True):
     """Clients write, read, watch, lock and hold leases from the beginning of the block on. Its end waits for the end of
     the check, and all members have to run by then. Yields its exit status, and what it said."""
     cluster, found = ("--endpoints", ",".join(endpoints)), SimpleNamespace(status=None, said="")
-    command = [*KVCTL, "check", "guarantees", *cluster, *flags]
+    kvctl = KVCTL if requests_progress else (sys.executable, "-c", WITHOUT_PROGRESS_REQUESTS)
+    command = [*kvctl, "check", "guarantees", *cluster, *flags]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as running:
         try:
             written = ["get", "/kvctl-check-guarantees/", "--prefix", "--limit=1", *cluster]

@@ -107,7 +107,9 @@ def test_there_and_back(number, tmp_path):
         # Snapshots that etcd 3.5.0 to 3.5.2 save while clients write may lack a write.
         ours = stack.enter_context(following(cluster))
         load = Load(cluster.endpoints, stack)
-        with checking(cluster.endpoints, f"--for={CHECK_S:.0f}s", "--rate=100") as found:
+        flags = f"--for={CHECK_S:.0f}s", "--rate=100"
+        # The default etcd, 3.5.1, answers progress requests incorrectly (tests/system/chaos/known_bugs.py).
+        with checking(cluster.endpoints, *flags, requests_progress=ETCD != "etcd") as found:
             load.take_pause()
             told["to kvstore"] = succeed(cluster, ours, load, random)
             told["pause to kvstore"] = load.take_pause()
