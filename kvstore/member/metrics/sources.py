@@ -91,6 +91,7 @@ class Sources:
         values = {name: attrgetter(row.attribute)(parts) for name, row in ROWS.items() if row.attribute}
         histograms = {name: value for name, value in values.items() if isinstance(value, Histogram)}
         numbers = {name: value for name, value in values.items() if name not in histograms}
+        histograms["etcd_disk_backend_defrag_duration_seconds"] = parts.meter.defragment_seconds
         return Reading(
             sources=self,
             values={**numbers, **self._server(), **_process()},
@@ -157,6 +158,7 @@ class Sources:
     def _server(self) -> dict[str, float]:
         context, driver, behind_s = self.context, self.context.driver, self.archive_behind_s
         return {
+            "etcd_disk_defrag_inflight": context.machine.storage.is_suspended,
             "etcd_server_has_leader": bool(driver.leader_id),
             "etcd_server_is_learner": is_learner(driver.node.conf, context.member_id),
             "etcd_server_quota_backend_bytes": max(0, context.config.quota_backend_bytes),
