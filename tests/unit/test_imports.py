@@ -23,7 +23,7 @@ IDLE = set(
 """What members with nothing to do have imported. Each module takes memory on every host: import another one where it is
 used, if it stands alone (docs/explanation/architecture.md)."""
 if sys.version_info >= (3, 13):
-    IDLE |= {"annotationlib", "ast", "codeop", "glob", "grp"}  # by the standard library itself
+    IDLE |= {"annotationlib", "ast", "codeop", "compression", "glob", "grp"}  # by the standard library itself
 MEMBER = """#!{python}
 import os, signal, sys
 before = set(sys.modules)
