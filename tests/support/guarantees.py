@@ -20,7 +20,8 @@ runpy.run_module("kvstore.cli.main", run_name="__main__")
 @contextlib.contextmanager
 def checking(endpoints, *flags, requests_progress=True):
     """Clients write, read, watch, lock and hold leases from the beginning of the block on. Its end waits for the end of
-    the check, and all members have to run by then. Yields its exit status, and what it said."""
+    the check, and all members have to run by then. Yields its exit status, and what it said. If `requests_progress`
+    is false, the watches send no progress requests."""
     cluster, found = ("--endpoints", ",".join(endpoints)), SimpleNamespace(status=None, said="")
     kvctl = KVCTL if requests_progress else (sys.executable, "-c", WITHOUT_PROGRESS_REQUESTS)
     command = [*kvctl, "check", "guarantees", *cluster, *flags]

@@ -91,6 +91,7 @@ class Sources:
         values = {name: attrgetter(row.attribute)(parts) for name, row in ROWS.items() if row.attribute}
         histograms = {name: value for name, value in values.items() if isinstance(value, Histogram)}
         numbers = {name: value for name, value in values.items() if name not in histograms}
+        # Not an attribute in names.py, because members of earlier releases lack this meter.
         histograms["etcd_disk_backend_defrag_duration_seconds"] = parts.meter.defragment_seconds
         return Reading(
             sources=self,

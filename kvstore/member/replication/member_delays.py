@@ -27,8 +27,10 @@ TIMEOUT_S: Final = 5.0
 PINGS: Final = 3  # the shortest of this many recent pings is used
 TURN_S: Final = 0.01  # event loop lag that is tolerated
 LATE_TICKS: Final = 30  # the median lag of this many ticks is used
-PROBE_ADDITIONS: Final = 5_000  # the work that tests the CPU's speed; it takes about 50 µs
-PROBES_PER_STEP: Final = 20  # an ordinary step of long work takes as long as this many probes
+PROBE_ADDITIONS: Final = 5_000
+"""A probe measures the CPU's speed by timing this many additions, which take about 50 µs on a healthy host."""
+PROBES_PER_STEP: Final = 20
+"""An ordinary step of a long-running job takes as long as this many probes."""
 USUAL_S: Final = 0.002  # the baseline latency of a write
 _SECONDS: Final = struct.Struct(">f")
 _UNKNOWN: Final = (math.inf,)
@@ -60,7 +62,7 @@ class MemberDelays:
         scheduled_s: Callable[[], tuple[float, float]],
     ) -> None:
         """`clock` returns monotonic seconds with more precision than the event loop's clock. `scheduled_s` returns how
-        long the thread has run, and how long it has waited for a CPU."""
+        long the thread has run, and how long it has waited for a CPU. `sync_seconds` must exclude waits for the GIL."""
         self._driver = driver
         self._peers = peers
         self._sync_seconds = sync_seconds
@@ -72,7 +74,7 @@ class MemberDelays:
         self._scheduled = scheduled_s()
         self._persisted_to = 0  # the log's durable position at the last tick
         self._stalled_since = math.inf
-        """The time since which that position has not advanced despite pending writes, or infinity without any."""
+        """The time since which pending writes have made no progress, or infinity if no write is pending."""
         self._late: deque[float] = deque([0.0] * LATE_TICKS, LATE_TICKS)
         self._measured_at = self._all_pinged_at = -math.inf
         self._last_sync_s = 0.0

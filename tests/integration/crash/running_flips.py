@@ -29,9 +29,10 @@ from tests.unit.state.harness import MAP_BYTES, Replica, read_page, scan
 PAGE_BYTES = 4096
 KINDS = {0x01: "branch page", 0x02: "leaf page", 0x04: "overflow page", 0x08: "meta page"}
 KEYS = [b"k%04d" % (2 * number) for number in range(600)]
-LATE_SHARE_MAX = 0.01
-"""The fraction of flips that only the next check may detect. The measured fraction in LMDB's structure is 0.002."""
 MISSING = [b"k%04d" % (2 * number + 1) for number in range(0, 600, 3)]
+LATE_FRACTION_MAX = 0.01
+"""The maximum fraction of flips with the outcome "late": a read is wrong, but the next check detects the flip. The
+measured fraction in LMDB's structure is 0.002."""
 
 
 def fill(folder):
@@ -166,7 +167,7 @@ def main():
     for (kind, outcome), count in sorted(outcomes.items()):
         print(f"{count:6} {outcome:6} {kind}")
     late = sum(count for (_, outcome), count in outcomes.items() if outcome == "late")
-    return late > LATE_SHARE_MAX * options.count or any(outcome == "wrong" for _, outcome in outcomes)
+    return late > LATE_FRACTION_MAX * options.count or any(outcome == "wrong" for _, outcome in outcomes)
 
 
 if __name__ == "__main__":
