@@ -15,7 +15,7 @@ from kvstore.member.state.encoding.records import HISTORY, KEYS, KV_AT, MEMBERS
 from kvstore.member.state.storage.process import open_environment, open_tables, store_latest
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import MemberRecord
-from tests.integration.cluster.short_log import shorten_log
+from tests.integration.cluster.short_log import put_until_trimmed, shorten_log
 from tests.support.http import ask
 from tests.support.members import running_cluster
 from tests.support.waiting import wait_for
@@ -86,10 +86,8 @@ def test_damaged_database_is_replaced_by_a_copy_from_another_member():
     with running_cluster(size=3, flags=["--snapshot-count=50"], prepare=shorten_log) as cluster:
         leader = cluster.leader()
         leader.calls.put(b"k", b"good value")
-        for _ in range(5):
-            leader.calls.put_all((b"k%d" % (number % 9), b"") for number in range(2_000))
         victim = next(each for each in cluster.members if each is not leader)
-        wait_for(lambda: not list(victim.data_dir.rglob("0000000000000001.wal")), "a shorter log")
+        put_until_trimmed(victim)
         victim.stop()
         damage(victim, b"good value", b"evil value")
         leader.calls.put(b"meanwhile", b"1")
@@ -120,9 +118,7 @@ def test_a_snapshot_is_not_sent_again_while_it_is_checked():
         leader = cluster.leader()
         follower = next(each for each in cluster.members if each is not leader)
         follower.stop()
-        for _ in range(4):
-            leader.calls.put_all((b"k%d" % (number % 9), b"") for number in range(2_000))
-        wait_for(lambda: not list(leader.data_dir.rglob("0000000000000001.wal")), "a shorter log")
+        put_until_trimmed(leader)
         follower.serve()
         cluster.wait_equal()
         assert sum(line["msg"] == "received a snapshot" for line in follower.log_lines()) == 1
@@ -137,9 +133,7 @@ def test_a_missing_truncated_or_stale_database_is_replaced(tmp_path):
         stale = database.read_bytes()
         victim.serve()
         leader.calls.put(b"k", b"good value")
-        for _ in range(5):
-            leader.calls.put_all((b"k%d" % (number % 9), b"") for number in range(2_000))
-        wait_for(lambda: not list(victim.data_dir.rglob("0000000000000001.wal")), "a shorter log")
+        put_until_trimmed(victim)
         for count, spoil in enumerate(
             (database.unlink, lambda: os.truncate(database, 3 * 4096), lambda: database.write_bytes(stale)), 1
         ):

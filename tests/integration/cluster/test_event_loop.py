@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.integration.cluster.short_log import shorten_log
+from tests.integration.cluster.short_log import put_until_trimmed, shorten_log
 from tests.support.members import running_cluster
 from tests.support.programs import need, run_kvctl
 from tests.support.waiting import wait_for
@@ -36,7 +36,7 @@ def test_snapshots_do_not_block_event_loops(tmp_path):
         leader = cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
         follower.pause()
-        leader.calls.put_all((b"k%d" % (number % 9), b"") for number in range(8_000))
+        put_until_trimmed(leader)
         files = {member: tmp_path / member.name for member in (leader, follower)}
         with traced(leader, files[leader]), traced(follower, files[follower]):
             follower.resume()

@@ -13,7 +13,7 @@ from kvstore.pb.changes_pb2 import ChangesListRequest
 from kvstore.pb.etcdserverpb_pb2 import MemberAddRequest, MemberAddResponse, PutRequest
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from raft import Entry
-from tests.integration.cluster.short_log import shorten_log
+from tests.integration.cluster.short_log import put_until_trimmed, shorten_log
 from tests.support.members import running_cluster
 from tests.support.programs import KVSTORE
 from tests.support.waiting import wait_for
@@ -68,7 +68,7 @@ def test_older_member_refuses_a_cluster_with_unknown_state():
         victim.kill()
         leader = cluster.leader()
         assert refused(leader) == ""
-        leader.calls.put_all((b"k%d" % (number % 9), b"") for number in range(8_000))
+        put_until_trimmed(leader)
         victim.program = OLDER
         victim.start()
         assert victim.wait_exit() == 1
