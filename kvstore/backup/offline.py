@@ -6,6 +6,7 @@ whose log is corrupt, it contains only the database.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import tempfile
 
@@ -22,6 +23,7 @@ from kvstore.member.snapshot import export_process
 from kvstore.member.state.machine import MAP_BYTES, StateMachine
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.disk_room import lmdb_errors
+from kvstore.member.state.storage.process import DAMAGE
 from kvstore.shared.scheduler import STEP_BULK_ITEMS
 
 MIN_LEASE_TTL_S = 2  # etcd's minimum with its default election timeout
@@ -62,9 +64,7 @@ def save(
                 )
             else:
                 raise SaveFailed(f"{data_dir} is not a data directory of etcd or kvstore")
-            written = os.path.join(temp_dir, "snapshot")
-            export_process.save(os.path.join(database_dir(source), DATABASE), MAP_BYTES, written)
-            os.replace(written, path)
+            _export(os.path.join(database_dir(source), DATABASE), temp_dir, path)
         sync_directory(folder)
         return warning
     except EtcdIsRunning as error:
@@ -80,6 +80,23 @@ def save(
     finally:
         if lock >= 0:
             os.close(lock)
+
+
+def _export(database: str, temp_dir: str, path: str) -> None:
+    """Writes the snapshot in `temp_dir` and renames it to `path`. Raises SaveFailed if the database is corrupt."""
+    written = os.path.join(temp_dir, "snapshot")
+    try:
+        export_process.save(database, MAP_BYTES, written)
+    except DAMAGE as error:
+        reason = f"{database} is corrupt ({error}); start the member so that it repairs itself, or restore a backup"
+        # This may be the only copy of the data, and most of it is probably intact. Decoding it can raise anything.
+        with contextlib.suppress(Exception):
+            os.unlink(written)
+            export_process.save(database, MAP_BYTES, written, verify=False)
+            os.replace(written, f"{path}.corrupt")
+            reason += f". As a last resort, restore {path}.corrupt with --skip-hash-check; it contains the corrupt data"
+        raise SaveFailed(reason) from None
+    os.replace(written, path)
 
 
 def _replay(folder: str, etcd: EtcdMember, progress: Progress) -> None:

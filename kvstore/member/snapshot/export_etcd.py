@@ -22,7 +22,10 @@ from kvstore.etcd_db.writer import Layout, Run
 from kvstore.member.snapshot import users
 from kvstore.member.state.cluster import Cluster
 from kvstore.member.state.encoding.records import (
+    ALARMS,
+    AUTH,
     FLAGS_AT,
+    HISTORY,
     KV_AT,
     LEASES,
     MEMBERS,
@@ -47,6 +50,8 @@ from raft.types import ConfState
 Bucket = tuple[bytes, Iterable[tuple[bytes, bytes]]]
 Version = tuple[Buffer, Buffer]
 """A version's position in the history, and the rest of its record."""
+EXPORTED_TABLES = (HISTORY, META, LEASES, MEMBERS, ALARMS, AUTH, QUOTAS)
+"""The tables whose contents are copied into a snapshot."""
 RUN_BYTES = 56 << 10
 RUN_SLACK_VERSIONS = 16
 """A run may exceed RUN_BYTES by this many versions."""

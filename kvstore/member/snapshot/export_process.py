@@ -22,8 +22,10 @@ from contextlib import closing
 
 from kvstore.etcd_db.status import hash_of
 from kvstore.member.child_exit import exit_with
-from kvstore.member.snapshot.export_etcd import History, buckets, layout
+from kvstore.member.snapshot.export_etcd import EXPORTED_TABLES, History, buckets, layout
 from kvstore.member.snapshot.spool import NUMBER, SpoolWriter
+from kvstore.member.state.encoding.checksums import Damaged
+from kvstore.member.state.encoding.records import TABLES
 from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
 from kvstore.shared import disk_sync
@@ -37,15 +39,19 @@ class Aborted(Exception):
     """The result is no longer needed, or took too long."""
 
 
-def run(arguments: Sequence[str], spool: int, answer: Callable[[bytes], object]) -> None:
+def run(
+    arguments: Sequence[str], spool: int, answer: Callable[[bytes], object], *, verify: bool = True
+) -> None:
     """Runs the command that the module docstring describes, and passes its output to `answer`. `spool` is the
     descriptor of the spool file. If no process reads that file during the run, the file ends up containing the entire
-    snapshot except the digest."""
+    snapshot except the digest. With `verify`, a snapshot of a corrupt database raises Damaged."""
     kind, database, map_bytes = arguments
     with (
         closing(open_environment(database, map_bytes=int(map_bytes), sync=False, read_only=True)) as env,
         closing(Reader(env, open_tables(env, create=False))) as reader,
     ):
+        if verify and kind == "snapshot":
+            _verify(reader)
         history = History(reader)
         if kind == "hash":
             answer(NUMBER.pack(hash_of(buckets(reader, history))))
@@ -57,17 +63,27 @@ def run(arguments: Sequence[str], spool: int, answer: Callable[[bytes], object])
         answer(writer.close())
 
 
-def save(database: str, map_bytes: int, path: str) -> None:
-    """Writes the snapshot of a stopped member to a new file, and syncs it."""
+def _verify(reader: Reader) -> None:
+    """Raises Damaged if the data to be exported is corrupt. The snapshot's digest would make it look intact."""
+    reader.see_one_commit()
+    for table in EXPORTED_TABLES:
+        if not reader.is_intact(table):
+            raise Damaged(f"the table {TABLES[table].decode()} does not match its checksum")
+
+
+def save(database: str, map_bytes: int, path: str, *, verify: bool = True) -> None:
+    """Writes the snapshot of a stopped member to a new file, and syncs it. Raises Damaged if the database is corrupt.
+    Without `verify`, the data is not checked, and the file gets no digest."""
     with open(path, "xb", buffering=0) as file:
         answers = [b""]
 
         def answer(data: bytes) -> None:
             answers[0] = data
 
-        run(["snapshot", database, str(map_bytes)], file.fileno(), answer)
-        file.seek(0, os.SEEK_END)
-        file.write(answers[0])
+        run(["snapshot", database, str(map_bytes)], file.fileno(), answer, verify=verify)
+        if verify:
+            file.seek(0, os.SEEK_END)
+            file.write(answers[0])
         disk_sync.fsync(file.fileno())
 
 

@@ -100,7 +100,7 @@ class Exporter:
     database_dir: str  # with the member's LMDB files
     directory: str  # for temporary files
     map_bytes: int
-    on_unreadable: Callable[[], None] = lambda: None  # called when LMDB cannot read a page
+    on_unreadable: Callable[[], None] = lambda: None  # called when the child process finds corruption
 
     def snapshot(self) -> Snapshot:
         """Returns a new Snapshot, whose make() starts the export. Raises ExportFailed."""
@@ -127,6 +127,10 @@ class Exporter:
         except (ChildFailed, OSError) as error:
             if isinstance(error, ChildFoundCorruption):
                 self.on_unreadable()
+                raise ExportFailed(
+                    "the member's database is corrupt; use another member, or retry after this one has repaired "
+                    f"itself ({error})"
+                ) from None
             for full in map(os.strerror, (errno.ENOSPC, errno.EDQUOT)):
                 if full in str(error):  # say whose disk is full, because the client's may have free space
                     raise ExportFailed(f"{full} on the member's machine, in {self.directory}") from None

@@ -18,6 +18,7 @@ from kvstore.pb.internal_pb2 import MemberRecord
 from tests.integration.cluster.short_log import put_until_trimmed, shorten_log
 from tests.support.http import ask
 from tests.support.members import running_cluster
+from tests.support.programs import run_kvctl
 from tests.support.waiting import wait_for
 
 COPIED = "replaced the damaged database by a copy from another member"
@@ -162,6 +163,38 @@ def test_every_kind_of_read_starts_a_repair(how):
         wait_for(lambda: member.has_logged(REBUILT), "the repair")
         member.wait_ready()
         assert read_here(member, b"k") == b"good value"
+
+
+def test_a_snapshot_comes_from_another_member_if_the_first_is_corrupt(tmp_path):
+    backup = tmp_path / "backup.db"
+    with running_cluster(size=3) as cluster:
+        victim = cluster.members[0]
+        victim.calls.put(b"k", b"good value")
+        victim.stop()
+        victim.serve()
+        damage(victim, b"good value", b"evil value")
+        endpoints = ",".join(member.endpoint for member in cluster.members)
+        assert run_kvctl(["--endpoints", endpoints, "snapshot", "save", str(backup)])[0] == 0
+        assert b"good value" in backup.read_bytes()
+        assert victim.has_logged("a database snapshot failed")
+        wait_for(lambda: victim.has_logged(REBUILT), "the repair")
+
+
+def test_a_corrupt_data_directory_is_saved_only_as_a_last_resort(tmp_path):
+    backup = tmp_path / "backup.db"
+    with running_cluster() as cluster:
+        (member,) = cluster.members
+        member.calls.put(b"k", b"good value")
+        member.calls.put(b"l", b"intact value")
+        member.stop()
+        damage(member, b"good value", b"evil value")
+        status, _, error = run_kvctl(["snapshot", "save", str(backup), "--data-dir", str(member.data_dir)])
+    assert status == 1 and f"restore {backup}.corrupt with --skip-hash-check".encode() in error, error
+    assert [path.name for path in tmp_path.iterdir()] == ["backup.db.corrupt"]
+    restore = ["snapshot", "restore", f"{backup}.corrupt", "--data-dir", str(tmp_path / "new")]
+    assert run_kvctl(restore)[0] == 1
+    assert run_kvctl([*restore, "--skip-hash-check"])[0] == 0
+    assert b"intact value" in (tmp_path / "new/member/db/state.mdb").read_bytes()
 
 
 def copy_again(cluster, prepare):

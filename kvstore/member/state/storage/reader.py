@@ -36,6 +36,7 @@ from kvstore.member.state.encoding.records import (
     records_in,
 )
 from kvstore.member.state.storage.range_cache import Pairs, RangeCache
+from kvstore.member.state.storage.verification import matches_sum
 from kvstore.shared.crc import crc32
 
 _KEY_OF: Final = itemgetter(0)
@@ -359,6 +360,10 @@ class Reader:
         """Renews both transactions until they see the same commit. They can differ while another process writes."""
         while self._txn.id() != self._copying.id():
             self.renew()
+
+    def is_intact(self, table: int) -> bool:
+        """Reads a whole table, and returns whether it matches its stored sum. See matches_sum()."""
+        return matches_sum(self._txn, self._tables, table)
 
     def get(self, table: int, key: bytes) -> bytes | None:
         value = self._txn.get(key, db=self._tables[table])

@@ -18,12 +18,14 @@ from kvstore.member.state.encoding.checksums import (
     checks_of,
     decode_sums,
     has_check,
+    is_vouched_for,
+    load_sums,
     store_sums,
     sum_of,
     sum_of_keys,
     with_check,
 )
-from kvstore.member.state.encoding.large_records import whole_entries
+from kvstore.member.state.encoding.large_records import may_split, whole_entries
 from kvstore.member.state.encoding.records import (
     BATCH_RECORDS,
     BODIES,
@@ -90,6 +92,21 @@ def check_database(env: Any, tables: list[Any], progress: Progress) -> None:
     if any(computed):
         _add_checks(env, tables, computed, progress, some_have=stored is not None)
         _list_checks(env, tables, progress)
+
+
+def matches_sum(txn: Any, tables: list[Any], number: int) -> bool:
+    """Returns whether a table matches its stored sum. The table must not be `keys`, `checks` or `bodies`.
+
+    Returns True if a release without checksums may have written last, because the sums are then missing or stale."""
+    if not is_vouched_for(txn, tables) and not may_split(txn, tables):
+        return True
+    entries = whole_entries(txn, tables, number)
+    if number == META:
+        entries = (entry for entry in entries if entry[0] != SUMS_KEY)
+    total = 0
+    while batch := list(islice(entries, 8)):  # small batches, because large records are copied
+        total += sum_of(batch)
+    return total & SUM_MASK == load_sums(txn, tables)[number]
 
 
 def _different(computed: list[int], expected: list[int]) -> list[int]:
