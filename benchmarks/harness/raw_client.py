@@ -1,7 +1,7 @@
 """A gRPC client that needs little CPU time, so that measurements show the server and not the client.
 
 grpcio needs about 50 µs for a message, which would hide how fast a server notifies a thousand watchers. This client
-needs a few µs: it sends constant headers, disables header compression, and opens all flow-control windows. It has no
+needs a few µs: it sends constant headers, disables header compression, and opens its receive windows. It has no
 protection against bad servers, so it is only for benchmarks on loopback.
 """
 
@@ -59,13 +59,15 @@ class Call:
     """One stream. on_message gets each message. on_end gets "" for status OK, otherwise a description of the
     error."""
 
-    __slots__ = ("buffer", "on_end", "on_message", "received", "status")
+    __slots__ = ("buffer", "held", "on_end", "on_message", "received", "status", "unacknowledged")
 
     def __init__(self, on_message, on_end):
         self.on_message = on_message
         self.on_end = on_end
         self.buffer = bytearray()  # an incomplete message
         self.received = 0  # bytes since the last WINDOW_UPDATE of this stream
+        self.unacknowledged = 0  # bytes sent, minus the increments of the server's WINDOW_UPDATEs
+        self.held = None  # a deque of (data, end) that waits for the stream's window
         self.status = ""
 
 
@@ -81,7 +83,7 @@ class RawConnection(asyncio.Protocol):
         self._blocks = {}
         self._block = b""
         self._block_flags = 0
-        self._window = 65_535
+        self._window = self._stream_window = 65_535
         self._waiting = deque()
         self._received = 0
         self._metadata = ()
@@ -164,8 +166,22 @@ class RawConnection(asyncio.Protocol):
         self._data(stream, data, end)
 
     def _data(self, stream, data, end):
-        """Sends data when the window of the connection allows it. Windows of streams are not checked, because one
-        request always fits."""
+        """Sends data when the windows of its stream and of the connection allow it."""
+        if (call := self._calls.get(stream)) is not None:
+            if call.held or call.unacknowledged + len(data) > self._stream_window:
+                call.held = call.held or deque()
+                call.held.append((data, end))
+                return
+            call.unacknowledged += len(data)
+        self._data_on_connection(stream, data, end)
+
+    def _send_held(self, stream, call):
+        while call.held and call.unacknowledged + len(call.held[0][0]) <= self._stream_window:
+            data, end = call.held.popleft()
+            call.unacknowledged += len(data)
+            self._data_on_connection(stream, data, end)
+
+    def _data_on_connection(self, stream, data, end):
         if self._waiting or len(data) > self._window:
             self._waiting.append((stream, data, end))
             return
@@ -201,6 +217,11 @@ class RawConnection(asyncio.Protocol):
             self._header_block(kind, flags, stream, payload)
         elif kind == SETTINGS and not flags & ACK:
             self._write(frame(SETTINGS, ACK, 0))
+            self._stream_window = dict(SETTING.iter_unpack(payload)).get(
+                INITIAL_WINDOW_SIZE, self._stream_window
+            )
+            for each, call in self._calls.items():
+                self._send_held(each, call)
         elif kind == PING and not flags & ACK:
             self._write(frame(PING, ACK, 0, payload))
         elif kind == WINDOW_UPDATE and stream == 0:
@@ -209,6 +230,9 @@ class RawConnection(asyncio.Protocol):
                 waiting_stream, data, end = self._waiting.popleft()
                 self._window -= len(data)
                 self._write(frame(DATA, END_STREAM if end else 0, waiting_stream, data))
+        elif kind == WINDOW_UPDATE and (call := self._calls.get(stream)) is not None:
+            call.unacknowledged -= U32.unpack(payload)[0]
+            self._send_held(stream, call)
         elif kind == RST_STREAM:
             self._end(stream, f"reset with {U32.unpack(payload)[0]}")
         elif kind == GOAWAY:

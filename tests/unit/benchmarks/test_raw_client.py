@@ -29,3 +29,19 @@ def test_window_updates_return_only_what_data_used(monkeypatch):
     assert transport.written == b"".join(
         h2.frame(h2.WINDOW_UPDATE, 0, number, h2.U32.pack(12 * 90)) for number in (stream, 0)
     )
+
+
+def test_a_large_request_waits_for_the_window_of_its_stream():
+    """etcd resets a stream that exceeds its window, which starts at 64 KiB."""
+    connection, transport = RawConnection("a"), Transport()
+    connection.connection_made(transport)
+    connection.data_received(h2.frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(1 << 20)))
+    transport.written = b""
+    connection.call("/a", b"#" * 200_000, None, None)
+    assert 0 < transport.written.count(b"#") <= 65_535
+    connection.call("/a", b"small request", None, None)
+    assert b"small request" in transport.written
+    connection.data_received(h2.frame(h2.SETTINGS, 0, 0, h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, 100_000)))
+    assert 65_535 < transport.written.count(b"#") <= 100_000
+    connection.data_received(h2.frame(h2.WINDOW_UPDATE, 0, 1, h2.U32.pack(100_005)))
+    assert transport.written.count(b"#") == 200_000
