@@ -21,6 +21,7 @@ from kvstore.etcd_db.pages import ELEMENT_BYTES, HEADER
 from kvstore.etcd_db.writer import Layout, Run
 from kvstore.member.snapshot import users
 from kvstore.member.state.cluster import Cluster
+from kvstore.member.state.encoding.checksums import sum_of
 from kvstore.member.state.encoding.records import (
     ALARMS,
     AUTH,
@@ -50,8 +51,6 @@ from raft.types import ConfState
 Bucket = tuple[bytes, Iterable[tuple[bytes, bytes]]]
 Version = tuple[Buffer, Buffer]
 """A version's position in the history, and the rest of its record."""
-EXPORTED_TABLES = (HISTORY, META, LEASES, MEMBERS, ALARMS, AUTH, QUOTAS)
-"""The tables whose contents are copied into a snapshot."""
 RUN_BYTES = 56 << 10
 RUN_SLACK_VERSIONS = 16
 """A run may exceed RUN_BYTES by this many versions."""
@@ -75,6 +74,13 @@ def buckets(reader: Reader, history: History) -> Iterator[Bucket]:
     others = dict(_others(reader, history.applied))
     for name in sorted((*others, schema.KEY)):
         yield name, others[name] if name in others else history.items()
+
+
+def verify_exported(reader: Reader, history_sum: int | None) -> None:
+    """Raises Damaged if a table that a snapshot contains is corrupt. `history_sum` is History.checksum."""
+    for table in (META, LEASES, MEMBERS, ALARMS, AUTH, QUOTAS):
+        reader.verify(table)
+    reader.verify(HISTORY, history_sum)
 
 
 def _others(reader: Reader, applied: tables.Applied) -> Iterator[Bucket]:
@@ -107,6 +113,8 @@ class History:
         self._reader = reader
         self.applied = applied = tables.load_applied(reader)
         self._readable: bytearray | None = None  # a flag per stored version; None if all are readable
+        self.checksum: int | None = None
+        """The sum of the history table, once runs() has read all of it. It stays None during a compaction."""
         sizes = reader.history_sizes()
         if applied.compacted_to < applied.compact_revision:
             is_readable = partial(_is_readable, reader, applied.compact_revision)
@@ -151,13 +159,15 @@ class History:
             for count in self._counts:
                 yield list(islice(versions, count))
             return
-        position = b""
+        position, total = b"", 0
         for count, size in zip(self._counts, self.leaf_sizes):
             views = size > count * _VIEWS_ABOVE_BYTES
             run = list(islice(self._reader.history_records(position, views=views), count))
+            total += sum_of(run)
             yield run
             if run:
                 position = bytes(run[-1][0]) + b"\0"
+        self.checksum = total
 
 
 def _encode(versions: Sequence[Version]) -> Run:

@@ -22,10 +22,8 @@ from contextlib import closing
 
 from kvstore.etcd_db.status import hash_of
 from kvstore.member.child_exit import exit_with
-from kvstore.member.snapshot.export_etcd import EXPORTED_TABLES, History, buckets, layout
+from kvstore.member.snapshot.export_etcd import History, buckets, layout, verify_exported
 from kvstore.member.snapshot.spool import NUMBER, SpoolWriter
-from kvstore.member.state.encoding.checksums import Damaged
-from kvstore.member.state.encoding.records import TABLES
 from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
 from kvstore.shared import disk_sync
@@ -50,25 +48,22 @@ def run(
         closing(open_environment(database, map_bytes=int(map_bytes), sync=False, read_only=True)) as env,
         closing(Reader(env, open_tables(env, create=False))) as reader,
     ):
-        if verify and kind == "snapshot":
-            _verify(reader)
-        history = History(reader)
         if kind == "hash":
-            answer(NUMBER.pack(hash_of(buckets(reader, history))))
+            answer(NUMBER.pack(hash_of(buckets(reader, History(reader)))))
             return
-        planned = layout(reader, history)
-        answer(NUMBER.pack(planned.size))
-        writer = SpoolWriter(spool, answer)
-        planned.write(writer.write, history.runs())
-        answer(writer.close())
-
-
-def _verify(reader: Reader) -> None:
-    """Raises Damaged if the data to be exported is corrupt. The snapshot's digest would make it look intact."""
-    reader.see_one_commit()
-    for table in EXPORTED_TABLES:
-        if not reader.is_intact(table):
-            raise Damaged(f"the table {TABLES[table].decode()} does not match its checksum")
+        history_sum = None
+        try:
+            history = History(reader)
+            planned = layout(reader, history)
+            answer(NUMBER.pack(planned.size))
+            writer = SpoolWriter(spool, answer)
+            planned.write(writer.write, history.runs())
+            digest, history_sum = writer.close(), history.checksum
+        finally:
+            # A digest would make corrupt data look intact. After a failure, this shows whether the data is corrupt.
+            if verify:
+                verify_exported(reader, history_sum)
+        answer(digest)
 
 
 def save(database: str, map_bytes: int, path: str, *, verify: bool = True) -> None:

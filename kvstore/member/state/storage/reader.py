@@ -36,7 +36,7 @@ from kvstore.member.state.encoding.records import (
     records_in,
 )
 from kvstore.member.state.storage.range_cache import Pairs, RangeCache
-from kvstore.member.state.storage.verification import matches_sum
+from kvstore.member.state.storage.verification import check_table
 from kvstore.shared.crc import crc32
 
 _KEY_OF: Final = itemgetter(0)
@@ -361,9 +361,9 @@ class Reader:
         while self._txn.id() != self._copying.id():
             self.renew()
 
-    def is_intact(self, table: int) -> bool:
-        """Reads a whole table, and returns whether it matches its stored sum. See matches_sum()."""
-        return matches_sum(self._txn, self._tables, table)
+    def verify(self, table: int, computed: int | None = None) -> None:
+        """Raises Damaged if a table does not match its stored sum. See check_table()."""
+        check_table(self._txn, self._tables, table, computed)
 
     def get(self, table: int, key: bytes) -> bytes | None:
         value = self._txn.get(key, db=self._tables[table])

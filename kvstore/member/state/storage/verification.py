@@ -33,6 +33,7 @@ from kvstore.member.state.encoding.records import (
     HISTORY,
     KEYS,
     META,
+    TABLES,
     Buffer,
     is_bucket,
     joined,
@@ -94,19 +95,18 @@ def check_database(env: Any, tables: list[Any], progress: Progress) -> None:
         _list_checks(env, tables, progress)
 
 
-def matches_sum(txn: Any, tables: list[Any], number: int) -> bool:
-    """Returns whether a table matches its stored sum. The table must not be `keys`, `checks` or `bodies`.
+def check_table(txn: Any, tables: list[Any], number: int, computed: int | None = None) -> None:
+    """Raises Damaged if a table does not match its stored sum. The table must not be `keys`, `checks` or `bodies`. A
+    caller that has read the whole table passes its sum as `computed`, to avoid a second pass.
 
-    Returns True if a release without checksums may have written last, because the sums are then missing or stale."""
+    Nothing is checked if a release without checksums may have written last, because the sums are then stale."""
     if not is_vouched_for(txn, tables) and not may_split(txn, tables):
-        return True
-    entries = whole_entries(txn, tables, number)
-    if number == META:
-        entries = (entry for entry in entries if entry[0] != SUMS_KEY)
-    total = 0
-    while batch := list(islice(entries, 8)):  # small batches, because large records are copied
-        total += sum_of(batch)
-    return total & SUM_MASK == load_sums(txn, tables)[number]
+        return
+    if computed is None:
+        entries = whole_entries(txn, tables, number)
+        computed = sum(sum_of([entry]) for entry in entries if number != META or entry[0] != SUMS_KEY)
+    if computed & SUM_MASK != load_sums(txn, tables)[number]:
+        raise Damaged(f"the table {TABLES[number].decode()} does not match its checksum")
 
 
 def _different(computed: list[int], expected: list[int]) -> list[int]:
