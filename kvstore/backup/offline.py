@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import tempfile
+
+import lmdb
 
 from kvstore.backup import take_over
 from kvstore.backup.new_directory import database_dir
@@ -23,7 +26,7 @@ from kvstore.member.snapshot import export_process
 from kvstore.member.state.machine import MAP_BYTES, StateMachine
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.disk_room import lmdb_errors
-from kvstore.member.state.storage.process import DAMAGE
+from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
 from kvstore.shared.scheduler import STEP_BULK_ITEMS
 
 MIN_LEASE_TTL_S = 2  # etcd's minimum with its default election timeout
@@ -86,7 +89,7 @@ def _export(database: str, temp_dir: str, path: str) -> None:
     """Writes the snapshot in `temp_dir` and renames it to `path`. Raises SaveFailed if the database is corrupt."""
     written = os.path.join(temp_dir, "snapshot")
     try:
-        export_process.save(database, MAP_BYTES, written)
+        export_process.save(_with_all_tables(database, temp_dir), MAP_BYTES, written)
     except DAMAGE as error:
         reason = f"{database} is corrupt ({error}); start the member so that it repairs itself, or restore a backup"
         # This may be the only copy of the data, and most of it is probably intact. Decoding it can raise anything.
@@ -97,6 +100,22 @@ def _export(database: str, temp_dir: str, path: str) -> None:
             reason += f". As a last resort, restore {path}.corrupt with --skip-hash-check; it contains the corrupt data"
         raise SaveFailed(reason) from None
     os.replace(written, path)
+
+
+def _with_all_tables(database: str, temp_dir: str) -> str:
+    """Returns `database`, or an upgraded copy in `temp_dir` if an early release wrote it and it lacks tables."""
+    with (
+        contextlib.suppress(lmdb.NotFoundError),
+        contextlib.closing(
+            open_environment(database, map_bytes=MAP_BYTES, sync=False, read_only=True)
+        ) as env,
+    ):
+        open_tables(env, create=False)
+        return database
+    copy = shutil.copyfile(database, os.path.join(temp_dir, DATABASE))
+    with contextlib.closing(open_environment(copy, map_bytes=MAP_BYTES, sync=False)) as env:
+        open_tables(env, create=True)
+    return copy
 
 
 def _replay(folder: str, etcd: EtcdMember, progress: Progress) -> None:

@@ -24,19 +24,27 @@ def test_stored_data_is_read_completely(stored, tmp_path):
         assert opened(tmp_path / kind / "data") == held[kind]
     snapshot = tmp_path / "snapshot.db"
     snapshot.write_bytes(lzma.decompress((stored / "snapshot.db.xz").read_bytes()))
-    into = f"--data-dir={tmp_path}/restored"
-    flags = ("--name=stored", f"--initial-cluster=stored={PEER}", f"--initial-advertise-peer-urls={PEER}")
-    done(
-        KVCTL,
-        "snapshot",
-        "restore",
-        str(snapshot),
-        into,
-        *flags,
-        "--bump-revision=0",
-        "--new-cluster-id=false",
-    )
-    assert opened(tmp_path / "restored") == held["stopped"]
+    assert opened(restored(snapshot)) == held["stopped"]
+
+
+@pytest.mark.parametrize("stored", FORMATS, ids=lambda path: path.name)
+def test_a_stored_directory_is_saved_without_starting_a_member(stored, tmp_path):
+    with tarfile.open(stored / "stopped.tar.xz") as packed:
+        packed.extractall(tmp_path)
+    database, snapshot = tmp_path / "data/member/db/state.mdb", tmp_path / "snapshot.db"
+    before = database.read_bytes()
+    done(KVCTL, "snapshot", "save", str(snapshot), f"--data-dir={tmp_path}/data")
+    assert database.read_bytes() == before
+    assert opened(restored(snapshot)) == json.loads((stored / "held.json").read_text())["stopped"]
+
+
+def restored(snapshot):
+    """Restores a snapshot with its revisions and cluster ID unchanged. Returns the new data directory."""
+    data_dir = snapshot.with_name("restored")
+    flags = ["--name=stored", f"--initial-cluster=stored={PEER}", f"--initial-advertise-peer-urls={PEER}"]
+    flags += [f"--data-dir={data_dir}", "--bump-revision=0", "--new-cluster-id=false"]
+    done(KVCTL, "snapshot", "restore", str(snapshot), *flags)
+    return data_dir
 
 
 def opened(data_dir):
