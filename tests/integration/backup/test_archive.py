@@ -128,6 +128,20 @@ def has_base(archive):
         return None
 
 
+def put_into_segment(member, archive, key, value):
+    """Puts a key after the first base snapshot, and waits until it is in an archived log segment.
+
+    A new archiver continues a history only if a segment proves that the history matches the log."""
+    wait_for(lambda: has_base(archive), "a first base snapshot")
+    revision = member.calls.put(key, value).header.revision
+
+    def is_in_segment():
+        (only,) = archive.open()[1].values()
+        return any(segment.revision == revision for segment in only.history.segments)
+
+    wait_for(is_in_segment, "a log segment with the put")
+
+
 def run(folder, seed, moments):
     """Returns how many seconds before the end the first write was acknowledged that is missing."""
     rng, written = random.Random(seed), Written()
@@ -182,8 +196,7 @@ def test_an_outage_is_logged_once_and_caught_up_by_the_next_leader(tmp_path):
     flags = [*QUICK_ELECTIONS, "--snapshot-count=50", "--archive-url", archive.url]
     with running_cluster(size=3, flags=flags, directory=tmp_path, prepare=shorten_log) as cluster:
         leader = cluster.leader()
-        leader.calls.put(b"a", b"before")
-        wait_for(lambda: is_archived(leader))
+        put_into_segment(leader, archive, b"a", b"before")
         folder.rename(tmp_path / "away")
         folder.write_text("in the way")
         for _ in range(20):  # more than the first file of the log holds
@@ -214,8 +227,7 @@ def test_an_archiving_process_that_was_killed_is_started_again(tmp_path):
     archive = Archive(f"file://{tmp_path}/archive")
     with running_cluster(flags=["--archive-url", archive.url], directory=tmp_path) as cluster:
         (member,) = cluster.members
-        member.calls.put(b"a", b"before")
-        wait_for(lambda: is_archived(member))
+        put_into_segment(member, archive, b"a", b"before")
         (pid,) = [
             pid for pid in children(member) if b"archive.process" in Path(f"/proc/{pid}/cmdline").read_bytes()
         ]
