@@ -26,10 +26,10 @@ async def add_users(root, *permission, **options):
         await root.user_grant_role(user, role)
 
 
-async def write(client, who, seen):
-    """seen: gets (who, whether it was allowed)."""
+async def write(client, who, seen, stop):
+    """Puts keys until the event `stop` is set. Adds (who, whether the put was allowed) to `seen`."""
     number = 0
-    while True:
+    while not stop.is_set():
         number += 1
         try:
             await client.put(f"k/{who}/{number}", "v")
@@ -67,7 +67,7 @@ def stored(cluster):
 
 async def test_members_stay_equal_when_authentication_is_enabled_under_load():
     with running_cluster(size=3, flags=FLAGS) as cluster:
-        seen = set()
+        seen, stop = set(), asyncio.Event()
         async with AsyncExitStack() as stack, Client(cluster.endpoints, user="root", password="p") as root:
             await add_users(root, "write", "k/", prefix=True)
             writing = []
@@ -75,16 +75,15 @@ async def test_members_stay_equal_when_authentication_is_enabled_under_load():
                 for who in ("nobody", "u", "root"):
                     known = {} if who == "nobody" else {"user": who, "password": "p"}
                     client = await stack.enter_async_context(Client(endpoint, **known))
-                    writing.append(asyncio.ensure_future(write(client, who, seen)))
+                    writing.append(asyncio.ensure_future(write(client, who, seen, stop)))
             await change(root)
             assert not any(each.done() for each in writing)
-            for each in writing:
-                each.cancel()
-            await asyncio.gather(*writing, return_exceptions=True)
+            stop.set()  # a cancelled put could still commit after stored() has stopped the first member
+            await asyncio.gather(*writing)
         assert seen == {(who, True) for who in ("nobody", "u", "root")} | {("nobody", False), ("u", False)}
         cluster.wait_equal()
         first, *others = stored(cluster)
-        assert all(other == first for other in others)
+        assert others == [first, first]
         assert len(first[0]) == 1 + 2 + ROUNDS + 1  # state, users, a role
 
 
