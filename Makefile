@@ -8,6 +8,7 @@ BIN := .venv/bin
 STAMP := .venv/.installed
 # CPYTHON=3.12 compiles for that version instead of the Python of .venv. uv downloads it if PATH and pyenv lack it.
 COMPILED := build/compiled$(CPYTHON:%=-%)
+INSTALLED := build/installed
 PYTHONS := $(shell grep -oP 'Python :: \K3\.\d+' pyproject.toml)
 UV := .cache/uv-0.13.15
 $(COMPILED)/.built wheel release versions: export PATH := $(CURDIR)/$(UV)/bin:$(PATH):$(shell printf '%s:' ~/.pyenv/versions/3.1*/bin)
@@ -17,11 +18,12 @@ MEASURED := $(STAMP) $(if $(PURE),,$(COMPILED)/.built)
 unexport PYTHONDONTWRITEBYTECODE
 # Tests spend a third of their time waiting for subprocesses, so there is one more worker than cores.
 WORKERS := $(shell expr $$(nproc) + 1)
-PYTEST := $(BIN)/python -m pytest
+RUN := tools/with-tmpdir $(BIN)/python
+PYTEST := $(RUN) -m pytest
 ALL_CORES := -n $(WORKERS) --dist worksteal
 
 VERIFY := simulation members bugs crash archive differential generated cluster conformance takeover abuse routing console compiled speed containers packages
-.PHONY: chaos help venv compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install verify $(VERIFY:%=verify-%) programs bench \
+.PHONY: chaos help venv compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel verify $(VERIFY:%=verify-%) programs bench \
 	ready-to-routed clean verify-ci mutants test-compiled test-routing containers bench-smoke
 
 help:            ## list the targets
@@ -66,7 +68,7 @@ DIST := dist
 
 wheel: $(COMPILED)/.built ## build a compiled manylinux wheel in dist/; CPYTHON=3.12 selects the Python version
 	uvx --quiet --with patchelf auditwheel repair --wheel-dir $(DIST) $(COMPILED)/dist/*.whl
-	$(BIN)/python -m tests.system.installed "$$(ls -t $(DIST)/*.whl | head -1)" \
+	$(RUN) -m tests.system.installed "$$(ls -t $(DIST)/*.whl | head -1)" \
 		$(if $(CPYTHON),"$$(uv python find --system $(CPYTHON))")
 
 wheels: wheel    ## build a compiled wheel for each supported CPython; PYTHONS="3.11 3.12" selects a subset
@@ -89,9 +91,9 @@ release: $(LIGHT) $(ACTIONLINT)/.got $(UV)/.got ## build and test all release fi
 	mkdir -p $(RELEASE) build/source
 	git archive HEAD | tar -x -C build/source
 	KVSTORE_COMPILE=0 uv build --quiet --no-create-gitignore --out-dir $(RELEASE) build/source # the archive, and from that a wheel for every Python
-	$(BIN)/python -m tests.system.installed $(RELEASE)/*.whl
+	$(RUN) -m tests.system.installed $(RELEASE)/*.whl
 	$(MAKE) deb wheels DIST=$(RELEASE)
-	$(BIN)/python -m tests.system.installed $(RELEASE)/*.deb
+	$(RUN) -m tests.system.installed $(RELEASE)/*.deb
 	$(if $(NO_IMAGE),,PYTHON=$(BIN)/python deploy/image/build $(RELEASE)/*-cp311-*.whl $(RELEASE))
 	$(if $(WHEELS),cp $(WHEELS) $(RELEASE))
 	$(BIN)/python -m tools.release "$(VERSION)" $(RELEASE)
@@ -104,11 +106,11 @@ $(PYODIDE)/.got:
 	touch $@
 
 simulator: $(STAMP) $(PYODIDE)/.got ## build the browser-based cluster simulator; SERVE=8000 serves it
-	$(BIN)/python -m tests.simulation.raft.page $(PYODIDE)/package build/site/simulator
+	$(RUN) -m tests.simulation.raft.page $(PYODIDE)/package build/site/simulator
 	$(if $(SERVE),$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site $(SERVE))
 
 versions: $(STAMP) $(UV)/.got ## test the lowest and newest dependency versions with each CPython (10 minutes)
-	$(BIN)/python -m tests.system.versions $(PYTHONS)
+	$(RUN) -m tests.system.versions $(PYTHONS)
 
 ZENSICAL := .cache/zensical-0.1.6
 
@@ -120,7 +122,7 @@ $(ACTIONLINT)/.got $(ZENSICAL)/.got $(UV)/.got: %/.got:
 
 site: $(STAMP) $(PYODIDE)/.got $(ZENSICAL)/.got ## build the documentation site in build/site/ and check its links; SERVE=8000 serves it
 	$(BIN)/python -m tools.site build
-	$(BIN)/python -m tests.simulation.raft.page $(PYODIDE)/package build/site-pages/simulator
+	$(RUN) -m tests.simulation.raft.page $(PYODIDE)/package build/site-pages/simulator
 	$(ZENSICAL)/bin/zensical build --strict --config-file build/zensical.toml
 	$(if $(SERVE),$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site $(SERVE))
 
@@ -135,7 +137,7 @@ quick: $(LIGHT)  ## run the unit tests that need only Python (under a minute)
 		-W error::pytest.PytestUnraisableExceptionWarning
 
 test: $(STAMP)   ## run the unit, conformance, cluster and proxy tests and a short simulation (5 minutes)
-	PYTHONHASHSEED=1 $(BIN)/python -m tests.verification simulation --seeds $(or $(SEEDS),300)
+	PYTHONHASHSEED=1 $(RUN) -m tests.verification simulation --seeds $(or $(SEEDS),300)
 	TEST_SERVERS=kvstore $(PYTEST) tests -m "not deep" $(ALL_CORES)
 
 check: $(LIGHT)  ## check format, lint and types without changing files
@@ -144,8 +146,22 @@ check: $(LIGHT)  ## check format, lint and types without changing files
 	$(BIN)/mypy kvstore raft tools
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin kvstore raft
 
-test-install: $(LIGHT) ## check that `pip install .` works in a clean environment
-	$(BIN)/python -m tests.system.installed
+# The wheel that `pip install .` builds. It is built from a copy, so that no leftovers of the checkout get into it.
+$(INSTALLED)/.built: $(LIGHT) setup.py $(shell git ls-files kvstore raft)
+	rm -rf $(INSTALLED)
+	mkdir -p $(INSTALLED)
+	@touch $(INSTALLED)/.begun # a file that is edited during the build must be newer than the target
+	git ls-files -z | xargs -0 cp --parents -t $(INSTALLED)
+	$(BIN)/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir $(INSTALLED)/dist ./$(INSTALLED)
+	@mv $(INSTALLED)/.begun $@
+
+test-install: $(INSTALLED)/.built ## check that `pip install .` and `pip install git+URL` work in a clean environment
+	$(RUN) -m tests.system.installed $(INSTALLED)/dist/*.whl
+	$(RUN) -m tests.system.installed
+
+test-wheel: $(STAMP) $(INSTALLED)/.built ## run the conformance, cluster, backup, kvctl and routing tests on the compiled wheel; TESTS=… selects others
+	TEST_SERVERS=kvstore $(RUN) -m tests.system.with_wheel $(INSTALLED)/dist/*.whl pytest -m "not deep" $(ALL_CORES) \
+		$(or $(TESTS),tests/compat/conformance tests/compat/stored $(addprefix tests/integration/,backup cluster kvctl routing))
 
 fix: $(STAMP)    ## apply formatting and safe lint fixes
 	$(BIN)/ruff format .
@@ -157,15 +173,18 @@ docs: $(STAMP)   ## regenerate the reference pages in docs/generated/
 	$(BIN)/python -m tools.python_page > docs/generated/python-reference.md
 
 sim: $(STAMP)    ## print one simulated schedule, event by event: make sim SEED=n
-	$(BIN)/python -m tests.verification simulation --first-seed $(or $(SEED),1) --trace
+	$(RUN) -m tests.verification simulation --first-seed $(or $(SEED),1) --trace
 
 # The long checks, one target per area. SCALE=1 runs the simulations at their published length, which takes
 # hours; RECORD=1 writes the counts to docs/explanation/verification.md.
-search = $(BIN)/python -m tests.verification $(1) --first-seed $(or $(SEED),1) \
+search = $(RUN) -m tests.verification $(1) --first-seed $(or $(SEED),1) \
 	$(if $(SCALE)$(RECORD),--scale $(or $(SCALE),1)) $(if $(RECORD),--record)
 
+# A test that lacks a program or a privilege fails instead of being skipped.
+verify-%: export REQUIRE_ALL := 1
+
 verify: $(VERIFY:%=verify-%) ## run all long checks; SCALE=1 runs them at full length, RECORD=1 publishes the counts
-	$(BIN)/python -m tests.verification --outdated
+	$(RUN) -m tests.verification --outdated
 
 verify-simulation: $(STAMP) ## simulate raft/ under faults, 20,000 schedules
 	$(call search,simulation long_life)
@@ -173,7 +192,7 @@ verify-simulation: $(STAMP) ## simulate raft/ under faults, 20,000 schedules
 
 verify-members: $(STAMP) ## simulate complete members, 1,000 schedules and a day of each fault
 	$(call search,whole_member soak)
-	$(BIN)/python -m tests.simulation.member.repair
+	$(RUN) -m tests.simulation.member.repair
 	$(PYTEST) tests/simulation/member tests/simulation/checkers $(ALL_CORES)
 
 verify-bugs: $(STAMP) ## check that the simulators find every seeded bug
@@ -182,29 +201,32 @@ verify-bugs: $(STAMP) ## check that the simulators find every seeded bug
 
 verify-crash: $(STAMP) ## test power failures, disk errors and bit flips; EVERY=1 fails every system call in turn
 	$(call search,crash)
-	$(BIN)/python -m tests.integration.crash.disk_errors --every $(or $(EVERY),5)
-	$(BIN)/python -m tests.integration.crash.running_flips
-	$(BIN)/python -m tests.integration.crash.running_flips --structure
-	$(BIN)/python -m tests.integration.crash.flipped_bits --clusters 2
-	$(BIN)/python -m tests.integration.crash.flipped_bits --members 1 --kinds database log
+	$(RUN) -m tests.integration.crash.disk_errors --every $(or $(EVERY),5)
+	$(RUN) -m tests.integration.crash.running_flips
+	$(RUN) -m tests.integration.crash.running_flips --structure
+	$(RUN) -m tests.integration.crash.flipped_bits --clusters 2
+	$(RUN) -m tests.integration.crash.flipped_bits --members 1 --kinds database log
 
 verify-archive: $(STAMP) ## check the archive's life cycle against a model, and restore real clusters
-	$(BIN)/python -m tests.unit.archive.life_cycle $(or $(SEEDS),2000) $(or $(SEED),1)
+	$(RUN) -m tests.unit.archive.life_cycle $(or $(SEEDS),2000) $(or $(SEED),1)
 	$(PYTEST) tests/unit/archive tests/integration/*/test_archive*.py $(ALL_CORES)
 
 verify-differential: $(STAMP) ## compare kvstore with etcd and kvctl with etcdctl on generated input; CALLS=200000 COMMANDS=10000 SEED=1000
-	$(BIN)/python -m tests.compat.differential --calls $(or $(CALLS),5000) --commands $(or $(COMMANDS),2000) --seed $(or $(SEED),1)
+	$(RUN) -m tests.compat.differential --calls $(or $(CALLS),5000) --commands $(or $(COMMANDS),2000) --seed $(or $(SEED),1)
+	$(PYTEST) tests/compat/differential
 
 verify-generated: $(STAMP) ## run the property tests with new examples, and fuzz the parsers; DEPTH=100 runs more
-	$(BIN)/python -m tests.fuzz.parsers --minutes $(or $(MINUTES),2) --seed $$(date +%s)
-	DEPTH=$(or $(DEPTH),10) $(PYTEST) tests/unit --hypothesis-profile search $(ALL_CORES)
+	$(RUN) -m tests.fuzz.parsers --minutes $(or $(MINUTES),2) --seed $$(date +%s)
+	DEPTH=$(or $(DEPTH),10) $(PYTEST) tests/unit tests/fuzz --hypothesis-profile search $(ALL_CORES)
 
-verify-cluster: $(STAMP) ## kill, partition, upgrade and grow real clusters under load
-	DEPTH=$(or $(DEPTH),3) $(PYTEST) tests/integration/cluster tests/integration/backup tests/integration/kvctl tests/compat/stored $(ALL_CORES)
+verify-cluster: $(STAMP) ## kill, partition, upgrade and grow real clusters under load; needs root
+	DEPTH=$(or $(DEPTH),3) $(PYTEST) tests/integration/cluster tests/integration/backup tests/integration/kvctl \
+		tests/compat/stored tests/compat/released $(ALL_CORES)
+	$(PYTEST) tests/system/surroundings tests/system/chaos
 
 verify-conformance: $(STAMP) ## run the conformance tests against etcd, with etcdctl 3.4 and through the gRPC proxy
 	$(PYTEST) tests/compat/conformance $(ALL_CORES)
-	TEST_SERVERS=relayed $(PYTEST) tests/compat/conformance/client tests/compat/conformance/test_etcdctl.py \
+	TEST_SERVERS=module:tests.compat.conformance.relayed $(PYTEST) tests/compat/conformance/client tests/compat/conformance/test_etcdctl.py \
 		tests/compat/conformance/test_watch_headers.py $(ALL_CORES) \
 		-k "not compacted and not without_a_leader" # a relay may still have what is compacted; it is paused, not a member
 
@@ -219,22 +241,22 @@ verify-routing: $(STAMP) ## test announcing and routing with every supported pro
 
 verify-console: $(STAMP) site ## test the web console and the site in Chromium
 	$(PYTEST) tests/integration/console
-	$(BIN)/python -m benchmarks.cases.consoles
+	$(RUN) -m benchmarks.cases.consoles
 
-verify-compiled: $(STAMP) $(COMPILED)/.built ## run the tests on the compiled build, except those that patch functions
-	cd $(COMPILED) && export PYTHONPATH=$(CURDIR)/$(COMPILED) \
-		&& $(CURDIR)/$(BIN)/python -m tests.verification simulation --seeds 1000 \
-		&& $(CURDIR)/$(PYTEST) $(or $(TESTS),tests/unit tests/compat/conformance tests/fuzz tests/integration/routing/test_builtin_*.py) $(ALL_CORES)
+verify-compiled: $(STAMP) $(COMPILED)/.built ## run the tests on the profile-optimized wheel; TESTS=… selects some
+	$(RUN) -m tests.system.with_wheel $(COMPILED)/dist/*.whl tests.verification simulation --seeds 1000
+	TEST_SERVERS=kvstore $(RUN) -m tests.system.with_wheel $(COMPILED)/dist/*.whl pytest $(ALL_CORES) \
+		$(or $(TESTS),tests/unit tests/fuzz tests/compat/conformance $(addprefix tests/integration/,backup cluster kvctl routing))
 
 verify-speed: $(MEASURED) ## compare a few benchmark ratios with their recorded values (2 minutes)
-	$(BIN)/python -m benchmarks --smoke
+	$(RUN) -m benchmarks --smoke
 	$(PYTEST) tests/unit/benchmarks
 
 verify-containers: $(STAMP) ## test the image, labels and Compose file with a real Docker engine; needs root (15 minutes)
 	CONTAINERS=1 $(PYTEST) tests/system/containers --timeout 1200
 
 chaos: $(STAMP)  ## inject concurrent faults into real clusters; needs root (25 minutes); HOURS=n, JOBS=n, SEED=n, SERVER=/path/of/etcd, RECORD=1
-	$(BIN)/python -m tests.system.chaos --seed $(or $(SEED),1) $(if $(HOURS),--hours $(HOURS)) $(if $(JOBS),--jobs $(JOBS)) \
+	$(RUN) -m tests.system.chaos --seed $(or $(SEED),1) $(if $(HOURS),--hours $(HOURS)) $(if $(JOBS),--jobs $(JOBS)) \
 		$(if $(SERVER),--server $(SERVER) --keep-going) $(if $(RECORD),--record) $(CHAOS)
 
 verify-packages: $(STAMP) ## test the units, the Debian package and cloud-init under a real systemd; needs root
@@ -249,15 +271,15 @@ containers: verify-containers
 bench-smoke: verify-speed
 
 programs: $(STAMP) ## run Flask, FastAPI, a notebook, kubeadm (KUBEADM=PATH) and Patroni on kvstore; KUBERNETES=DIR adds its API servers; SERVER=etcd runs them on etcd, SERVER=succession on etcd and then kvstore
-	$(BIN)/python -m tests.compat.programs.frameworks
-	$(BIN)/python -m tests.compat.programs.kubeadm $(KUBEADM)
-	$(BIN)/python -m tests.compat.programs.patroni --server $(or $(SERVER),kvstore)
+	$(RUN) -m tests.compat.programs.frameworks
+	$(RUN) -m tests.compat.programs.kubeadm $(KUBEADM)
+	$(RUN) -m tests.compat.programs.patroni --server $(or $(SERVER),kvstore)
 	$(if $(KUBERNETES),tests/compat/programs/kubernetes/build.sh $(KUBERNETES))
 	$(if $(KUBERNETES),tests/compat/programs/kubernetes/build_newest.sh $(KUBERNETES)/newest)
-	$(if $(KUBERNETES),$(if $(filter succession,$(SERVER)),,$(BIN)/python -m tests.compat.programs.kubernetes.storage $(KUBERNETES) \
+	$(if $(KUBERNETES),$(if $(filter succession,$(SERVER)),,$(RUN) -m tests.compat.programs.kubernetes.storage $(KUBERNETES) \
 		--server $(or $(SERVER),kvstore)))
 	$(if $(KUBERNETES),for program in $(KUBERNETES)/kube-apiserver $(KUBERNETES)/newest/apiextensions-apiserver; do \
-		$(BIN)/python -m tests.compat.programs.kubernetes.api_server $$program --server $(or $(SERVER),kvstore) || exit 1; done)
+		$(RUN) -m tests.compat.programs.kubernetes.api_server $$program --server $(or $(SERVER),kvstore) || exit 1; done)
 
 bench verify-speed ready-to-routed: export SERVER_PROGRAM := $(if $(PURE),,$(CURDIR)/$(COMPILED)/bin/kvstore)
 

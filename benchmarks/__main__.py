@@ -48,8 +48,8 @@ from benchmarks.harness.load import LoadFailed
 from benchmarks.harness.raw_client import CallFailed
 from benchmarks.reports import plots, report
 from benchmarks.reports.figures import Figure
-from tests.support.machines import can_isolate, isolate
-from tools.programs import ProgramFailed, Programs
+from tools.launcher.hosts import can_isolate, isolate
+from tools.launcher.process import ProgramFailed, Programs
 
 # Those that leave much behind come last.
 CASES = {

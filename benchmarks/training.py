@@ -17,8 +17,8 @@ from kvstore.client import Client, Compare, Op
 from kvstore.member.settings import config
 from kvstore.services.readiness.registration import Registration
 from kvstore.shared.instance import Instance
-from tools.cluster import LocalCluster
-from tools.programs import Programs
+from tools.launcher.cluster import new_cluster
+from tools.launcher.process import Programs
 
 ALONE, TOGETHER, CLIENTS, INSTANCES = 2_000, 12_000, 64, 200
 TRAINING_S_MAX = 900.0
@@ -45,7 +45,7 @@ async def train():
         program.write_text(f'#!/bin/sh\nexec {sys.executable} -m benchmarks.training "$@"\n')
         program.chmod(0o700)
         async with asyncio.timeout(TRAINING_S_MAX), Programs() as programs:
-            cluster = await LocalCluster.start(str(program), folder, programs, timeout_s=PATIENCE_S)
+            cluster = await new_cluster(folder, server=str(program)).start(programs, PATIENCE_S)
             async with Client(cluster.endpoints, timeout_s=PATIENCE_S) as client:
                 await client.prefer_leader()
                 await load(client)

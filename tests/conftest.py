@@ -2,12 +2,15 @@
 
 import os
 import signal
+from pathlib import Path
 
 import hypothesis
+import pytest
 from hypothesis import HealthCheck
 
 from kvstore.version import COMPILED
 from tests.support.depth import scaled
+from tools.launcher.programs import NO_SLOW_LEADER_TRANSFER, MissingRequirement
 
 # Generated examples are the same in every run, so that no test fails by chance; --hypothesis-profile=search tries
 # others. There is no deadline, because the time of an example depends on the load of the machine.
@@ -27,6 +30,7 @@ hypothesis.settings.load_profile("seeded")
 # No test may reach a cluster from the developer's own contexts.
 os.environ["KVCTL_CONFIG"] = os.devnull
 os.environ.pop("KVCTL_CONTEXT", None)
+os.environ.update(NO_SLOW_LEADER_TRANSFER)  # for programs that inherit the environment
 
 # Shells start background commands with SIGINT ignored, and nohup ignores SIGHUP. Child processes would inherit that,
 # and tests could not interrupt them.
@@ -35,30 +39,53 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
-# Compiled functions accept no fake objects, and cannot be patched or copied. Tests that need that run only on the
-# interpreted source.
-collect_ignore = [
-    *(
-        "simulation/checkers",
-        "simulation/mutants",
-        "simulation/member",
-        "integration/cluster/test_tracing.py",
+# Compiled functions check the types of their arguments, and can be neither patched nor copied.
+SOURCE_ONLY = {
+    "it passes fake objects to compiled code": (
         "unit/api",
-        "unit/benchmarks",
+        "unit/console/test_overview.py",
+        "unit/peers/test_snapshot_transfer.py",
+        "unit/peers/test_tls.py",
+        "unit/replication/test_large_deletions.py",
+        "unit/replication/test_leaderless.py",
+        "unit/replication/test_lease_manager.py",
+        "unit/replication/test_member_changes.py",
+        "unit/replication/test_proposals.py",
+        "unit/server/test_corruption_check.py",
+        "unit/server/test_space_alarm.py",
     ),
-    "unit/console/test_overview.py",
-    "unit/peers/test_snapshot_transfer.py",
-    "unit/peers/test_tls.py",
-    "unit/raft/test_leader.py",
-    "unit/replication/test_large_deletions.py",
-    "unit/replication/test_leaderless.py",
-    "unit/replication/test_lease_manager.py",
-    "unit/replication/test_member_changes.py",
-    "unit/replication/test_proposals.py",
-    "unit/server/test_corruption_check.py",
-    "unit/server/test_space_alarm.py",
-    "unit/state/test_records.py",
-    "unit/wal/test_writer.py",
-]
-if not COMPILED:
-    collect_ignore.clear()
+    "it patches or copies compiled code": (
+        "integration/cluster/test_tracing.py",
+        "simulation/checkers",
+        "simulation/member",
+        "simulation/mutants",
+        "unit/benchmarks",
+        "unit/raft/test_leader.py",
+        "unit/state/test_records.py",
+        "unit/wal/test_writer.py",
+    ),
+}
+"""The files and directories whose tests are skipped on the compiled build, by reason."""
+
+
+def pytest_collection_modifyitems(items):
+    if not COMPILED:
+        return
+    for reason, names in SOURCE_ONLY.items():
+        paths = {Path(__file__).parent / name for name in names}
+        for item in items:
+            if paths & {item.path, *item.path.parents}:
+                item.add_marker(pytest.mark.skip(reason=f"cannot run on the compiled build: {reason}"))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item, call):
+    """Skips a test that lacks a program or a privilege, except in CI and in `make verify-*`, where the test fails."""
+    report = yield
+    if call.excinfo and call.excinfo.errisinstance(MissingRequirement):
+        if os.environ.get("CI") or os.environ.get("REQUIRE_ALL"):
+            report.longrepr = str(call.excinfo.value)
+        else:
+            report.outcome = "skipped"
+            report.longrepr = (str(item.path), item.location[1] + 1, str(call.excinfo.value))
+    return report

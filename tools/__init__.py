@@ -1,7 +1,11 @@
-"""What is beside the product.
+"""Development tools. They import the product, and are imported by the benchmarks and the tests.
 
-demo/             make demo
-programs.py       starts, reads and stops programs      python_page.py    docs/generated/python-reference.md
-cluster.py        members on loopback, of any server    kvctl_page.py, kvstore_page.py  docs/generated/kvctl.md,
-docs/generated/kvstore.md
+launcher/            starts programs, clusters, proxies and simulated hosts
+demo/                `make demo`
+site/                `make site`
+release.py           the checks and checksums of `make release`
+*_page.py            the generators of docs/generated/
+code_blocks.py       extracts the code blocks of a manual page
+sample_shop.py       sample data for the web console
+system-packages.txt  the Debian packages that development needs; install-packages installs them
 """

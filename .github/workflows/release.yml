@@ -6,12 +6,15 @@ on:
 permissions:
   contents: read
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
   arm64:
     runs-on: ubuntu-24.04-arm
     container: debian:12
     steps:
-      - run: apt-get update -q && apt-get install -q -y ca-certificates curl gcc git make python3-dev python3-venv
+      - run: apt-get update -q && apt-get install -q -y ca-certificates git # for the checkout
       - uses: actions/checkout@v6
+      - run: tools/install-packages build
       - run: git config --global --add safe.directory "$PWD"
       - run: make wheels
       - uses: actions/upload-artifact@v6
@@ -19,7 +22,7 @@ jobs:
           name: arm64
           path: dist/*.whl
   release:
-    needs: arm64
+    needs: [ci, arm64]
     runs-on: ubuntu-24.04
     container:
       image: debian:12 # whose Python the Debian package is for
@@ -30,8 +33,9 @@ jobs:
       contents: write
       packages: write
     steps:
-      - run: apt-get update -q && apt-get install -q -y ca-certificates curl gcc gh git iproute2 make python3-dev python3-venv
+      - run: apt-get update -q && apt-get install -q -y ca-certificates gh git # for the checkout and the upload
       - uses: actions/checkout@v6
+      - run: tools/install-packages build
       - uses: actions/download-artifact@v7
         with:
           name: arm64

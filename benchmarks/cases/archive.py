@@ -22,7 +22,7 @@ async def measure(bench):
     async with bench.apart(KVSTORE, flags=flags) as archived, bench.apart(KVSTORE) as plain:
         leaders = {KVSTORE: await leader_of(archived), PLAIN: await leader_of(plain)}
         for server in bench.alternate(2 * bench.turns, (KVSTORE, PLAIN)):
-            url, pid = f"http://{leaders[server].endpoint}{PUT}", leaders[server].program.pid
+            url, pid = f"http://{leaders[server].endpoint}{PUT}", leaders[server].pid
             latencies[server].append((await run_h2load(url, ALONE, body, log=True)).p50_ms)
             before = own_cpu_s(pid), cpu_s(pid)
             rates[server].append((await run_h2load(url, BUSY, body)).per_s)

@@ -18,8 +18,8 @@ import aiohttp
 
 from benchmarks.cases.cpu import cpu_s
 from kvstore.shared.instance import ROOT
-from tests.support import shop
-from tests.support.members import running_cluster
+from tools import sample_shop
+from tools.launcher.cluster import running_cluster
 
 SETTLE_S = 8.0  # after the start, and after the pages are loaded
 
@@ -71,7 +71,7 @@ def main():
     parser.add_argument("--seconds", type=float, default=30.0)
     options = parser.parse_args()
     with running_cluster(size=3) as cluster:
-        cluster.members[0].calls.put_all(shop.instances(Random(1)))
+        cluster.members[0].calls.put_all(sample_shop.instances(Random(1)))
         alone, watched = asyncio.run(measure(cluster.members[0], options.consoles, options.seconds))
     print(f"without a console {alone:.2f} % of a core, with {options.consoles} open {watched:.2f} %")
 

@@ -32,7 +32,7 @@ async def _of_row(bench, row):
     for server in bench.alternate():
         leader = bench.leaders[server]
         followers = [member for member in bench.clusters[server].members if member is not leader]
-        processes = {"leader": leader.program.pid, "a follower": followers[0].program.pid}
+        processes = {"leader": leader.pid, "a follower": followers[0].pid}
         before = {who: cpu_s(pid) for who, pid in processes.items()}
         client_before = _children_cpu_s()
         await run_h2load(f"http://{leader.endpoint}{row.method}", row.shape, body)

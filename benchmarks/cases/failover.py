@@ -16,6 +16,7 @@ from benchmarks.harness.unary import PUT
 from benchmarks.reports.figures import Figure
 from benchmarks.reports.recovery import CALM_WINDOWS, WINDOW_S, Sample, recovered
 from kvstore.pb.etcdserverpb_pb2 import PutRequest
+from tools.launcher.process import Program
 
 KILLED, LOST = signal.SIGKILL, signal.SIGSTOP
 LIMIT_S = 30.0
@@ -67,13 +68,13 @@ async def end_the_leader(cluster, how):
     await first_success(connection)  # etcd refuses writes for a while after 100,000 leases have ended
     # Before the kill: the others may elect a leader before this process notices the end.
     started = time.perf_counter()
-    leader.program.signal(how)
+    leader.signal(how)
     took = await first_success(connection) - started
     connection.close()
-    leader.program.signal(signal.SIGKILL)
-    await leader.program.ended()
-    await cluster.launch(leader)
-    await cluster.ready(leader)
+    leader.signal(signal.SIGKILL)
+    await Program(leader).wait_exit()
+    leader.start()
+    await leader.until_ready()
     return took
 
 
@@ -102,16 +103,16 @@ async def slow_for(cluster):
     found = None
     async with steady(connection) as samples:
         await asyncio.sleep(BEFORE_S)
-        leader.program.signal(9)
+        leader.signal(9)
         killed = time.perf_counter()
         while found is None and time.perf_counter() < killed + LIMIT_S:
             await asyncio.sleep(WINDOW_S)
             # Leaves out windows that are not complete or not answered yet.
             found = recovered(list(samples.values()), killed, time.perf_counter() - 2 * WINDOW_S)
     connection.close()
-    await leader.program.ended()
-    await cluster.launch(leader)
-    await cluster.ready(leader)
+    await Program(leader).wait_exit()
+    leader.start()
+    await leader.until_ready()
     if found is None:
         raise LoadFailed(
             f"puts were not as quick as before for {CALM_WINDOWS * WINDOW_S:g} s within {LIMIT_S:g} s"

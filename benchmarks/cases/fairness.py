@@ -34,7 +34,7 @@ from benchmarks.harness.load import LoadFailed
 from benchmarks.harness.raw_client import CallFailed, RawConnection
 from benchmarks.reports.figures import KVSTORE, Figure
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tools.programs import Programs
+from tools.launcher.process import Programs
 
 REPEATS, REPEATED_S = 11, 6.0
 """A short call is repeated, and the median counts: a single one may meet a sync of the database, in either server."""
@@ -126,7 +126,7 @@ async def measure_call(bench, call, scene, beside, meters):
     members = scene.cluster.members
     if meters is not None:
         meters.reset()
-    logged = [len(member.program.lines) for member in members]
+    logged = [len(member.lines) for member in members]
     waits_ms, elections, until = [], 0, time.monotonic() + REPEATED_S
     for _ in range(1 if call.once or meters is not None else bench.size(REPEATS, 1)):
         term = await term_of(scene)
@@ -145,7 +145,7 @@ async def measure_call(bench, call, scene, beside, meters):
     )
     if elections and call.work is not move_leader:
         for member, first in zip(members, logged):
-            for line in member.program.lines[first : first + LOG_LINES]:
+            for line in member.lines[first : first + LOG_LINES]:
                 bench.say(f"  {member.name}: {line}")
     return busy_ms, median(waits_ms)
 

@@ -23,8 +23,8 @@ from kvstore.pb.quota_pb2 import QuotaSetRequest
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest
 from kvstore.pb.v3electionpb_pb2 import LeaderRequest
 from kvstore.pb.v3lockpb_pb2 import LockRequest, LockResponse, UnlockRequest
-from tools.cluster import LocalCluster, MemberProcess
-from tools.programs import free_ports
+from tools.launcher.cluster import Cluster
+from tools.launcher.process import Program
 
 KV, LEASE, AUTH = "/etcdserverpb.KV/", "/etcdserverpb.Lease/", "/etcdserverpb.Auth/"
 MAINTENANCE, CLUSTER = "/etcdserverpb.Maintenance/", "/etcdserverpb.Cluster/"
@@ -68,7 +68,7 @@ class Scene:
     endpoint: str
     connection: RawConnection
     sizes: Sizes
-    cluster: LocalCluster
+    cluster: Cluster
     watchers: list[RawConnection] = field(default_factory=list)
 
     @property
@@ -377,27 +377,28 @@ async def until_level(scene, member):
 async def catch_up(scene):
     """A follower stands still while a tenth of the keys are written."""
     follower = scene.follower
-    follower.program.signal(signal.SIGSTOP)
+    follower.signal(signal.SIGSTOP)
     try:
         await fill_keys(scene.connection, scene.sizes.keys // 10)
     finally:
-        follower.program.signal(signal.SIGCONT)
+        follower.signal(signal.SIGCONT)
     await until_level(scene, follower)
 
 
 async def add_member(scene):
     """A learner is added, gets all that is stored, and is removed."""
     cluster = scene.cluster
-    member = MemberProcess("new", *free_ports(2), cluster.folder / "new.etcd")
-    request = pb.MemberAddRequest(peerURLs=[f"http://{member.peer_host}:{member.peer_port}"], isLearner=True)
+    member = cluster.members[0].sibling("new")
+    request = pb.MemberAddRequest(peerURLs=[member.peer_url], isLearner=True)
     added = await scene.ask(CLUSTER + "MemberAdd", request, pb.MemberAddResponse)
     cluster.members.append(member)
     try:
-        await cluster.launch(member, "existing")
-        await cluster.ready(member, LIMIT_S)
+        member.join(cluster.initial_cluster)
+        member.start()
+        await member.until_ready(LIMIT_S)
         await until_level(scene, member)
     finally:
-        await member.program.kill()
+        await Program(member).kill()
         cluster.members.remove(member)
         await unary(CLUSTER + "MemberRemove", pb.MemberRemoveRequest(ID=added.member.ID))(scene)
 

@@ -29,8 +29,8 @@ from benchmarks.harness.unary import PUT
 from benchmarks.reports import trace
 from benchmarks.reports.figures import percentile
 from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchRequest
-from tools.cluster import LocalCluster, server_program
-from tools.programs import ProgramFailed, Programs
+from tools.launcher.cluster import new_cluster
+from tools.launcher.process import ProgramFailed, Programs
 
 LOADS = (Shape(1, 1, 2_000), Shape(32, 1, 16_000), Shape(8, 32, 60_000))
 QUICK = (Shape(1, 1, 300), Shape(32, 1, 2_000), Shape(8, 32, 6_000))
@@ -44,7 +44,7 @@ async def measure(loads):
         folder = Path(name)
         with tracing_to(folder):
             async with Programs() as programs:
-                cluster = await LocalCluster.start(server_program(), folder, programs)
+                cluster = await new_cluster(folder).start(programs)
                 leader = await leader_of(cluster)
                 watcher = await open_watch(leader)
                 windows = {}

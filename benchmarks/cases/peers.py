@@ -21,7 +21,8 @@ from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import PUT, RANGE, pipeline
 from benchmarks.reports.figures import ETCD, KVSTORE, Figure
 from kvstore.pb.etcdserverpb_pb2 import PutRequest, RangeRequest
-from tools.programs import Programs, free_ports
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Programs
 
 PUTS = (Shape(1, 1, 2_000), Shape(8, 4, 16_000), Shape(8, 32, 40_000))
 GETS = (Shape(1, 1, 4_000), Shape(8, 4, 20_000), Shape(8, 32, 40_000))

@@ -76,7 +76,7 @@ async def many_keys(bench):
 
 def memory(cluster):
     """Returns the memory of the median member."""
-    each = sorted(memory_of(m.program.pid) for m in cluster.members if m.program is not None)
+    each = sorted(memory_of(m.pid) for m in cluster.members)
     return each[len(each) // 2]
 
 

@@ -13,8 +13,7 @@ from benchmarks.harness.raw_client import RepeatedCall
 from benchmarks.harness.rows import GET, RANGE
 from benchmarks.reports.figures import KVSTORE, Figure
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
-from tools.cluster import MemberProcess
-from tools.programs import free_ports
+from tools.launcher.process import Programs
 
 CONNECTIONS, STREAMS = 8, 32
 TURN_S = 0.2
@@ -24,9 +23,9 @@ KINDS = {"linearizable": GET, "serializable": RangeRequest(key=GET.key, serializ
 
 
 async def measure(bench):
-    async with bench.apart(KVSTORE, 1) as alone, bench.apart(KVSTORE, 1) as both:
+    async with bench.apart(KVSTORE, 1) as alone, bench.apart(KVSTORE, 1) as both, Programs() as programs:
         await _fill(alone, both)
-        await _add_reader(bench.place, both)
+        await _add_reader(bench.place, both, programs)
         setups = {
             "alone": alone.members,
             "with a read-only member": both.members,
@@ -68,7 +67,7 @@ async def _connect(members, request):
         call = partial(
             RepeatedCall, member.endpoint, RANGE, request.SerializeToString(), MARK.encode(), STREAMS
         )
-        opened.append(await loop.create_connection(call, member.host, member.client_port))
+        opened.append(await loop.create_connection(call, *member.endpoint.split(":")))
     return opened
 
 
@@ -86,23 +85,18 @@ async def _gets(opened, seconds):
     return rate
 
 
-async def _add_reader(place, cluster):
-    first, (client_port, port) = cluster.members[0], free_ports(2)
-    reader = MemberProcess(
-        "reader",
-        client_port,
-        port,
-        cluster.folder / "reader.etcd",
-        host=first.host,
-        peer_host=first.peer_host,
-        within=[*first.within, *place.share_of_cpu("reader")],
-    )
+async def _add_reader(place, cluster, programs):
+    first = cluster.members[0]
+    reader = first.sibling("reader")
+    *launcher, server = first.program
+    reader.program = [*launcher, *place.share_of_cpu("reader"), server]
     added = await asyncio.create_subprocess_exec(
         *(str(Path(sys.executable).parent / "kvctl"), f"--endpoints={first.endpoint}", "member", "add"),
-        *(reader.name, f"--peer-urls=http://{reader.peer_host}:{port}", "--read-only"),
+        *(reader.name, f"--peer-urls={reader.peer_url}", "--read-only"),
         stdout=asyncio.subprocess.DEVNULL,
     )
     assert await added.wait() == 0, "the member was not added"
     cluster.members.append(reader)
-    await cluster.launch(reader, "existing")
-    await cluster.ready(reader)
+    reader.join(cluster.initial_cluster)
+    programs.start_process(reader)
+    await reader.until_ready()

@@ -44,7 +44,7 @@ from benchmarks.cases.routed import plan, proxies, tables
 from benchmarks.cases.routed.rows import Row
 from benchmarks.harness.bench import Bench
 from benchmarks.reports.report import FOLDER, machine
-from tools.programs import ProgramFailed, Programs
+from tools.launcher.process import ProgramFailed, Programs
 
 ROUNDS = 1_000
 FILE = FOLDER / "ready-to-routed.json"

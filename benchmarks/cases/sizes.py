@@ -5,13 +5,14 @@ import time
 
 from benchmarks.cases.put import memory, memory_figures
 from benchmarks.cases.upkeep import SNAPSHOT
-from benchmarks.harness.bench import leader_of
+from benchmarks.harness.bench import leader_of, scheme_of
 from benchmarks.harness.load import Shape, put_request, run_h2load, write_request
 from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import PUT, RANGE, fill
 from benchmarks.reports.figures import ETCD, KVSTORE, Figure
 from kvstore.client import Client
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, SnapshotRequest
+from tools.launcher.process import Program
 
 MEMBERS = (1, 3, 5)
 BUSY = Shape(8, 32, 40_000)
@@ -55,7 +56,7 @@ async def rate(bench, cluster, *, leader=None, metadata=None):
     request = write_request(bench.folder, put_request())
     shape = bench.size(BUSY, Shape(8, 32, 10_000))
     endpoint = (leader or await leader_of(cluster)).endpoint
-    return (await run_h2load(f"{cluster.scheme}://{endpoint}{PUT}", shape, request, metadata)).per_s
+    return (await run_h2load(f"{scheme_of(cluster)}://{endpoint}{PUT}", shape, request, metadata)).per_s
 
 
 async def large(bench):
@@ -121,9 +122,9 @@ async def save(member):
 
 async def start_again(cluster, member):
     """Restarts a member. Returns the seconds from the start of its process to its first response."""
-    await member.program.stop(timeout_s=60)
+    await Program(member).stop(timeout_s=60)
     begun = time.perf_counter()
-    await cluster.launch(member)
+    member.start()
     get = RangeRequest(key=b"large/00000007", serializable=True).SerializeToString()
     async with asyncio.timeout(LIMIT_S):
         while True:
@@ -136,5 +137,5 @@ async def start_again(cluster, member):
             connection.close()
             break
     took = time.perf_counter() - begun
-    await cluster.ready(member, LIMIT_S)
+    await member.until_ready(LIMIT_S)
     return took

@@ -14,7 +14,7 @@ from benchmarks.harness.place import CPU_PERIOD_US, MEMORY, Machines
 from benchmarks.harness.raw_client import RawConnection
 from benchmarks.reports.figures import ETCD, KVSTORE, Figure, percentile
 from benchmarks.reports.recovery import WINDOW_S, recovered
-from tests.support.machines import run_shell
+from tools.launcher.hosts import run_shell
 
 DELAY_MS, CORES = 1.0, 0.5
 TIMES = 10

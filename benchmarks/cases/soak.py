@@ -40,8 +40,9 @@ from benchmarks.harness.unary import PUT, RANGE
 from benchmarks.reports.figures import ETCD, KVSTORE
 from benchmarks.reports.slope import SAMPLES_MIN, slope
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tools.cluster import LocalCluster, server_program
-from tools.programs import ProgramFailed, Programs
+from tools.launcher.cluster import new_cluster
+from tools.launcher.process import Program, ProgramFailed, Programs
+from tools.launcher.programs import program_path
 
 DELETE = "/etcdserverpb.KV/DeleteRange"
 KEYS = 2_000
@@ -146,15 +147,15 @@ class Samples:
         for member in cluster.members:
             if member is stopped:
                 continue
-            if member.program.status is not None:
-                raise LoadFailed(f"{member.name} has ended:\n{member.program.tail()}")
+            if not member.is_running:
+                raise LoadFailed(f"{member.name} has exited:\n{member.log_tail()}")
             for kind, value in measure(member).items():
                 self.taken.setdefault((member.name, kind), []).append((hours, value))
 
 
 def measure(member):
     """The values of one member, by kind. Tasks: only those of a counted member."""
-    pid = member.program.pid
+    pid = member.pid
     resident, own = memory_of(pid)
     processes = [Path(f"/proc/{each}") for each in (pid, *descendants(pid))]
     values = {
@@ -198,21 +199,21 @@ class Faults:
             self._samples.faults += 1
 
     async def _pause(self, member):
-        member.program.signal(signal.SIGSTOP)
+        member.signal(signal.SIGSTOP)
         try:
             await asyncio.sleep(PAUSE_S)
         finally:
-            member.program.signal(signal.SIGCONT)
+            member.signal(signal.SIGCONT)
 
     async def _restart(self, member):
         """Ends a member, every second time with SIGKILL, and starts it again."""
         self.stopped = member
         if self._samples.faults % 4 == 1:
-            await member.program.kill()
+            await Program(member).kill()
         else:
-            await member.program.stop(START_LIMIT_S)
-        await self._cluster.launch(member)
-        await self._cluster.ready(member, START_LIMIT_S)
+            await Program(member).stop(START_LIMIT_S)
+        member.start()
+        await member.until_ready(START_LIMIT_S)
         self.stopped = None
 
 
@@ -222,9 +223,8 @@ async def soak(server, hours, rate, virtual, fault_every_s=0.0):
     samples = Samples()
     with tempfile.TemporaryDirectory(prefix="kvstore-soak-", ignore_cleanup_errors=True) as folder:
         async with Programs() as programs:
-            cluster = await LocalCluster.start(
-                _program(server, Path(folder)), Path(folder), programs, timeout_s=START_LIMIT_S
-            )
+            cluster = new_cluster(Path(folder), server=_program(server, Path(folder)))
+            await cluster.start(programs, START_LIMIT_S)
             connections = [await RawConnection.connect(endpoint) for endpoint in cluster.endpoints]
             load, numbers = Load(connections), itertools.count()
             faults = Faults(cluster, fault_every_s, samples)
@@ -269,7 +269,7 @@ async def soak(server, hours, rate, virtual, fault_every_s=0.0):
 def _program(server, folder):
     """Returns the program to run: from source, a member that counts its tasks."""
     if server != KVSTORE or "SERVER_PROGRAM" in os.environ:
-        return server_program(server)
+        return program_path(server)
     program = folder / "member"
     program.write_text(COUNTED_MEMBER.format(python=sys.executable, folder=folder))
     program.chmod(0o755)

@@ -9,10 +9,11 @@ from pathlib import Path
 
 from benchmarks.harness.place import Loopback, Machines
 from benchmarks.reports.figures import ETCD, KVSTORE
-from kvstore.client import Client
+from kvstore.client import Client, ClientError
 from kvstore.client.tls import Tls
-from tools.cluster import LocalCluster, MemberProcess, server_program
-from tools.programs import Programs
+from tools.launcher.cluster import Cluster, Member
+from tools.launcher.process import Programs
+from tools.launcher.programs import program_path
 
 
 @dataclass
@@ -31,11 +32,11 @@ class Bench:
     place: Loopback | Machines = field(default_factory=Loopback)
     has_machines: bool = False
     scheme: str = "http"
-    clusters: dict[str, LocalCluster] = field(default_factory=dict)
-    leaders: dict[str, MemberProcess] = field(default_factory=dict)
+    clusters: dict[str, Cluster] = field(default_factory=dict)
+    leaders: dict[str, Member] = field(default_factory=dict)
 
     def program(self, server):
-        return server_program(self.etcd if server == ETCD else server)
+        return program_path(self.etcd if server == ETCD else server)
 
     def only(self, servers):
         """Returns the same environment with only these servers."""
@@ -86,11 +87,22 @@ class Bench:
         return quick if self.quick else whole
 
 
+def scheme_of(cluster):
+    return cluster.members[0].client_url.partition(":")[0]
+
+
 def client_of(cluster):
-    endpoints = [f"{cluster.scheme}://{endpoint}" for endpoint in cluster.endpoints]
-    return Client(endpoints, tls=Tls(insecure_skip_verify=True) if cluster.scheme == "https" else None)
+    tls = Tls(insecure_skip_verify=True) if scheme_of(cluster) == "https" else None
+    return Client([member.client_url for member in cluster.members], tls=tls)
 
 
 async def leader_of(cluster):
+    """Returns the member that reports itself as leader, or raises LookupError. Unlike Cluster.leader(), this works with
+    TLS, and starts no threads of grpcio in the measuring process."""
     async with client_of(cluster) as client:
-        return await cluster.leader(client)
+        for member in cluster.running:
+            with contextlib.suppress(ClientError):
+                status = await client.status(member.client_url)
+                if status.leader == status.member_id:
+                    return member
+    raise LookupError("no member reports itself as leader")

@@ -9,10 +9,9 @@ from array import array
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support.machines import Host, address, make_bridge, run_shell
-from tools.cluster import LocalCluster, MemberProcess
+from tools.launcher.cluster import Cluster, new_cluster, new_member
+from tools.launcher.hosts import Host, address, make_bridge, run_shell
 
-CLIENT_PORT, PEER_PORT = 2379, 2380
 CGROUPS, MEMORY = Path("/mnt"), Path("/dev/shm")
 """Mounted for this program alone, which has a mount namespace of its own."""
 CORES = 0.5
@@ -29,7 +28,7 @@ _numbers = itertools.count(2)  # of machines; 1 are the clients
 
 
 def prepare():
-    """Makes it possible to start Machines. Once, after tests.support.machines.isolate()."""
+    """Makes it possible to start Machines. Once, after tools.launcher.hosts.isolate()."""
     make_bridge()
     run_shell(
         f"""mount -t tmpfs none {MEMORY}
@@ -47,10 +46,16 @@ def _remove(group):
         group.rmdir()
 
 
+def _member_options(server, flags, scheme):
+    """Returns arguments for new_member(). With https, clients and peers use self-signed certificates."""
+    tls = ["--auto-tls", "--peer-auto-tls"] if scheme == "https" else []
+    return {"server": server, "flags": [*tls, *flags], "scheme": scheme, "client_scheme": scheme}
+
+
 class Loopback:
     async def start(self, server, folder, programs, count, flags, scheme):
         """Starts members, and returns when all serve. They end with `programs`."""
-        return await LocalCluster.start(server, folder, programs, count, flags, scheme)
+        return await new_cluster(folder, count, **_member_options(server, flags, scheme)).start(programs)
 
     def share_of_cpu(self, name):
         """The command that runs a program within a share of its own: here there are none."""
@@ -80,21 +85,15 @@ class Machines:
             peer_hosts = await self._connect(hosts, programs)
         disk = folder if self.sync_ms is None else MEMORY / folder.name
         disk.mkdir(exist_ok=True)
-        members = [
-            MemberProcess(
-                host.name,
-                CLIENT_PORT,
-                PEER_PORT,
-                self._disk_of(host, disk) / f"{host.name}.etcd",
-                host=host.address,
-                peer_host=peer_host,
-                within=self._within(host),
+        members, options = [], _member_options(server, flags, scheme)
+        for host, peer_host in zip(hosts, peer_hosts, strict=True):
+            member = new_member(
+                host.name, self._disk_of(host, disk), host=host.address, peer_host=peer_host, **options
             )
-            for host, peer_host in zip(hosts, peer_hosts, strict=True)
-        ]
-        cluster = LocalCluster(server, folder, programs, flags, scheme, members)
-        await cluster.run()
-        return cluster
+            member.program = [*self._within(host), *member.program]
+            member.log_path = folder / member.log_path.name  # the log must not share the measured disk
+            members.append(member)
+        return await Cluster(members).start(programs)
 
     async def _connect(self, hosts, programs):
         """Connects these machines by a second network, which is slow. Returns their addresses there."""

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from tests.support.programs import command_line
+from tests.support.programs import argument_parser
 
 INPUT_SECONDS_MAX = 2  # of CPU time
 INPUT_BYTES_MAX = 32 << 10
@@ -119,7 +119,7 @@ def search(parser, random, *, inputs=0, seconds=0.0):
 def main():
     from tests.fuzz.targets import parsers
 
-    options = command_line(__doc__)
+    options = argument_parser(__doc__)
     options.add_argument("--minutes", type=float, default=1.0, help="for all parsers together (default: 1)")
     options.add_argument("--only", nargs="+", metavar="NAME")
     options.add_argument("--seed", type=int, default=1)

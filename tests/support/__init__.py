@@ -1,5 +1,8 @@
-"""What tests share.
+"""Code that several test modules share. Programs and clusters are started with tools/launcher/.
 
-programs.py   starts programs, and finds those that are installed      waiting.py   waits for a condition
-members.py    members of kvstore or etcd, alone or as a cluster        calls.py     gRPC calls to one of them
+fixtures/   fakes and builders for unit tests
+etcd/       real etcd servers, their snapshots and migrations
+routing/    backends, clients and sites for proxy tests
+pages.py    runs the examples in the manual
+depth.py    scales the number of generated cases
 """

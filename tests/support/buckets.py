@@ -1,19 +1,17 @@
-"""A server with S3's API on loopback, SeaweedFS."""
+"""Runs SeaweedFS as an S3 server on loopback."""
 
 import contextlib
 import json
 import os
-import sys
-from pathlib import Path
 from unittest import mock
 
-import pytest
-
-from tests.support.programs import Process, free_ports, need
-from tests.support.waiting import wait_for
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Process
+from tools.launcher.programs import require_module, require_program
+from tools.launcher.waiting import wait_for
 
 KEY, SECRET = "archive-test", "not-a-secret"
-PARTS = ("s3", "master", "volume", "filer")
+COMPONENTS = ("s3", "master", "volume", "filer")
 
 
 def fake_credentials():
@@ -28,17 +26,19 @@ def fake_credentials():
 
 @contextlib.contextmanager
 def running_bucket_server(folder):
-    """Yields a function that returns the URL of a path in a bucket. The credentials are in the environment meanwhile.
-    Skips the test if the program or the client's library is not installed."""
-    program = need(str(Path(sys.executable).with_name("weed")))
-    pytest.importorskip("obstore")
+    """Yields a function that returns the URL of a path in a bucket. The environment has the test credentials
+    meanwhile. Raises MissingRequirement if SeaweedFS or obstore is not installed."""
+    program = require_program("weed")
+    require_module("obstore")
     from kvstore.member.archive.stores import StoreFailed, open_store
 
     folder.mkdir()
     credentials = [{"accessKey": KEY, "secretKey": SECRET}]
     identity = {"name": "test", "credentials": credentials, "actions": ["Admin"]}
     (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
-    ports = dict(zip((f"{part}.port{kind}" for part in PARTS for kind in ("", ".grpc")), free_ports(8)))
+    ports = dict(
+        zip((f"{component}.port{kind}" for component in COMPONENTS for kind in ("", ".grpc")), free_ports(8))
+    )
     command = [
         *(program, "server", "-s3", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", f"-dir={folder}"),
         *(f"-{name}={port}" for name, port in ports.items()),
@@ -50,7 +50,7 @@ def running_bucket_server(folder):
     def url(path):
         return f"s3://{path}?endpoint=http://{server.endpoint}&region=us-east-1"
 
-    def answers():
+    def accepts_writes():
         with contextlib.suppress(StoreFailed):
             open_store(url("backup"), retry_s=0).write("x", [b""])
             return True
@@ -58,7 +58,7 @@ def running_bucket_server(folder):
     with fake_credentials():
         server.start()
         try:
-            wait_for(answers, lambda: f"the bucket server serves:\n{server.log_tail()}")
+            wait_for(accepts_writes, lambda: f"the S3 server to be ready:\n{server.log_tail()}")
             yield url
         finally:
-            server.end()
+            server.close()

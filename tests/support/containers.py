@@ -4,13 +4,13 @@ import asyncio
 
 from kvstore.client import Client
 from kvstore.shared.instance import decode, prefix
-from tests.support.waiting import until
+from tools.launcher.waiting import until
 
 WAIT_S = 30.0
 
 
 async def announced(env):
-    """State by address."""
+    """Returns the state of each announced instance by its address."""
     async with Client(env.endpoint) as client:
         found = await client.get(prefix(env.service), prefix=True)
     instances = [decode(kv.key, kv.value) for kv in found.kvs]
@@ -18,14 +18,15 @@ async def announced(env):
 
 
 async def until_announced(env, **states):
-    """states: by address, with _ for its colon."""
+    """Waits until exactly these instances are announced. `p8080="ready"` stands for 127.0.0.1:8080."""
     expected = {f"127.0.0.1:{name.removeprefix('p')}": state for name, state in states.items()}
 
-    async def holds():
+    async def matches():
         return await announced(env) == expected
 
-    await until(holds, f"the store holds {expected}", WAIT_S)
+    await until(matches, f"the store to hold {expected}", WAIT_S)
 
 
 async def docker(engine, *words):
+    """Runs a docker command without blocking the event loop, and returns its output."""
     return await asyncio.to_thread(engine.docker, *words)

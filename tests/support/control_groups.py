@@ -4,7 +4,8 @@ import contextlib
 import os
 from pathlib import Path
 
-from tests.support.waiting import wait_for
+from tools.launcher.programs import require_root
+from tools.launcher.waiting import wait_for
 
 ROOT = Path("/sys/fs/cgroup")
 
@@ -13,7 +14,8 @@ class MemoryGroup:
     """A control group with a memory limit and no swap, nested in the group of this process."""
 
     def __init__(self, name, limit_bytes):
-        """Raises OSError if the group cannot be created."""
+        """Raises MissingRequirement unless root, and OSError if the group cannot be created."""
+        require_root("create control groups")
         own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
         self._is_v1 = "memory" in own
         parent = ROOT / "memory" / own["memory"].lstrip("/") if self._is_v1 else ROOT / own[""].lstrip("/")
@@ -51,5 +53,5 @@ class MemoryGroup:
 
     def remove(self):
         """Waits until the processes of the group have exited, and removes it."""
-        wait_for(lambda: not (self.path / "cgroup.procs").read_text(), f"{self.path.name} is empty")
+        wait_for(lambda: not (self.path / "cgroup.procs").read_text(), f"{self.path.name} to be empty")
         self.path.rmdir()

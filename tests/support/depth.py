@@ -1,5 +1,4 @@
-"""Scales the number of cases in tests that could run for any time: generated examples, schedules, positions of a
-fault.
+"""Scales the number of generated examples, schedules and fault positions in a test.
 
 The environment variable DEPTH is the factor: 1 in `make test`, less in `make quick`, more in `make verify`.
 """
@@ -14,6 +13,6 @@ def scaled(count):
     return max(min(count, 5), round(count * DEPTH))
 
 
-def some(cases, count):
+def sample(cases, count):
     """Returns about scaled(count) of the cases, evenly distributed."""
     return cases[:: max(1, len(cases) // scaled(count))]

@@ -1,11 +1,11 @@
-"""A call without a connection, for tests of services."""
+"""A fake gRPC call for testing services without a connection."""
 
 from kvstore.shared.author import author
 from kvstore.shared.meters import Usages
 
 
 class FakeCall:
-    """Implements UnaryCall and StreamCall of kvstore/rpc.py, and records what the service answers."""
+    """Implements UnaryCall and StreamCall of kvstore/rpc.py, and records the service's responses."""
 
     deadline = None
     congested = False
@@ -18,16 +18,16 @@ class FakeCall:
         self.cancelled = False
         self.buffered_bytes = 0
         self.sent = []
-        self.ended = None  # status and message
+        self.ended = None  # the final status and message
 
     def author(self, user=""):
         return author("fake", user, self.common_name, "/fake/Call")
 
-    def when_cancelled(self, tell):
-        """No client cancels here."""
+    def when_cancelled(self, callback):
+        """Does nothing, because a fake call is never cancelled."""
 
-    def when_room(self, go_on):
-        go_on()
+    def when_room(self, callback):
+        callback()
 
     def reply(self, message):
         self.sent.append(message)

@@ -1,5 +1,7 @@
-"""Members as processes that begin with the server's modules imported. Importing them takes most of the CPU time of a
-start, and under faults members start all the time."""
+"""Starts members from a fork server that has already imported their modules.
+
+The imports take most of a start's CPU time, and fault tests restart members constantly.
+"""
 
 import contextlib
 import multiprocessing
@@ -9,9 +11,9 @@ import signal
 import subprocess
 import sys
 
-from tests.support.programs import clean_environment
+from tools.launcher.programs import clean_environment
 
-FORKED = multiprocessing.get_context("forkserver")
+FORK_SERVER = multiprocessing.get_context("forkserver")
 PRELOADED = [
     "kvstore.__main__",
     *(f"kvstore.member.server.{each}" for each in ("fatal", "member", "services")),
@@ -19,26 +21,25 @@ PRELOADED = [
 
 
 def preload(library=None):
-    """Imports what members need. Returns when that is done. library: for members and the processes that they start, as
-    LD_PRELOAD has it."""
+    """Starts the fork server, and waits for its imports. `library` is preloaded into members and their children."""
     if library is not None:
         os.environ["LD_PRELOAD"] = str(library)
     main = sys.modules["__main__"]
-    main.__spec__ = main.__file__ = None  # or every member would import the program that starts it
-    FORKED.set_forkserver_preload(PRELOADED)
-    first = FORKED.Process(target=os.getpid)
-    first.start()
-    first.join()
+    main.__spec__ = main.__file__ = None  # otherwise every member would import the main module
+    FORK_SERVER.set_forkserver_preload(PRELOADED)
+    probe = FORK_SERVER.Process(target=os.getpid)
+    probe.start()
+    probe.join()
     os.environ.pop("LD_PRELOAD", None)
 
 
 class Forked:
-    """Has the methods of subprocess.Popen."""
+    """A child of the fork server, with the methods of subprocess.Popen that the launcher uses."""
 
-    def __init__(self, command, log_path, environment, first=os.getpid):
-        """command: python, -m, a module and its arguments. environment: further variables. first: called by the process
-        before it begins."""
-        self._process = FORKED.Process(target=_run, args=(list(command), log_path, environment, first))
+    def __init__(self, command, log_path, environment, prepare=os.getpid):
+        """Starts `command`, which has the form `python -m MODULE ARGUMENTS...`. `environment` has additional variables,
+        and the child calls `prepare` before the module runs."""
+        self._process = FORK_SERVER.Process(target=_run, args=(list(command), log_path, environment, prepare))
         self._process.start()
         self.pid = self._process.pid
 
@@ -53,12 +54,12 @@ class Forked:
 
     def send_signal(self, sig):
         if self.poll() is None:
-            with contextlib.suppress(ProcessLookupError):  # it has just ended
+            with contextlib.suppress(ProcessLookupError):  # the process has just exited
                 os.kill(self.pid, sig)
 
 
 def start_forked(member, program, **environment):
-    """Lets a member that is not started yet (members.py) start in this way. program: a module."""
+    """Makes a member, which is not started yet, run the module `program` from the fork server."""
     member.program = (sys.executable, "-m", program)
 
     def start(**more):
@@ -67,8 +68,8 @@ def start_forked(member, program, **environment):
     member.start = start
 
 
-def _run(command, log_path, environment, first):
-    first()
+def _run(command, log_path, environment, prepare):
+    prepare()
     os.setsid()
     with log_path.open("ab") as log:
         for descriptor in (1, 2):
@@ -77,6 +78,6 @@ def _run(command, log_path, environment, first):
     variables = {**clean_environment(), **environment}
     os.environ.clear()
     os.environ.update(variables)
-    sys.orig_argv = command  # it may start itself anew
+    sys.orig_argv = command  # a member may re-execute itself
     sys.argv = command[2:]
     runpy.run_module(sys.argv[0], run_name="__main__")

@@ -1,12 +1,13 @@
-"""`kvctl check guarantees` beside what a test does to a cluster."""
+"""Runs `kvctl check guarantees` while a test disturbs a cluster."""
 
 import contextlib
 import subprocess
 import sys
 from types import SimpleNamespace
 
-from tests.support.programs import KVCTL, run_kvctl
-from tests.support.waiting import wait_for
+from tests.support.programs import run_kvctl
+from tools.launcher.programs import KVCTL
+from tools.launcher.waiting import wait_for
 
 WITHOUT_PROGRESS_REQUESTS = """
 import asyncio, runpy
@@ -18,19 +19,21 @@ runpy.run_module("kvstore.cli.main", run_name="__main__")
 
 
 @contextlib.contextmanager
-def checking(endpoints, *flags, requests_progress=True):
-    """Clients write, read, watch, lock and hold leases from the beginning of the block on. Its end waits for the end of
-    the check, and all members have to run by then. Yields its exit status, and what it said. If `requests_progress`
-    is false, the watches send no progress requests."""
-    cluster, found = ("--endpoints", ",".join(endpoints)), SimpleNamespace(status=None, said="")
+def checking_guarantees(endpoints, *flags, requests_progress=True):
+    """Runs the check during the block, whose clients write, read, watch, lock and hold leases.
+
+    Leaving the block waits until the check has finished, so all members must be running by then. The yielded object
+    then has the exit `status` and the `output`. If `requests_progress` is false, watches send no progress requests.
+    """
+    cluster, result = ("--endpoints", ",".join(endpoints)), SimpleNamespace(status=None, output="")
     kvctl = KVCTL if requests_progress else (sys.executable, "-c", WITHOUT_PROGRESS_REQUESTS)
     command = [*kvctl, "check", "guarantees", *cluster, *flags]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as running:
         try:
             written = ["get", "/kvctl-check-guarantees/", "--prefix", "--limit=1", *cluster]
-            wait_for(lambda: run_kvctl(written)[1] or running.poll() is not None, "writes")
-            yield found
-            found.said, _ = running.communicate(timeout=180)
-            found.status = running.returncode
+            wait_for(lambda: run_kvctl(written)[1] or running.poll() is not None, "the first write")
+            yield result
+            result.output, _ = running.communicate(timeout=180)
+            result.status = running.returncode
         finally:
             running.kill()

@@ -7,32 +7,36 @@ from dataclasses import dataclass
 
 @dataclass
 class Scrape:
+    """A page in Prometheus's text format."""
+
     text: str
 
     @property
-    def kinds(self):
+    def types(self):
+        """The type of each metric by its name."""
         return dict(re.findall(r"^# TYPE (\S+) (\S+)$", self.text, re.MULTILINE))
 
     def samples(self, name):
+        """Returns the labels and value of each sample of a metric."""
         found = re.findall(rf"^{name}(?:{{(.*)}})? (\S+)$", self.text, re.MULTILINE)
         return [(dict(re.findall(r'(\w+)="([^"]*)"', labels)), float(value)) for labels, value in found]
 
     @property
     def labels(self):
-        """name -> the sets of label names it has samples with."""
+        """The sets of label names that each metric's samples have, by the metric's name."""
         found = {}
         for name, labels in re.findall(r"^([a-z_0-9]+)(?:{(.*)})? \S+$", self.text, re.MULTILINE):
             found.setdefault(name, set()).add(frozenset(re.findall(r'(\w+)="', labels)))
         return found
 
     def value(self, metric, **labels):
-        """The sum of all samples that have these labels."""
+        """Returns the sum of all samples that have these labels."""
         values = [value for given, value in self.samples(metric) if labels.items() <= given.items()]
         assert values, f"no {metric} with {labels}"
         return sum(values)
 
 
 def scrape(endpoint):
-    with urllib.request.urlopen(f"http://{endpoint}/metrics", timeout=10) as reply:
-        assert reply.headers["Content-Type"].startswith("text/plain; version=0.0.4")
-        return Scrape(reply.read().decode())
+    with urllib.request.urlopen(f"http://{endpoint}/metrics", timeout=10) as response:
+        assert response.headers["Content-Type"].startswith("text/plain; version=0.0.4")
+        return Scrape(response.read().decode())

@@ -17,51 +17,32 @@ import re
 import select
 import signal
 import subprocess
-import sys
-import textwrap
 import time
-from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.programs import free_ports
+from tools.code_blocks import Block, blocks
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import BIN, clean_environment
 
 ROOT = Path(__file__).parents[2]
 MANUAL_PAGES = sorted(page for page in ROOT.glob("docs/*/*.md") if page.parent.name != "measurements")
 NOT_RUN = {
     "docker": "needs a Docker engine; tests/system/containers runs it",
-    "machines": "needs machines of those addresses",
-    "etcd": "needs etcd's own tools; tests/compat/conformance/migration/test_snapshots.py does the same",
-    "grpcurl": "needs grpcurl; tests/compat/conformance/test_reflection.py asks the same",
+    "machines": "needs hosts with those addresses",
+    "etcd": "needs etcd's own tools; tests/compat/conformance/migration/test_snapshots.py runs the same commands",
+    "grpcurl": "needs grpcurl; tests/compat/conformance/test_reflection.py sends the same requests",
     "long": "takes minutes to hours",
     "root": "needs root",
 }
 INSTALL = "python3 -m venv .venv && . .venv/bin/activate && KVSTORE_COMPILE=0 pip install .\n"
-_BLOCK = re.compile(
-    r"^```(\w+)(?: (\S+))?\n(.*?)^```\n(?:\n?```(?:text|json)\n(.*?)^```\n)?", re.DOTALL | re.MULTILINE
-)
-_INDENTED = re.compile(r"^\n((?:    )(?:kvstore|kvctl) .*\n(?:    .*\n|\n(?=    ))*)", re.MULTILINE)
 _PORT = re.compile(r"(?:127\.0\.0\.[\w$]+|localhost|\[::1?\]|0\.0\.0\.0|--address |--listen )[:@](\d{4,5})\b")
 _END_OF_BLOCK = "=== next block ==="
-# Of a proxy in the background, at any time; and the ids of containers and networks.
+# A background proxy may print its address at any time, and the IDs of containers and networks are random.
 _NOT_SHOWN = re.compile(r"^(listening on .*|[0-9a-f]{64})\n", re.MULTILINE)
 _QUERY = re.compile(r"curl|dig")
 TIMEOUT_S = 100.0
 RETRY_S = 10.0
-ENDS_S = 10.0
-
-
-@dataclass(frozen=True)
-class Block:
-    """prints: the output on the page; None if the page shows none."""
-
-    language: str
-    label: str
-    text: str
-    prints: str | None
-
-    @property
-    def is_run(self):
-        return self.language in ("sh", "python") and not self.label
+STOP_TIMEOUT_S = 10.0
 
 
 def path_of(name):
@@ -70,22 +51,20 @@ def path_of(name):
     return str(page.relative_to(ROOT))
 
 
-def blocks(text):
-    """Returns the blocks of a page in their order."""
-    text = _INDENTED.sub(lambda found: f"\n```sh\n{textwrap.dedent(found[1])}```\n", text)
-    return [
-        Block(language, label, body, shown or None)
-        for language, label, body, shown in _BLOCK.findall(text)
-        if label or language not in ("text", "json")
-    ]
-
-
 def run(page, folder, *, replaced=None, varying=(), more="", only="", endpoints=(), variables=None):
-    """Runs the blocks of a page, and returns the output of each. Fails if an output is not the one on the page, or if
-    a command fails in a block without one. folder: the working directory, also searched first for programs. replaced:
-    text of the page -> other text, such as a folder that the test may write. varying: patterns of output that differs
-    in each run. more: further blocks, added to the page. only: blocks that are run in place of the page's. endpoints:
-    of running members, for pages that start none. variables: further ones of the environment."""
+    """Runs the blocks of a page, and returns the output of each.
+
+    The test fails if an output differs from the page, or if a command fails in a block that shows no output.
+
+    Args:
+        folder: The working directory, which is also searched first for programs.
+        replaced: Replacements for text on the page, such as a directory that the test cannot write.
+        varying: Patterns of output that differs in each run.
+        more: Additional blocks, which are appended to the page.
+        only: Blocks to run instead of those on the page.
+        endpoints: Running members to use, for a page that starts none.
+        variables: Additional environment variables.
+    """
     text = (ROOT / page).read_text() + more
     for old, new in (replaced or {}).items():
         assert old in text, f"{page} does not mention {old}"
@@ -94,17 +73,17 @@ def run(page, folder, *, replaced=None, varying=(), more="", only="", endpoints=
     ports = dict(zip(named, map(str, free_ports(len(named))), strict=True))
     if endpoints:
         ports["2379"] = endpoints[0].rpartition(":")[2]
-    found = blocks(_renamed(text, ports))
+    found = blocks(_replace_ports(text, ports))
     for each in found:
         if each.language != "sh" and each.label:
             (folder / each.label).write_text(each.text)
         assert each.language != "sh" or not each.label or each.label in NOT_RUN, each
-    ran = [each for each in (blocks(_renamed(only, ports)) if only else found) if each.is_run]
+    ran = [each for each in (blocks(_replace_ports(only, ports)) if only else found) if each.is_runnable]
     with _session(folder, ports, varying, ",".join(endpoints), variables or {}) as session:
         if not endpoints and not starts_kvstore(page):
             session.run(Block("sh", "", "kvstore --data-dir store.etcd &\nkvctl get started\n", None))
         to_page_ports = {here: there for there, here in ports.items()}
-        return [_renamed(session.run(each), to_page_ports) for each in ran]
+        return [_replace_ports(session.run(each), to_page_ports) for each in ran]
 
 
 def run_readme(folder, variables=None):
@@ -114,11 +93,12 @@ def run_readme(folder, variables=None):
 
 
 def starts_kvstore(page):
-    ran = filter(lambda each: each.is_run, blocks((ROOT / page).read_text()))
+    """Returns whether the page's own commands start a member."""
+    ran = filter(lambda each: each.is_runnable, blocks((ROOT / page).read_text()))
     return any(re.search(r"^\s*kvstore\b", each.text, re.MULTILINE) for each in ran)
 
 
-def _renamed(text, ports):
+def _replace_ports(text, ports):
     return re.sub(rf"(?<!\d)(?:{'|'.join(ports)})(?!\d)", lambda found: ports[found[0]], text)
 
 
@@ -129,19 +109,19 @@ class _Session:
         self._shell = shell
         self._varying = varying
         self._failed, self._log = folder / "failed.txt", folder / "log.txt"
-        self._until = time.monotonic() + TIMEOUT_S
+        self._deadline = time.monotonic() + TIMEOUT_S
         self._read = b""
 
     def run(self, block):
         """Runs a block, and returns its output. Queries (curl, dig) are repeated until they return the output on the
         page, because a change reaches a proxy after some milliseconds."""
-        printed, asked_until = self._run_once(block), time.monotonic() + RETRY_S
-        if block.prints is None:
+        printed, retry_deadline = self._run_once(block), time.monotonic() + RETRY_S
+        if block.output is None:
             return printed
-        only_asks = all(_QUERY.match(line) for line in block.text.splitlines())
-        while self._without_varying(printed) != self._without_varying(block.prints):
-            assert only_asks and time.monotonic() < asked_until, (
-                f"{block.text}prints {printed!r}, not {block.prints!r}"
+        is_query = all(_QUERY.match(line) for line in block.text.splitlines())
+        while self._without_varying(printed) != self._without_varying(block.output):
+            assert is_query and time.monotonic() < retry_deadline, (
+                f"{block.text}prints {printed!r}, not {block.output!r}"
             )
             printed = self._run_once(block)
         return printed
@@ -155,11 +135,11 @@ class _Session:
         text = block.text
         if block.language == "python":
             text = f"python - <<'END_OF_PYTHON'\n{text}END_OF_PYTHON\n"
-        shows_errors = block.prints is not None and not re.search(r"&$", text, re.MULTILINE)
+        shows_errors = block.output is not None and not re.search(r"&$", text, re.MULTILINE)
         errors = "&1" if shows_errors else f">{self._log}"
-        noted = "-" if block.prints is not None else f"'echo \"$BASH_COMMAND\" >>{self._failed}'"
+        on_error = "-" if block.output is not None else f"'echo \"$BASH_COMMAND\" >>{self._failed}'"
         self._shell.stdin.write(
-            f"exec 2>{errors}; trap {noted} ERR\n{{\n{text}\n}} </dev/null; echo '{_END_OF_BLOCK}'\n"
+            f"exec 2>{errors}; trap {on_error} ERR\n{{\n{text}\n}} </dev/null; echo '{_END_OF_BLOCK}'\n"
         )
         self._shell.stdin.flush()
         printed = self._read_output()
@@ -168,11 +148,11 @@ class _Session:
 
     def _read_output(self):
         while (end := self._read.find(f"{_END_OF_BLOCK}\n".encode())) < 0:
-            left_s = self._until - time.monotonic()
+            left_s = self._deadline - time.monotonic()
             ready, _, _ = select.select([self._shell.stdout], [], [], max(left_s, 0.0))
             data = os.read(self._shell.stdout.fileno(), 1 << 16) if ready else b""
             assert data, (
-                f"{'the shell ended' if ready else 'too slow'}: {self._read.decode()}{self.error_output}"
+                f"{'the shell exited' if ready else 'timed out'}: {self._read.decode()}{self.error_output}"
             )
             self._read += data
         printed, self._read = self._read[:end], self._read[end + len(_END_OF_BLOCK) + 1 :]
@@ -186,13 +166,11 @@ class _Session:
 @contextlib.contextmanager
 def _session(folder, ports, varying, endpoints, variables):
     """Starts a shell in folder. Environment variables give kvstore and kvctl the ports of this run as defaults."""
-    here = Path(sys.executable).parent
-    # The last one would make every kvctl compile its modules again.
-    dropped = ("ETCD", "KV", "PYTHONDONTWRITEBYTECODE")
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
+    environment = clean_environment()
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise every kvctl would compile its modules again
     client, peer = f"http://127.0.0.1:{ports['2379']}", f"http://127.0.0.1:{ports['2380']}"
     environment |= {
-        "PATH": f"{folder}:{here}:{os.environ['PATH']}:/usr/sbin",
+        "PATH": f"{folder}:{BIN}:{os.environ['PATH']}:/usr/sbin",
         "HOME": str(folder),
         "GRPC_VERBOSITY": "NONE",  # otherwise grpcio reports every retry on stderr
         "XDG_DATA_HOME": str(folder),
@@ -221,13 +199,13 @@ def _session(folder, ports, varying, endpoints, variables):
 
 
 def _stop(shell):
-    """Ends the shell and its background programs: first with SIGTERM, so that announcers can end their commands, and
-    after ENDS_S with SIGKILL."""
+    """Stops the shell and its background programs: first with SIGTERM, so that announcers can stop their commands, and
+    after STOP_TIMEOUT_S with SIGKILL."""
     os.killpg(shell.pid, signal.SIGTERM)
-    until = time.monotonic() + ENDS_S
+    until = time.monotonic() + STOP_TIMEOUT_S
     while select.select([shell.stdout], [], [], max(until - time.monotonic(), 0.0))[0]:
         if not os.read(shell.stdout.fileno(), 1 << 16):
-            break  # all programs have ended
+            break  # all programs have exited
     with contextlib.suppress(ProcessLookupError):
         os.killpg(shell.pid, signal.SIGKILL)
     shell.wait()

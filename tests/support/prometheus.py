@@ -6,23 +6,24 @@ import subprocess
 
 import yaml
 
-from tests.support.http import ask
-from tests.support.programs import free_ports, need
+from tests.support.http import fetch
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import require_program
 
 
 @contextlib.contextmanager
-def discovering(folder, endpoint, **options):
+def running_prometheus(folder, endpoint, **options):
     """Yields a function that returns the labels of the active targets, or None while Prometheus is starting. `options`
     are further fields of the http_sd_configs entry."""
     (port,) = free_ports(1)
     source = {"url": f"http://{endpoint}/prometheus/targets", "refresh_interval": "1s", **options}
     config = {"scrape_configs": [{"job_name": "services", "http_sd_configs": [source]}]}
     (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
-    command = [need("prometheus"), f"--config.file={folder}/prometheus.yml", "--log.level=warn"]
+    command = [require_program("prometheus"), f"--config.file={folder}/prometheus.yml", "--log.level=warn"]
     command += [f"--storage.tsdb.path={folder}/data", f"--web.listen-address=127.0.0.1:{port}"]
 
     def targets():
-        status, text = ask(f"http://127.0.0.1:{port}/api/v1/targets")
+        status, text = fetch(f"http://127.0.0.1:{port}/api/v1/targets")
         return (
             [each["labels"] for each in json.loads(text)["data"]["activeTargets"]] if status == 200 else None
         )

@@ -1,6 +1,6 @@
 """Runs the Python examples of a page, from top to bottom: python python_examples.py PAGE
 
-Uses nothing of the tests, so that it also runs where kvstore is only installed.
+This file imports no test code, so that it also runs in an environment that has only the installed package.
 """
 
 import re
@@ -10,7 +10,7 @@ from pathlib import Path
 from kvstore.testing import running_member
 
 NOT_RUN = (
-    "from fastapi import",  # programs for libraries that are no dependencies of ours
+    "from fastapi import",  # these examples need libraries that kvstore does not depend on
     "import requests",
     "import aiohttp",
     "from opentelemetry import",
@@ -19,15 +19,15 @@ NOT_RUN = (
 
 
 def run(page, member):
-    """Raises what an example raises. Returns how many there are."""
+    """Runs the examples, and returns their number. An exception in an example propagates."""
     examples = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
     names = {"__name__": "__main__"}
     for example in examples:
-        here = example.replace("127.0.0.1:2379", member.endpoint)
-        here = re.sub(r'(announce|Instances)\("web"', rf'\1("web", endpoints="{member.endpoint}"', here)
-        code = compile(here, page, "exec")
+        source = example.replace("127.0.0.1:2379", member.endpoint)
+        source = re.sub(r'(announce|Instances)\("web"', rf'\1("web", endpoints="{member.endpoint}"', source)
+        code = compile(source, page, "exec")
         if not any(text in example for text in NOT_RUN):
-            names["client"] = member.client()  # an example before may have closed its own
+            names["client"] = member.client()  # an earlier example may have closed the client
             exec(code, names)
     return len(examples)
 

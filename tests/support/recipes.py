@@ -3,7 +3,7 @@
 import asyncio
 
 
-async def waiting(client, prefix, count):
-    """Waits until this many clients queue below the prefix."""
+async def until_queued(client, prefix, count):
+    """Waits until at least `count` clients are queued under the prefix."""
     while (await client.get(prefix, prefix=True, count_only=True)).count < count:  # noqa: ASYNC110
         await asyncio.sleep(0.005)

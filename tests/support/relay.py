@@ -1,7 +1,9 @@
-"""`kvstore grpc-proxy` and `kvstore gateway` as processes. Both run at once."""
+"""Runs `kvstore grpc-proxy` and `kvstore gateway`. The constructors start the process and wait until it is ready."""
 
-from tests.support.http import ask, metric
-from tests.support.programs import KVSTORE, Process, free_ports
+from tests.support.http import fetch, metric
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Process
+from tools.launcher.programs import KVSTORE
 
 
 class Relay(Process):
@@ -12,15 +14,15 @@ class Relay(Process):
         command = [*KVSTORE, "grpc-proxy", "start", f"--endpoints={','.join(endpoints)}", *words, *flags]
         super().__init__("relay", endpoint, command, folder / f"relay-{port}.log")
         self.start()
-        self.wait_said("ready to serve")
+        self.wait_output("ready to serve")
 
     def page(self, path):
-        return ask(f"http://{self.endpoint}{path}")[1]
+        return fetch(f"http://{self.endpoint}{path}")[1]
 
     def metric(self, name):
         return metric(self.endpoint, f"kvstore_relay_{name}")
 
-    def end(self):
+    def close(self):
         assert self.stop() == 0
         assert "Traceback" not in self.log_tail()
 
@@ -33,4 +35,4 @@ class Gateway(Process):
         command = [*KVSTORE, "gateway", "start", *words]
         super().__init__("gateway", endpoint, command, folder / f"gateway-{port}.log")
         self.start()
-        self.wait_said("ready to forward")
+        self.wait_output("ready to forward")

@@ -1,27 +1,27 @@
-"""Members of kvstore that take the place of etcd's while these serve, as docs/how-to/from-etcd.md says."""
+"""Runs kvstore members that take over from running etcd members, as docs/how-to/from-etcd.md describes."""
 
 import contextlib
 import subprocess
 from dataclasses import replace
 
-from tests.support.members import Cluster
-from tests.support.programs import program_path
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import Cluster
+from tools.launcher.programs import program_path
+from tools.launcher.waiting import wait_for
 
 CAUGHT_UP = "level with etcd, which still runs: stop it, and this member takes its place"
-LEVEL_LIMIT_S = 600.0  # with a gigabyte on few cores
+CATCH_UP_TIMEOUT_S = 600.0  # enough for a gigabyte on a few cores
 
 
-def started_by(server, member):
-    """The other program with the same flags."""
+def with_server(server, member):
+    """Returns a member that is not started yet, with the same flags but another server program."""
     command = [program_path(server), *member.command[1:]]
     return replace(member, command=command, log_path=member.log_path.with_suffix(f".{server}"), process=None)
 
 
 @contextlib.contextmanager
-def following(cluster):
-    """Yields members of kvstore that are level with etcd's. All end with the block."""
-    successors = Cluster([started_by("kvstore", member) for member in cluster.members])
+def running_successors(cluster):
+    """Yields kvstore members that have caught up with the etcd cluster, and kills them afterwards."""
+    successors = Cluster([with_server("kvstore", member) for member in cluster.members])
     try:
         for member, successor in zip(cluster.members, successors.members, strict=True):
             save = [program_path("etcdctl"), "--endpoints", member.endpoint, "snapshot", "save"]
@@ -30,25 +30,26 @@ def following(cluster):
         for successor in successors.members:
             wait_for(
                 lambda one=successor: one.has_logged(CAUGHT_UP),
-                "a member that is level with etcd",
-                LEVEL_LIMIT_S,
+                "the member to catch up with etcd",
+                CATCH_UP_TIMEOUT_S,
             )
         yield successors
     finally:
         for successor in successors.members:
-            successor.end()
+            successor.close()
 
 
-def end_etcd(cluster, between):
-    """Ends a follower first, and then the others: without its leader, etcd needs a second or two for another one.
-    between: called in between, and at the end."""
+def kill_etcd(cluster, after_step):
+    """Kills one follower and then the other members, and calls `after_step` after each of the two steps. The leader is
+    not killed first, because etcd would need a second or two to elect another one."""
     members = leader_last(cluster)
     for group in (members[:1], members[1:]):
         for member in group:
             member.kill()
-        between()
+        after_step()
 
 
 def leader_last(cluster):
+    """Returns the members, with the leader at the end."""
     leader = cluster.leader()
     return [*(member for member in cluster.members if member is not leader), leader]

@@ -6,7 +6,7 @@ import contextlib
 
 @contextlib.asynccontextmanager
 async def tcp_server(handler, *, port=0, context=None):
-    """Yields the address, 127.0.0.1:PORT. At the end handlers that still run are cancelled, and all connections are
+    """Yields the address, 127.0.0.1:PORT. At the end, handlers that still run are cancelled, and all connections are
     closed. An exception in a handler, other than the loss of its connection, is raised here."""
     tasks = set()
 

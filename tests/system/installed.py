@@ -1,11 +1,9 @@
-"""python -m tests.system.installed: installed as users do it, it works outside of this tree.
+"""Installs kvstore as users do, and runs the examples of the README and the Python tutorial outside this tree.
 
-A wheel is built from a copy of the files that git knows and installed into a new environment, which then runs the
-examples of README.md and docs/tutorials/python.md. It is compiled if there is a C compiler. Then the latter with what
-`pip install git+file://…` installs where there is none.
-
-python -m tests.system.installed FILE [PYTHON]: the same for a wheel, a source archive or, as root, a Debian package.
-PYTHON: the path of the one that the wheel is for, if that is not this one.
+python -m tests.system.installed FILE [PYTHON]
+    installs a wheel, a source archive or, as root, a Debian package. PYTHON is the interpreter that the wheel is for.
+python -m tests.system.installed
+    installs from a git URL on a host without a C compiler.
 """
 
 import os
@@ -15,14 +13,21 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.support.machines import isolate, run_shell
 from tests.support.pages import run_readme
+from tools.launcher.hosts import isolate, run_shell
 
 ROOT = Path(__file__).parents[2]
 
 
 def copy_tracked(target):
-    names = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True)
+    """Copies the files of the working tree that git does not ignore."""
+    names = subprocess.run(
+        ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=True,
+    )
     for name in filter(None, names.stdout.split("\0")):
         if (ROOT / name).is_file():
             (target / name).parent.mkdir(parents=True, exist_ok=True)
@@ -41,35 +46,29 @@ def main(given="", python=sys.executable):
         return
     with tempfile.TemporaryDirectory(prefix="kvstore-installed-") as folder:
         home = Path(folder)
-        source, programs = home / "source", home / "venv" / "bin"
-        copy_tracked(source)
-        as_repository(source)
+        programs = home / "venv" / "bin"
         subprocess.run([python, "-m", "venv", home / "venv"], check=True)
         environment = {"PATH": f"{programs}:{os.defpath}", "HOME": folder}
-
-        def pip(*words, **variables):
-            command = [programs / "pip", "--quiet", "--disable-pip-version-check", *words]
-            subprocess.run(command, cwd=home, env=os.environ | variables, check=True)
-
-        if not given:
-            pip("wheel", "--no-deps", "--wheel-dir", home, source)
-        [wheel] = [Path(given).absolute()] if given else home.glob("*.whl")
-        # Beside programs that keep protobuf below 7; the development environment has the newest.
-        pip("install", wheel, "protobuf<7")
-        run_examples(home, environment, is_compiled="-none-any" not in given and bool(shutil.which("cc")))
+        # The development environment has the newest protobuf, but many applications require one below 7.
+        install = [programs / "pip", "install", "--quiet", "--disable-pip-version-check", "protobuf<7"]
         if given:
-            return
-        (home / "no-compiler").mkdir()
-        (home / "no-compiler" / "git").symlink_to(shutil.which("git"))
-        url = f"git+file://{source}"
-        pip("install", "--force-reinstall", "--no-deps", url, PATH=str(home / "no-compiler"))
-        show_version(environment, is_compiled=False)
-        run_python_examples(home, environment)
-        print("git+file://: the examples of docs/tutorials/python.md run")
+            subprocess.run([*install, Path(given).absolute()], cwd=home, check=True)
+            is_compiled = "-none-any" not in given and bool(shutil.which("cc"))
+        else:
+            copy_tracked(home / "source")
+            as_repository(home / "source")
+            (home / "no-compiler").mkdir()
+            (home / "no-compiler" / "git").symlink_to(shutil.which("git"))
+            without_compiler = os.environ | {"PATH": str(home / "no-compiler")}
+            subprocess.run(
+                [*install, f"git+file://{home}/source"], cwd=home, env=without_compiler, check=True
+            )
+            is_compiled = False
+        run_examples(home, environment, is_compiled=is_compiled)
 
 
 def run_debian_package(package):
-    """In namespaces of its own, so that this machine keeps its /opt."""
+    """Runs the examples in separate namespaces, so that this host's /opt is not changed."""
     isolate("tests.system.installed")
     run_shell("ip link set lo up")
     with tempfile.TemporaryDirectory(prefix="kvstore-installed-") as folder:

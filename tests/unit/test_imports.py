@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.support.members import running_cluster
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import running_cluster
+from tools.launcher.waiting import wait_for
 
 IDLE = set(
     # ours, and packages

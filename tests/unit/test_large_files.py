@@ -4,7 +4,7 @@ import mmap
 import os
 
 from kvstore.member import large_files
-from tests.support.waiting import wait_for
+from tools.launcher.waiting import wait_for
 
 
 def open_files(folder):

@@ -152,14 +152,15 @@ def test_no_directory_has_more_than_25_source_files():
     assert {folder: count for folder, count in counts.items() if count > 25} == {}
 
 
-def test_shared_test_code_is_in_support():
-    """Benchmarks use only tests/support, which uses no benchmark, and nothing imports a test module."""
+def test_tests_benchmarks_and_tools_import_in_one_direction():
+    """Tests may use benchmarks, both may use tools, and nothing imports a test module."""
     wrong = [
         f"{path.relative_to(ROOT)} imports {name}"
         for top, forbidden in (
             ("tests", r"tests\..*\.test_"),
             ("tests/support", r"benchmarks\."),
-            ("benchmarks", r"tests\.(?!support\.)"),
+            ("benchmarks", r"tests\."),
+            ("tools", r"(tests|benchmarks)\."),
         )
         for path in modules(top)
         for name in imports(path)

@@ -14,10 +14,11 @@ from rich.console import Console
 from rich.table import Table
 
 from kvstore.client import Client
-from tools.cluster import LocalCluster, server_program
 from tools.demo.hops import HOPS
 from tools.demo.scenario import SECOND_SITE, Demo
-from tools.programs import ProgramFailed, Programs
+from tools.launcher.cluster import new_cluster
+from tools.launcher.process import ProgramFailed, Programs
+from tools.launcher.programs import MissingRequirement, program_path
 
 
 class EventPrinter:
@@ -40,10 +41,10 @@ def main(keep: bool, server: str) -> None:
     nothing is lost."""
     console = Console(width=None if sys.stdout.isatty() else 110)
     try:
-        status = asyncio.run(_main(console, keep, server_program(server)))
+        status = asyncio.run(_main(console, keep, program_path(server)))
     except KeyboardInterrupt:
         status = 130
-    except (ProgramFailed, FileNotFoundError) as problem:
+    except (ProgramFailed, MissingRequirement) as problem:
         console.print(f"[red]the demo failed:[/red] {problem}", highlight=False)
         status = 1
     sys.exit(status)
@@ -56,10 +57,10 @@ async def _main(console: Console, keep: bool, server: str) -> int:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     with tempfile.TemporaryDirectory(prefix="kvstore-demo-") as folder:
         async with Programs() as programs:
-            cluster = await LocalCluster.start(server, Path(folder), programs)
+            cluster = await new_cluster(Path(folder), server=server).start(programs)
             say(f"three members of {Path(server).name} serve on {', '.join(cluster.endpoints)}")
             async with Client(cluster.endpoints) as client:
-                demo = Demo(cluster, programs, client, say)
+                demo = Demo(cluster, Path(folder), programs, client, say)
                 await demo.run()
                 has_passed = _print_tables(console, demo)
                 if keep:

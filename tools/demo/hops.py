@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from kvstore.services.readiness.console import parse_line
 from tools.demo.proxies import Proxy
-from tools.programs import Program
+from tools.launcher.process import Program
 
 HOPS = ("announce acknowledged", "watch event at the router", "proxy configured", "first answer")
 

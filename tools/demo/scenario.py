@@ -13,16 +13,19 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from time import time
 from typing import TypeVar
 
 from kvstore.client import Client, ClientError
 from kvstore.shared.shares import Share, encode_share, share_key
-from tools.cluster import LocalCluster, MemberProcess
 from tools.demo.hops import Hops, time_of_line
 from tools.demo.load import RequestLoad, WriteLoad, stored_writes
-from tools.demo.proxies import KVCTL, ROUTE, SERVICE, Proxy, start_all
-from tools.programs import Program, Programs, free_ports
+from tools.demo.proxies import ROUTE, SERVICE, Proxy, start_all
+from tools.launcher.cluster import Cluster, Member
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Program, Programs
+from tools.launcher.programs import KVCTL
 
 WEB_COUNT = 4
 SECOND_SITE = "blog.example"
@@ -49,7 +52,8 @@ class WebInstance:
 
 @dataclass(slots=True)
 class Demo:
-    cluster: LocalCluster
+    cluster: Cluster
+    folder: Path
     programs: Programs
     client: Client
     say: Callable[[str], None]
@@ -74,7 +78,7 @@ class Demo:
             await self._kill_leader(requests)
 
     async def _start_proxies(self) -> None:
-        self.proxies = await start_all(self.programs, self._environment(), self.cluster.folder)
+        self.proxies = await start_all(self.programs, self._environment(), self.folder)
         self.say(f"a proxy listens on {self.url}; it has no routes yet, so it responds with 404")
         for other in self.proxies[1:]:
             self.say(f"{other.name} on {other.url} is driven from the same store")
@@ -186,7 +190,7 @@ class Demo:
         others = [f"; {proxy.name}: {count}" for proxy, count in zip(self.proxies[1:], counts[1:])]
         self.say(f"{web.name}: removed after {took_ms:.1f} ms; {counts[0]}{''.join(others)}")
         self._add_failures("  requests that failed meanwhile", requests)
-        status = await web.announcer.ended()
+        status = await web.announcer.wait_exit()
         self.rows.append(Row("  exit status passed on by its announcer", str(status), status == 128 + 9))
 
     async def _kill_leader(self, requests: list[RequestLoad]) -> None:
@@ -195,11 +199,10 @@ class Demo:
         async with client, _running(WriteLoad(client)) as writes:
             with _counting(requests):
                 await asyncio.sleep(0.5)
-                leader = await self.cluster.leader(self.client)
-                assert leader.program is not None
-                self.say(f"{leader.name} (pid {leader.program.pid}), the leader, gets SIGKILL under load")
+                leader = await asyncio.to_thread(self.cluster.leader)
+                self.say(f"{leader.name} (pid {leader.pid}), the leader, gets SIGKILL under load")
                 killed_at = time()
-                await leader.program.kill()
+                await Program(leader).kill()
                 first_s = await writes.first_after(killed_at, 10.0)
                 text = "none within 10 s" if first_s is None else f"{first_s * 1e3:.0f} ms"
                 self.say(f"first write acknowledged after the kill: {text}")
@@ -218,17 +221,17 @@ class Demo:
             figure = f"{failed} of {one.ok_count + failed}{example}"
             self.rows.append(Row(f"{what}{which}", figure, failed == 0))
 
-    async def _restart(self, member: MemberProcess) -> None:
+    async def _restart(self, member: Member) -> None:
         started = time()
-        await self.cluster.launch(member)
-        await self.cluster.ready(member)
+        member.start()
+        await member.until_ready()
         goal = (await self.client.get("demo/", limit=1)).revision
         caught_up_s = await _caught_up(member, goal, 10.0)
         text = "not within 10 s" if caught_up_s is None else f"{(caught_up_s - started) * 1e3:.0f} ms"
         self.say(f"{member.name} is started again; caught up with revision {goal}: {text}")
         self.rows.append(Row("killed member started again → caught up", text, caught_up_s is not None))
 
-    async def _check_writes(self, writes: WriteLoad, restarted: MemberProcess) -> None:
+    async def _check_writes(self, writes: WriteLoad, restarted: Member) -> None:
         stored = await stored_writes(self.client)
         lost = [key for key, value in writes.acknowledged.items() if stored.get(key) != value]
         applied = sum(key in stored for key in writes.unknown)
@@ -268,7 +271,7 @@ def _counting(requests: list[RequestLoad]) -> Iterator[None]:
         yield
 
 
-async def _caught_up(member: MemberProcess, revision: int, timeout_s: float) -> float | None:
+async def _caught_up(member: Member, revision: int, timeout_s: float) -> float | None:
     """Returns the Unix time at which the member itself has the revision, or None after timeout_s."""
     async with Client(member.endpoint) as client:
         with contextlib.suppress(TimeoutError):
@@ -281,7 +284,7 @@ async def _caught_up(member: MemberProcess, revision: int, timeout_s: float) -> 
     return None
 
 
-async def _agrees(member: MemberProcess, cluster: Client) -> bool:
+async def _agrees(member: Member, cluster: Client) -> bool:
     """Returns whether the member has the same data as the cluster. Compares several times, because a write whose writer
     was stopped may still take effect."""
     async with Client(member.endpoint) as client:

@@ -11,8 +11,8 @@ from rich.console import Console
 from benchmarks.cases.hosts import arrival, costs, watchers
 from benchmarks.harness.raw_client import CallFailed
 from benchmarks.reports.figures import ETCD, KVSTORE
-from tools.cluster import server_program
-from tools.programs import ProgramFailed
+from tools.launcher.process import ProgramFailed
+from tools.launcher.programs import program_path
 
 EXAMPLES = """\
 examples:
@@ -32,7 +32,7 @@ async def run_costs(options, console):
 
 
 async def run_watchers(options, console):
-    servers = {KVSTORE: server_program(KVSTORE), ETCD: server_program(options.etcd)}
+    servers = {KVSTORE: program_path(KVSTORE), ETCD: program_path(options.etcd)}
     found = []
     for count in options.hosts or (2_000, 20_000):
         for server, program in servers.items():

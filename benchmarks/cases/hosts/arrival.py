@@ -24,6 +24,7 @@ from benchmarks.cases.routed.crowd import shares
 from benchmarks.cases.routed.testbed import LineProcess
 from benchmarks.cases.watch import WATCH
 from benchmarks.harness.bench import leader_of
+from benchmarks.harness.place import Loopback
 from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import PUT
 from benchmarks.reports.figures import percentile
@@ -31,8 +32,7 @@ from kvstore.client.rpc.methods import HINTS
 from kvstore.pb.etcdserverpb_pb2 import PutRequest, WatchCreateRequest, WatchRequest, WatchResponse
 from kvstore.pb.readiness_pb2 import HintsRequest
 from kvstore.shared.instance import ROOT
-from tools.cluster import LocalCluster, server_program
-from tools.programs import ProgramFailed, Programs
+from tools.launcher.process import ProgramFailed, Programs
 
 PAUSE_S = 0.02
 KEY = b"known/key"
@@ -106,9 +106,7 @@ async def measure(options):
     async with contextlib.AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-arrival-"))
         programs = await stack.enter_async_context(Programs())
-        cluster = await LocalCluster.start(
-            server_program(), Path(folder), programs, options.members, flags, scheme
-        )
+        cluster = await Loopback().start("kvstore", Path(folder), programs, options.members, flags, scheme)
         leader = (await leader_of(cluster)).endpoint
         other = next((each for each in cluster.endpoints if each != leader), leader)
         total = options.hosts * options.instances
@@ -130,7 +128,7 @@ async def measure(options):
         await asyncio.sleep(options.before_s)
 
         before, client.seen = client.seen, Known()
-        members = [member.program.pid for member in cluster.members if member.program is not None]
+        members = [member.pid for member in cluster.members]
         used_s = [cpu_s(pid) for pid in members]
         started = time.monotonic()
         reports = [json.loads(await each.request("begin")) for each in hosts]

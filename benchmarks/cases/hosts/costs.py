@@ -30,8 +30,10 @@ from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import PUT
 from kvstore.pb.etcdserverpb_pb2 import PutRequest, WatchCreateRequest, WatchRequest, WatchResponse
 from kvstore.shared.instance import ROOT, encode
-from tools.cluster import LocalCluster, server_program
-from tools.programs import Programs, free_ports
+from tools.launcher.cluster import new_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Programs
+from tools.launcher.programs import program_path
 
 RENEWAL_TICK_S = 0.05
 CONCURRENT_ANNOUNCEMENTS = 256
@@ -140,10 +142,9 @@ async def measure(count, instances, ttl_s, window_s, changes):
     hosts = Hosts(count, instances, ttl_s)
     with tempfile.TemporaryDirectory(prefix="kvstore-hosts-") as folder:
         async with Programs() as programs:
-            cluster = await LocalCluster.start(server_program(), Path(folder), programs, count=1)
-            program = cluster.members[0].program
-            member = Server(program.pid, cluster.endpoints[0])
-            relay = await start_relay(server_program(), programs, member.endpoint)
+            cluster = await new_cluster(Path(folder), 1).start(programs)
+            member = Server(cluster.members[0].pid, cluster.endpoints[0])
+            relay = await start_relay(program_path("kvstore"), programs, member.endpoint)
             servers = (member, relay)
             idle = [await rate_of(server, window_s / 2) for server in servers]
             clock = asyncio.get_running_loop().time

@@ -27,8 +27,8 @@ from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import PUT
 from kvstore.pb.etcdserverpb_pb2 import PutRequest
 from kvstore.shared.instance import encode
-from tools.cluster import LocalCluster
-from tools.programs import Programs
+from tools.launcher.cluster import new_cluster
+from tools.launcher.process import Programs
 
 RELAYS = 2
 TTL_S = 3600  # so that few renewals fall into the measurements
@@ -58,9 +58,8 @@ async def measure(server, program, hosts, changes):
     async with contextlib.AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-watchers-"))
         programs = await stack.enter_async_context(Programs())
-        cluster = await LocalCluster.start(program, Path(folder), programs, count=1)
-        started = cluster.members[0].program
-        member = Server(started.pid, cluster.endpoints[0])
+        cluster = await new_cluster(Path(folder), 1, server=program).start(programs)
+        member = Server(cluster.members[0].pid, cluster.endpoints[0])
         relays = [await start_relay(program, programs, member.endpoint) for _ in range(RELAYS)]
 
         cpu_s, memory = member.cpu_s(), memory_of(member.pid).anonymous

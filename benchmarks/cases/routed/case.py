@@ -18,8 +18,7 @@ from benchmarks.harness.bench import Bench
 from benchmarks.harness.raw_client import RawConnection
 from benchmarks.reports.figures import Figure, percentile
 from kvstore.shared.instance import Instance
-from tests.support.routing.instances import serving
-from tests.support.routing.programs import Environment
+from tools.launcher.routing import Environment, http_server
 
 SERVICE = "bench"
 ROUNDS = 200
@@ -66,7 +65,7 @@ async def measure(bench: Bench) -> list[Figure]:
     setups: dict[str, StoreSetup] = {}
     measured: dict[str, list[tuple[float, float, float]]] = {server: [] for server in bench.clusters}
     async with contextlib.AsyncExitStack() as stack:
-        address = await stack.enter_async_context(serving(answer))
+        address = await stack.enter_async_context(http_server(answer))
         session = await stack.enter_async_context(aiohttp.ClientSession())
         for server, cluster in bench.clusters.items():
             env = Environment(SERVICE, ",".join(cluster.endpoints), bench.programs)

@@ -18,7 +18,7 @@ from benchmarks.cases.memory import memory_of
 from benchmarks.cases.routed.rows import Row, counted, timed
 from benchmarks.cases.routed.testbed import LineProcess, request_json
 from benchmarks.harness.bench import Bench
-from tools.cluster import LocalCluster
+from tools.launcher.cluster import Cluster
 
 LIMIT_MS = 50.0
 ANNOUNCE_S = 300.0
@@ -60,7 +60,7 @@ async def measure(bench: Bench, tick: Callable[[], None], crowd: Crowd) -> list[
     ]
 
 
-async def _one(server: str, cluster: LocalCluster, crowd: Crowd) -> tuple[list[float], int, float]:
+async def _one(server: str, cluster: Cluster, crowd: Crowd) -> tuple[list[float], int, float]:
     """Returns the ages of all events in ms, the number of missing events, and the largest member's memory in MiB."""
     async with contextlib.AsyncExitStack() as stack:
         watchers = [
@@ -84,7 +84,7 @@ async def _one(server: str, cluster: LocalCluster, crowd: Crowd) -> tuple[list[f
         )
         await asyncio.sleep(ARRIVE_S)
         ages = [age for one in watchers for age in (await request_json(one, "report"))["ages_ms"]]
-        pids = [member.program.pid for member in cluster.members if member.program is not None]
+        pids = [member.pid for member in cluster.members]
         memory = max(memory_of(pid).resident for pid in pids)
     return ages, replaced * crowd.routers - len(ages), memory
 
@@ -94,7 +94,7 @@ async def _begin_slowly(worker: LineProcess, word: str) -> None:
 
 
 async def _start_worker(
-    stack: contextlib.AsyncExitStack, role: str, server: str, cluster: LocalCluster, **given: int
+    stack: contextlib.AsyncExitStack, role: str, server: str, cluster: Cluster, **given: int
 ) -> LineProcess:
     config = {"role": role, "server": server, "endpoints": cluster.endpoints, **given}
     worker = await LineProcess.run(

@@ -22,7 +22,8 @@ from benchmarks.cases.routed.rows import Row, counted, timed
 from benchmarks.cases.routed.testbed import LineProcess, Testbed, client_of, request_json, wall_offset_ns
 from benchmarks.harness.bench import Bench
 from benchmarks.reports.figures import ETCD, KVSTORE
-from tools.programs import Programs, free_ports
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Programs
 
 GRACE_MS = 500  # the default of kvctl announce
 LIMIT_MS = 10.0
@@ -128,7 +129,7 @@ async def _set_up(
     (port,) = free_ports(1)
     control = testbed.new_path("s").with_suffix(".sock")
     command = [sys.executable, "-m", "benchmarks.cases.routed.container", "victim", str(port), str(control)]
-    await testbed.logging(programs).start("stand-in", [*command, "--later"])
+    await programs.start("stand-in", [*command, "--later"])
     stand_in = await LineProcess.at(control)
     stack.push_async_callback(stand_in.close)
     client = await stack.enter_async_context(client_of(proxy, *ASKING))

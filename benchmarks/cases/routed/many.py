@@ -18,8 +18,8 @@ from benchmarks.reports.figures import KVSTORE
 from kvstore.client import Client
 from kvstore.shared.instance import Instance, encode
 from kvstore.shared.routes import CLAIM_VALUE, Route, claim_key
-from tests.support.routing.programs import Environment
-from tools.programs import Programs
+from tools.launcher.process import Programs
+from tools.launcher.routing import Environment
 
 SERVICES = 1_000
 INSTANCES = 2  # per service
@@ -37,7 +37,7 @@ async def measure(bench: Bench, tick: Callable[[], None], rounds: int) -> list[R
             testbed = Testbed.of(cluster, KVSTORE)
             if not options:
                 await _add_services(testbed)
-            env = Environment(SERVICE, testbed.endpoints, testbed.logging(programs))
+            env = Environment(SERVICE, testbed.endpoints, programs)
             router = await env.kvctl("router", "route", "builtin", "--listen=127.0.0.1:0", *options)
             proxy = Proxy(NAMES["builtin"], SERVICE, (await router.wait_line("listening on (.*)"))[1], router)
             container = await testbed.container(programs, proxy, "one")

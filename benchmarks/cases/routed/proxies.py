@@ -1,4 +1,4 @@
-"""The proxies that are measured: those of tests/support/routing/proxies.py, and how each is measured."""
+"""The proxies that are measured: those of tools/launcher/proxies.py, and how each is measured."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from benchmarks.cases.routed.testbed import LoggedProgram, Testbed
-from tests.support.routing import proxies
-from tests.support.routing.programs import Environment
-from tools.programs import ProgramFailed, Programs
+from benchmarks.cases.routed.testbed import Testbed
+from tools.launcher import proxies
+from tools.launcher.process import Program, ProgramFailed, Programs
+from tools.launcher.routing import Environment
 
 ENVOY = Path(sys.executable).parent / "envoy"
 
@@ -27,7 +27,7 @@ class Proxy:
     driver: Driver
     service: str
     address: str
-    router: LoggedProgram
+    router: Program
     client_environment: dict[str, str] = field(default_factory=dict)
 
 
@@ -51,7 +51,7 @@ class Driver:
     async def start(self, testbed: Testbed, programs: Programs, service: str) -> Proxy:
         folder = testbed.new_path(self.name)
         folder.mkdir()
-        env = Environment(service, testbed.endpoints, testbed.logging(programs))
+        env = Environment(service, testbed.endpoints, programs)
         proxy = self.make(env, folder)
         router = await proxy.route(*self.options)
         await proxy.start()

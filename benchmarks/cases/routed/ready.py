@@ -19,7 +19,7 @@ from benchmarks.cases.routed.proxies import Driver, Proxy
 from benchmarks.cases.routed.rows import Row, timed
 from benchmarks.cases.routed.testbed import Container, LineProcess, Testbed, client_of, wall_offset_ns
 from benchmarks.harness.bench import Bench
-from tools.programs import ProgramFailed, Programs
+from tools.launcher.process import ProgramFailed, Programs
 
 WARM_UP = 3
 LIMITS_MS = {"haproxy": 5.0, "envoy": 15.0}

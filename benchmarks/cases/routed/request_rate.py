@@ -19,9 +19,10 @@ from pathlib import Path
 from benchmarks.cases.summary import HEADLINE
 from benchmarks.harness.bench import Bench
 from benchmarks.reports.figures import KVSTORE, Figure
-from tests.support.programs import KVCTL
-from tools.cluster import LocalCluster
-from tools.programs import ProgramFailed, Programs, free_ports
+from tools.launcher.cluster import new_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.process import ProgramFailed, Programs
+from tools.launcher.programs import KVCTL
 
 CADDY = "Caddy"
 NGINX = """daemon off; master_process off; pid nginx.pid; error_log stderr notice;
@@ -68,7 +69,7 @@ async def measure(bench: Bench) -> list[Figure]:
         raise ProgramFailed("this benchmark needs two cores, but only one is available")
     async with Programs() as programs:
         folder = Path(tempfile.mkdtemp(prefix="proxy-", dir=bench.folder))
-        cluster = await LocalCluster.start(bench.program(KVSTORE), folder, programs, 1)
+        cluster = await new_cluster(folder, 1).start(programs)
         values = await rates(bench, cluster.endpoints[0], folder)
     return [
         Figure(

@@ -1,7 +1,4 @@
-"""The programs of a measurement: a cluster, announced containers, routers and clients.
-
-Their output goes to files and not through pipes, so that a line written during a round does not wake this process.
-"""
+"""The programs of a measurement: a cluster, announced containers, routers and clients."""
 
 from __future__ import annotations
 
@@ -10,91 +7,25 @@ import contextlib
 import itertools
 import json
 import os
-import re
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from benchmarks.harness.bench import Bench
-from tests.support.routing.programs import Environment
-from tools.programs import Program, ProgramFailed, Programs, free_ports
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Program, ProgramFailed, Programs
+from tools.launcher.routing import Environment
 
 if TYPE_CHECKING:
     from benchmarks.cases.routed.proxies import Proxy
 
 ANSWER_TIMEOUT_S = 60.0
-LINE_TIMEOUT_S = 20.0
 _numbers = itertools.count(1)
 LINE_BYTES_MAX = 1 << 24
-
-
-class LoggedProgram:
-    """A program that writes its output to a file."""
-
-    def __init__(self, program: Program, path: Path) -> None:
-        self.program = program
-        self.pid = program.pid
-        self._path = path
-        self._read = 0  # lines that new_lines() has returned
-
-    @property
-    def lines(self) -> list[str]:
-        """The complete ones."""
-        text = self._path.read_text(errors="replace") if self._path.exists() else ""
-        return text.rpartition("\n")[0].splitlines()
-
-    def tail(self) -> str:
-        return "\n".join(self.lines[-15:])
-
-    def new_lines(self) -> list[str]:
-        """Returns the lines since the last call."""
-        lines = self.lines
-        new, self._read = lines[self._read :], len(lines)
-        return new
-
-    async def wait_line(self, pattern: str) -> re.Match[str]:
-        """Waits for a line with the pattern, and returns the first one in the file. Raises ProgramFailed."""
-        deadline = time.monotonic() + LINE_TIMEOUT_S
-        while not (found := next(filter(None, (re.search(pattern, line) for line in self.lines)), None)):
-            await self._wait(pattern, deadline)
-        return found
-
-    async def lines_with(self, pattern: str) -> list[str]:
-        """Waits for a new line with the pattern. Returns all lines since the last call of this or new_lines(). Raises
-        ProgramFailed."""
-        deadline = time.monotonic() + LINE_TIMEOUT_S
-        lines = self.new_lines()
-        while not any(re.search(pattern, line) for line in lines):
-            await self._wait(pattern, deadline)
-            lines += self.new_lines()
-        return lines
-
-    async def ended(self) -> int:
-        return await self.program.ended()
-
-    async def _wait(self, what: str, deadline: float) -> None:
-        if self.program.status is not None or time.monotonic() > deadline:
-            raise ProgramFailed(f"{self._path.stem} did not write {what!r}:\n{self.tail()}")
-        await asyncio.sleep(0.01)
-
-
-@dataclass(frozen=True, slots=True)
-class LoggedPrograms:
-    """Starts programs, which end with `programs`, and has them write to files."""
-
-    programs: Programs
-    new_path: Callable[[str], Path]
-
-    async def start(
-        self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None
-    ) -> LoggedProgram:
-        path = self.new_path(name.replace(" ", "-")).with_suffix(".log")
-        shell = ["/bin/sh", "-c", 'exec "$@" >>"$0" 2>&1', str(path), *command]
-        return LoggedProgram(await self.programs.start(name, shell, environment), path)
 
 
 class LineProcess:
@@ -166,7 +97,7 @@ class Container:
 
     name: str
     port: int
-    announcer: LoggedProgram
+    announcer: Program
     server_pid: int
     control: LineProcess
 
@@ -184,7 +115,7 @@ class Container:
         instance. Returns the time just before."""
         at = time.monotonic_ns()
         if wrapper:
-            os.kill(self.announcer.program.pid, signal.SIGKILL)
+            os.kill(self.announcer.pid, signal.SIGKILL)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.server_pid, signal.SIGKILL)
         return at
@@ -192,7 +123,7 @@ class Container:
     async def end(self) -> None:
         """Stops everything that still runs."""
         await self.control.close()
-        await self.announcer.program.stop()
+        await self.announcer.stop()
         with contextlib.suppress(OSError):
             if f"container\0{self.name}\0" in Path(f"/proc/{self.server_pid}/cmdline").read_text():
                 os.killpg(self.server_pid, signal.SIGKILL)
@@ -224,16 +155,13 @@ class Testbed:
         """Returns an unused path. It is short enough for a Unix socket."""
         return self.folder / f"{name}-{next(_numbers)}"
 
-    def logging(self, programs: Programs) -> LoggedPrograms:
-        return LoggedPrograms(programs, self.new_path)
-
     async def container(self, programs: Programs, proxy: Proxy, name: str, *, port: int = 0) -> Container:
         """Starts a container that is not ready yet."""
         port = port or free_ports(1)[0]
         control = self.new_path("c").with_suffix(".sock")
         module = f"benchmarks.cases.routed.{proxy.driver.kind}container"
         server = [sys.executable, "-m", module, name, str(port), str(control)]
-        env = Environment(proxy.service, self.endpoints, self.logging(programs))
+        env = Environment(proxy.service, self.endpoints, programs)
         words = [
             "announce",
             proxy.service,

@@ -42,9 +42,7 @@ async def _measure(bench: Bench, what: str, keys: int, value_bytes: int, *, dele
         leader, members = bench.leaders[server], bench.clusters[server].members
         await _write(leader.endpoint, keys, value_bytes)
         await commit(leader, compacted[server] + 1)
-        await asyncio.gather(
-            *(wait_until_idle(member.program.pid) for member in members if member is not leader)
-        )
+        await asyncio.gather(*(wait_until_idle(member.pid) for member in members if member is not leader))
         if deletes:
             await _delete_all(leader.endpoint)
         async with put_continuously(leader.endpoint) as took:

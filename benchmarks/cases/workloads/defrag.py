@@ -28,12 +28,12 @@ async def measure(bench: Bench) -> list[Figure]:
             for _ in range(versions):
                 await write_in_txns(member.endpoint, pods(KEYS))
             await compact(member.endpoint)
-            await wait_until_idle(member.program.pid)
+            await wait_until_idle(member.pid)
             before_mib = database_mib(member)
             with contextlib.closing(await RawConnection.connect(member.endpoint)) as connection:
                 async with put_continuously(member.endpoint) as took:
                     await connection.ask(DEFRAGMENT, b"")
-            await wait_until_idle(member.program.pid)
+            await wait_until_idle(member.pid)
             sizes[server].append(database_mib(member))
             waits[server].append(1e3 * max(took))
             await verify(member.endpoint, KEYS, versions)

@@ -18,9 +18,10 @@ from benchmarks.cases.workloads.kubernetes_replay import Replay
 from benchmarks.cases.workloads.usage import wait_until_idle
 from benchmarks.harness.bench import Bench
 from benchmarks.reports.figures import ETCD, KVSTORE, Figure
-from tests.support.certificates import Authority
-from tools.cluster import READY
-from tools.programs import Programs, free_ports
+from tools.launcher.certificates import Authority
+from tools.launcher.cluster import READY_MESSAGE
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Programs
 
 SEED = 1
 START_S = 60.0
@@ -69,7 +70,7 @@ async def control_plane(program: str, parent: Path) -> AsyncIterator[tuple[int, 
         ]
         async with Programs() as programs:
             member = await programs.start("member", command)
-            await member.wait_line(READY, START_S)
+            await member.wait_line(READY_MESSAGE, START_S)
             with contextlib.closing(Replay()) as replay:
                 await replay.connect(endpoint, tls)
                 yield member.pid, replay

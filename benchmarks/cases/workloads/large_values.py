@@ -57,7 +57,7 @@ async def measure_txns(bench: Bench) -> list[Figure]:
     cpu, written, sizes = defaultdict(list), defaultdict(list), defaultdict(list)
     for server in bench.alternate():
         async with single_member(bench, server) as member:
-            pid = member.program.pid
+            pid = member.pid
             written_before, cpu_before = device_written_mib(member.data_dir), cpu_s(pid)
             await write_in_txns(member.endpoint, pods(count))
             await commit(member, 1)

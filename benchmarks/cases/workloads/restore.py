@@ -23,8 +23,8 @@ from benchmarks.reports.figures import ETCD, KVSTORE, Figure
 from kvstore.etcd_db import schema
 from kvstore.etcd_db.writer import write_database
 from kvstore.pb.mvccpb_pb2 import KeyValue
-from tools.cluster import LocalCluster, MemberProcess
-from tools.programs import Program, Programs, free_ports
+from tools.launcher.cluster import new_member
+from tools.launcher.process import Program, Programs
 
 VALUE_BYTES = 256
 RECORD_BYTES = 17 + 16 + VALUE_BYTES + 40
@@ -37,8 +37,8 @@ async def measure(bench: Bench) -> list[Figure]:
     keys = write_snapshot(snapshot, bench.size(1 << 30, 32 << 20))
     versions = keys + (keys + 1) // 2
     bench.say(f"the snapshot has {snapshot.stat().st_size >> 20} MiB and {keys:,} keys")
-    member = MemberProcess("m1", *free_ports(2), bench.folder / "restored")
-    peer_url = f"http://{member.peer_host}:{member.peer_port}"
+    member = new_member("m1", bench.folder)
+    peer_url = member.peer_url
     arguments = ["snapshot", "restore", str(snapshot), f"--data-dir={member.data_dir}", "--name=m1"]
     arguments += [f"--initial-cluster=m1={peer_url}", f"--initial-advertise-peer-urls={peer_url}"]
     etcd = Path(shutil.which(bench.program(ETCD)) or ETCD)
@@ -49,18 +49,17 @@ async def measure(bench: Bench) -> list[Figure]:
         async with Programs() as programs:
             os.sync()  # else the run would pay for the files that the previous run wrote or deleted
             program = await programs.start(tool.name, [str(tool), *arguments])
-            took, most_mib = await timed(program, program.ended())
+            took, most_mib = await timed(program, program.wait_exit())
             if program.status or (server == KVSTORE and f"{keys} keys in {versions}" not in program.tail()):
                 raise LoadFailed(f"{tool} did not restore {keys} keys:\n{program.tail()}")
             seconds[server].append(took)
             memory[server].append(most_mib)
             if server == ETCD:
                 os.sync()
-                cluster = LocalCluster(bench.program(KVSTORE), bench.folder, programs, members=[member])
-                await cluster.launch(member)
-                copied = member.program.wait_line(rf"copied the database of etcd.*\b{versions}\b", LIMIT_S)
-                takeovers.append((await timed(member.program, copied))[0])
-                await member.program.kill()
+                program = programs.start_process(member)
+                copied = program.wait_line(rf"copied the database of etcd.*\b{versions}\b", LIMIT_S)
+                takeovers.append((await timed(program, copied))[0])
+                await program.kill()
         shutil.rmtree(member.data_dir)
     snapshot.unlink()
     copying = {KVSTORE: takeovers, ETCD: seconds[ETCD]}

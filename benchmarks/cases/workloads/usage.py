@@ -12,7 +12,7 @@ from pathlib import Path
 from benchmarks.cases.cpu import cpu_s
 from benchmarks.cases.upkeep import compact
 from benchmarks.harness.bench import Bench
-from tools.cluster import MemberProcess
+from tools.launcher.cluster import Member
 
 MIB = 1 << 20
 QUOTA = f"--quota-backend-bytes={8 << 30}"
@@ -22,18 +22,18 @@ SECTOR_BYTES = 512
 
 
 @contextlib.asynccontextmanager
-async def single_member(bench: Bench, server: str) -> AsyncIterator[MemberProcess]:
+async def single_member(bench: Bench, server: str) -> AsyncIterator[Member]:
     """Starts a cluster of one member. Afterwards, it stops the member and deletes its data."""
     async with bench.apart(server, 1, [QUOTA]) as cluster:
         yield cluster.members[0]
     shutil.rmtree(cluster.members[0].data_dir)
 
 
-async def commit(member: MemberProcess, revision: int) -> None:
+async def commit(member: Member, revision: int) -> None:
     """Makes a member commit all writes to its database, which it might defer for seconds, and waits until it is idle.
     It does so with a physical compaction. `revision` should be the oldest revision that is not compacted yet."""
     await compact(member.endpoint, revision)
-    await wait_until_idle(member.program.pid)
+    await wait_until_idle(member.pid)
 
 
 async def wait_until_idle(pid: int) -> None:
@@ -46,7 +46,7 @@ async def wait_until_idle(pid: int) -> None:
                 return
 
 
-def database_mib(member: MemberProcess) -> float:
+def database_mib(member: Member) -> float:
     """Returns the disk space of the database file, as `du` reports it. etcd's file has an unallocated tail."""
     ours = member.data_dir / "member/db/state.mdb"
     path = ours if ours.exists() else member.data_dir / "member/snap/db"

@@ -3,7 +3,8 @@
 import pytest
 
 from kvstore.client import Client
-from tests.support.members import SERVERS, running_cluster
+from tests.support.servers import SERVERS
+from tools.launcher.cluster import running_cluster
 
 
 @pytest.fixture(scope="module", params=SERVERS)
@@ -17,7 +18,7 @@ def cluster(request):
 def restored(cluster):
     """All members run again after the test."""
     yield
-    cluster.restore()
+    cluster.revive()
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 from kvstore.relay.command import grpc_proxy
-from tests.support.programs import free_ports
+from tools.launcher.ports import free_ports
 
 PR_SET_PDEATHSIG = 1
 

@@ -5,9 +5,9 @@ import pytest
 
 from kvstore.client import Client, errors
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.etcd.snapshots import done
-from tests.support.members import running_cluster
-from tests.support.programs import program_path
+from tests.support.etcd.snapshots import output_of
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import program_path
 
 CLUSTER = {"flags": ["--bcrypt-cost", "4"]}
 
@@ -16,7 +16,7 @@ CLUSTER = {"flags": ["--bcrypt-cost", "4"]}
 def cluster(cluster):
     """A cluster on which etcdctl has added the user root and enabled authentication."""
     for words in ("user add root:secret", "auth enable"):  # it makes the role by itself
-        done([program_path("etcdctl")], f"--endpoints={cluster.endpoints[0]}", *words.split())
+        output_of([program_path("etcdctl")], f"--endpoints={cluster.endpoints[0]}", *words.split())
     return cluster
 
 

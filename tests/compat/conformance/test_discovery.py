@@ -5,7 +5,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.discovery import Instances, NobodyReady, announce
 from kvstore.testing import running_member
-from tests.support.waiting import wait_for
+from tools.launcher.waiting import wait_for
 
 
 @pytest.fixture(scope="module")

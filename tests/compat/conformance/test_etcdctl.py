@@ -7,9 +7,9 @@ import pytest
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.compat.differential.compare import Server
 from tests.compat.differential.programs import LEASES, Side, run_etcdctl, run_ours, side
-from tests.support.calls import Calls
-from tests.support.members import running_cluster
-from tests.support.programs import need
+from tools.launcher.calls import Calls
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import require_program
 
 RELEASES = ["3.5", pytest.param("3.4", marks=pytest.mark.deep)]
 COMMANDS = [  # with the leases 7b and 2ee6
@@ -97,7 +97,7 @@ def test_kvctl_prints_the_same_with_an_alarm(sides):
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_etcdctl_itself_with_three_members(release):
-    program = need("etcdctl") if release == "3.4" else ""
+    program = require_program("etcdctl") if release == "3.4" else ""
     with running_cluster(size=3) as cluster:
         every = Side(",".join(cluster.endpoints), (), b"\0none")
 

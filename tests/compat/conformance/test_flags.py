@@ -9,7 +9,7 @@ import pytest
 from kvstore.cli.main import root
 from tests.compat.differential.command_lines import flags
 from tests.support.fixtures.etcd_flags import etcd_flags
-from tests.support.programs import program_path
+from tools.launcher.programs import program_path
 
 LATER = {
     "": "auth-jwt-token max-recv-bytes max-request-bytes",

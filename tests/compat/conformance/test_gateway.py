@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import aiohttp
 import pytest
 
-from tests.support.members import running_cluster
+from tools.launcher.cluster import running_cluster
 
 MASKED = {"cluster_id", "member_id", "raft_term", "leader", "clientURLs", "peerURLs", "raftIndex", "raftTerm"}
 MASKED |= {"raftAppliedIndex", "dbSize", "dbSizeInUse", "details"}

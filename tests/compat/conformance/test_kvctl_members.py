@@ -5,9 +5,11 @@ import socket
 import subprocess
 
 from tests.support.etcd import snapshots
-from tests.support.members import new_member, running_cluster
-from tests.support.programs import free_ports, program_path, run_kvctl
-from tests.support.waiting import wait_for
+from tests.support.programs import run_kvctl
+from tools.launcher.cluster import new_member, running_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import program_path
+from tools.launcher.waiting import wait_for
 
 CLUSTER = {"size": 3}
 

@@ -12,8 +12,9 @@ from kvstore.cli.commands import mirror
 from kvstore.cli.commands.check import command as check
 from kvstore.cli.commands.check.load import Load
 from tests.compat.differential.programs import Side, run_etcdctl, run_ours
-from tests.support.programs import KVCTL, clean_environment, program_path, run_kvctl
-from tests.support.waiting import wait_for
+from tests.support.programs import run_kvctl
+from tools.launcher.programs import KVCTL, clean_environment, program_path
+from tools.launcher.waiting import wait_for
 
 
 @pytest.fixture

@@ -14,8 +14,9 @@ import time
 import pytest
 
 from kvstore.shared.instance import Instance, State, encode
-from tests.support.members import running_cluster
-from tests.support.programs import clean_environment, program_path, run_kvctl
+from tests.support.programs import run_kvctl
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import clean_environment, program_path
 
 
 @pytest.fixture(scope="module")

@@ -8,8 +8,8 @@ import pytest
 from kvstore.client import Client
 from kvstore.member.api.access import REQUESTS
 from kvstore.pb import v3electionpb_pb2 as election
-from tests.support.calls import reply_to
-from tests.support.waiting import until
+from tools.launcher.calls import response_class
+from tools.launcher.waiting import until
 
 PATIENCE_S = 15.0
 
@@ -25,7 +25,7 @@ class Caller:
     def _call(self, path, kind="unary_unary", **fields):
         request = REQUESTS[path](**fields)
         method = getattr(self._channel, kind)(
-            path, type(request).SerializeToString, reply_to(type(request)).FromString
+            path, type(request).SerializeToString, response_class(type(request)).FromString
         )
         return method(request, timeout=PATIENCE_S)
 

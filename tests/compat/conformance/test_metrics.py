@@ -4,11 +4,11 @@ import grpc
 import pytest
 
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.http import ask
-from tests.support.members import QUICK_ELECTIONS, running_cluster
+from tests.support.http import fetch
 from tests.support.metrics import scrape
-from tests.support.programs import free_ports
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.waiting import wait_for
 
 # What etcd's alerting rules (contrib/mixin) and its dashboard (op-guide/grafana.json) ask for, and a single etcd of the
 # release that is compared with does not have; by the labels that tell them apart.
@@ -63,9 +63,9 @@ def test_every_metric_of_etcd_exists(ours):
     mine = exercise(ours)
     with running_cluster("etcd", flags=["--metrics", "extensive", *QUICK_ELECTIONS]) as reference:
         theirs = exercise(reference)
-    wanted = {name: kind for name, kind in theirs.kinds.items() if not name.startswith("go_")}
+    wanted = {name: kind for name, kind in theirs.types.items() if not name.startswith("go_")}
     assert len(wanted) > 90, "etcd shows more than that"
-    assert {name: mine.kinds.get(name) for name in wanted} == wanted
+    assert {name: mine.types.get(name) for name in wanted} == wanted
     labels = {name: sets for name, sets in theirs.labels.items() if not name.startswith("go_")}
     assert {name: mine.labels.get(name) for name in labels} == labels
     for name, kind in wanted.items():
@@ -76,12 +76,12 @@ def test_every_metric_of_etcd_exists(ours):
 
 def test_metrics_of_etcds_alerts_and_dashboards_exist(ours):
     for probe in ("readyz", "livez"):
-        assert ask(f"http://{ours.endpoints[0]}/{probe}")[0] == 200
+        assert fetch(f"http://{ours.endpoints[0]}/{probe}")[0] == 200
     mine = exercise(ours)
     for labels, names in ASKED_FOR.items():
         for name in names.split():
             assert mine.labels.get(name) == {frozenset(labels.split())}, name
-    assert mine.kinds.keys() >= set(ONLY_NAMED)
+    assert mine.types.keys() >= set(ONLY_NAMED)
     assert mine.value("etcd_server_healthcheck", type="readyz", name="linearizable_read") == 1
     assert mine.value("etcd_server_healthchecks_total", type="livez", status="success") >= 1
 
@@ -96,9 +96,9 @@ def test_metrics_change_with_requests(ours):
     calls.put(b"moves/leased", lease=granted.ID)
     create = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"moves/", range_end=b"moves0"))
     watch = calls.stream("Watch/Watch", create)
-    assert next(watch.replies).created
+    assert next(watch.responses).created
     calls("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=granted.ID))
-    assert len(next(watch.replies).events) == 1
+    assert len(next(watch.responses).events) == 1
     with pytest.raises(grpc.RpcError):
         calls.put(b"")
     for number in range(32):  # single reads are timed now and then
@@ -107,7 +107,7 @@ def test_metrics_change_with_requests(ours):
     assert watched.value("etcd_debugging_mvcc_watcher_total") == 1
     assert watched.value("etcd_debugging_mvcc_watch_stream_total") == 1
     assert watched.value("etcd_debugging_mvcc_slow_watcher_total") == 0
-    watch.end()
+    watch.close()
     revision = int(watched.value("etcd_debugging_mvcc_current_revision"))
     calls.compact(revision)
     after = scrape(endpoint)
@@ -180,7 +180,7 @@ def test_leader_changes_are_counted(ours):
             lambda: sum(v for _, v in scrape(follower.endpoint).samples("etcd_network_active_peers")) == 1
         )
     finally:
-        leader.restore()
+        leader.revive()
         ours.wait_ready()
 
 
@@ -188,6 +188,6 @@ def test_a_listener_for_metrics_has_no_keys():
     listener = f"127.0.0.1:{free_ports(1)[0]}"
     with running_cluster("kvstore", flags=["--listen-metrics-urls", f"http://{listener}"]):
         assert scrape(listener).value("etcd_server_has_leader") == 1
-        assert ask(f"http://{listener}/health") == (200, '{"health":"true","reason":""}')
+        assert fetch(f"http://{listener}/health") == (200, '{"health":"true","reason":""}')
         for path in ("version", "v3/kv/range"):
-            assert ask(f"http://{listener}/{path}")[0] == 404
+            assert fetch(f"http://{listener}/{path}")[0] == 404

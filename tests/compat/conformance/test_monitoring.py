@@ -18,11 +18,12 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.overview_pb2 import RoutedInstance, RoutedRequest
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from kvstore.shared.instance import Instance, encode
-from tests.support.http import ask
-from tests.support.members import QUICK_ELECTIONS, running_cluster
+from tests.support.http import fetch
 from tests.support.metrics import scrape
-from tests.support.programs import free_ports, need
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import require_program
+from tools.launcher.waiting import wait_for
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 ALERTS = DEPLOY / "prometheus/alerts.yml"
@@ -36,7 +37,7 @@ class Prometheus:
 
     def ask(self, path, **query):
         """Raises AssertionError with Prometheus's own words if it refuses the query."""
-        status, text = ask(f"{self._url}{path}?{urllib.parse.urlencode(query)}")
+        status, text = fetch(f"{self._url}{path}?{urllib.parse.urlencode(query)}")
         assert status == 200, f"{query}: {text}"
         return json.loads(text)["data"]
 
@@ -63,7 +64,11 @@ def prometheus(folder, endpoints, rules=""):
     }
     (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
     command = [
-        *(need("prometheus"), f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/data"),
+        *(
+            require_program("prometheus"),
+            f"--config.file={folder}/prometheus.yml",
+            f"--storage.tsdb.path={folder}/data",
+        ),
         *(f"--web.listen-address=127.0.0.1:{port}", "--log.level=warn"),
     ]
     with (folder / "log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
@@ -171,7 +176,10 @@ def test_each_alert_fires_only_for_its_cause():
     """promtool has the causes in alerts_test.yml; none of the alerts may be missing there."""
     folder = ALERTS.parent
     done = subprocess.run(
-        [need("promtool"), "test", "rules", "alerts_test.yml"], cwd=folder, capture_output=True, text=True
+        [require_program("promtool"), "test", "rules", "alerts_test.yml"],
+        cwd=folder,
+        capture_output=True,
+        text=True,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     rules = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
@@ -190,7 +198,7 @@ def hasty(rules):
 def slow_disk(member):
     """Each write to the member's log takes 30 ms longer."""
     late = [f"--inject={call}:delay_exit=30000" for call in ("pwritev2", "fdatasync")]
-    command = [need("strace"), "-f", "-qq", "-o", "/dev/null", "--trace=pwritev2,fdatasync", *late]
+    command = [require_program("strace"), "-f", "-qq", "-o", "/dev/null", "--trace=pwritev2,fdatasync", *late]
     with subprocess.Popen([*command, "-p", str(member.process.pid)]) as tracer:
         try:
             yield
@@ -242,7 +250,7 @@ def test_alerts_fire_for_real_faults(tmp_path):
             for _ in range(4):
                 writers.enter_context(repeated(lambda: calls.put(b"lost"), 0.1))
             wait_for_alerts("KvstoreNoLeader", "KvstoreWritesFail")
-        cluster.restore()
+        cluster.revive()
         wait_for(lambda: not server.firing() & {"KvstoreMemberDown", "KvstoreNoLeader"}, server.firing)
 
         with pytest.raises(grpc.RpcError, match="database space exceeded"):

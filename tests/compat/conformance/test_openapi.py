@@ -21,8 +21,8 @@ from schemathesis.specs.openapi.checks import (
 from kvstore.member.http.openapi import document
 from kvstore.member.http.paths import bindings
 from kvstore.rpc import Status
-from tests.support.http import ask
-from tests.support.members import running_cluster
+from tests.support.http import fetch
+from tools.launcher.cluster import running_cluster
 
 # Streams have no end to wait for; the others would change who may call, or what the cluster is made of.
 SKIPPED = (
@@ -53,13 +53,13 @@ def test_openapi_description_matches_the_gateway():
     schema.config.generation.update(modes=list(GenerationMode))
     with running_cluster("kvstore") as cluster:
         url = f"http://{cluster.endpoints[0]}"
-        assert json.loads(ask(f"{url}/openapi.json")[1]) == document()
+        assert json.loads(fetch(f"{url}/openapi.json")[1]) == document()
         seen = Counter()
         for result in schema.get_all_operations():
             assert isinstance(result, Ok), result
             drive(result.ok(), url, seen)
         assert seen[200] > 40 and seen[400] > 20, seen
-        assert '"true"' in ask(f"{url}/health?exclude=NOSPACE&exclude=CORRUPT")[1]
+        assert '"true"' in fetch(f"{url}/health?exclude=NOSPACE&exclude=CORRUPT")[1]
 
 
 def drive(operation, url, seen):

@@ -10,10 +10,12 @@ from kvstore import client
 from kvstore.client import sync
 from kvstore.testing import running_member
 from tests.support import python_examples
-from tests.support.certificates import Authority
-from tests.support.members import running_cluster
-from tests.support.pages import MANUAL_PAGES, ROOT, blocks, path_of, run, run_readme, starts_kvstore
-from tests.support.programs import program_path, run_kvctl
+from tests.support.pages import MANUAL_PAGES, ROOT, path_of, run, run_readme, starts_kvstore
+from tests.support.programs import run_kvctl
+from tools.code_blocks import blocks
+from tools.launcher.certificates import Authority
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import program_path
 
 PAGES_WITH_PROXIES = (
     "deploy",
@@ -38,7 +40,7 @@ PAGES = [
     path.stem
     for path in sorted(MANUAL_PAGES)
     if path.stem not in (*PAGES_WITH_PROXIES, *ELSEWHERE)
-    if any(each.is_run for each in blocks(path.read_text()))
+    if any(each.is_runnable for each in blocks(path.read_text()))
 ]
 REPLACED = {"backup": {"/var/lib/kvstore": "restored", "etcd-snapshot.db": "backup.db"}}
 VARYING = (

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.quota_pb2 import QuotaSetRequest
-from tests.support.members import running_cluster
+from tools.launcher.cluster import running_cluster
 
 # In a process of its own: the client's generated files declare the same names as ours.
 CLIENT = """

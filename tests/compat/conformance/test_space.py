@@ -4,10 +4,10 @@ import grpc
 import pytest
 
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.calls import Calls
-from tests.support.http import ask
-from tests.support.members import QUICK_ELECTIONS, running_cluster
-from tests.support.waiting import wait_for
+from tests.support.http import fetch
+from tools.launcher.calls import Calls
+from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
+from tools.launcher.waiting import wait_for
 
 QUOTA = 4 << 20
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
@@ -38,7 +38,7 @@ def test_space_alarm_is_raised_and_disarmed():
         assert refused(lambda: calls.put(b"small", b"x")) == NO_SPACE
         lease = pb.LeaseGrantRequest(TTL=60)
         assert refused(lambda: calls("Lease/LeaseGrant", lease)) == NO_SPACE
-        assert ask(f"http://{endpoint}/health")[0] == 503
+        assert fetch(f"http://{endpoint}/health")[0] == 503
         assert calls.range(b"fill/0").count == 1
         calls("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=granted.ID))
         calls("Maintenance/Defragment", pb.DefragmentRequest())

@@ -20,11 +20,12 @@ from kvstore.client import Client, Tls
 from kvstore.client.errors import ClientError, Unreachable
 from kvstore.client.sync import Client as SyncClient
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.certificates import SERVER_ONLY, Authority, Pair
-from tests.support.members import SERVERS, new_member
-from tests.support.programs import clean_environment, need, program_path
 from tests.support.relay import Relay
-from tests.support.waiting import until
+from tests.support.servers import SERVERS
+from tools.launcher.certificates import SERVER_ONLY, Authority, KeyPair
+from tools.launcher.cluster import new_member
+from tools.launcher.programs import clean_environment, program_path, require_program
+from tools.launcher.waiting import until
 
 
 @dataclass(frozen=True)
@@ -34,7 +35,7 @@ class Attempt:
     name: str
     open: bool
     mutual: bool
-    pair: Pair | None = None
+    pair: KeyPair | None = None
     ca: Path | None = None
     scheme: str = "https"
     host: str = "127.0.0.1"
@@ -168,7 +169,7 @@ def matrix():
                 ports[kind, name] = member.tls_port
         with contextlib.ExitStack() as stack:
             for member in members:
-                stack.callback(member.end)
+                stack.callback(member.close)
                 member.start()
             for member in members:
                 member.wait_ready()
@@ -199,7 +200,7 @@ def test_same_clients_are_accepted_as_by_etcd(matrix, program):
 
 @pytest.mark.parametrize("release", ["3.5", pytest.param("3.4", marks=pytest.mark.deep)])
 def test_etcdctl(matrix, release):
-    older = None if release == "3.5" else need("etcdctl")
+    older = None if release == "3.5" else require_program("etcdctl")
     program = older or program_path("etcdctl")
     names = (
         ["a good one", "no certificate"] if older else ["a good one", "no certificate", "revoked", "plain"]
@@ -268,7 +269,7 @@ async def test_nobody_gets_the_rights_of_a_relay_s_certificate(matrix, tmp_path,
             await until(lambda: _has_keys(root, "relays/"), "the relay is registered")
         finally:
             await root.auth_disable()
-            relay.end()
+            relay.close()
 
 
 def test_without_alpn_too(matrix):

@@ -10,10 +10,10 @@ def test_header_revision_never_decreases(cluster):
         calls.put(key)
     create = pb.WatchCreateRequest(key=b"watched", start_revision=3)
     watch = calls.stream("Watch/Watch", pb.WatchRequest(create_request=create))
-    created, history = next(watch.replies), next(watch.replies)
+    created, history = next(watch.responses), next(watch.responses)
     assert created.created and created.header.revision == history.header.revision == 7
     assert [event.kv.mod_revision for event in history.events] == [3, 4, 5, 6]
     calls.put(b"watched")
-    live = next(watch.replies)
+    live = next(watch.responses)
     assert (live.header.revision, [event.kv.mod_revision for event in live.events]) == (8, [8])
-    watch.end()
+    watch.close()

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from random import Random
 
-from tests.support.programs import program_path
+from tools.launcher.programs import program_path
 
 WITHOUT_ARGUMENTS = (
     "alarm disarm, alarm list, auth disable, auth enable, auth status, defrag, endpoint hashkv, "

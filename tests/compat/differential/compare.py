@@ -24,8 +24,8 @@ from google.protobuf.json_format import MessageToJson
 from kvstore.member.http.paths import bindings
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.compat.differential.strategies import Call, call_sequences
-from tests.support.calls import Calls
-from tests.support.members import running_cluster
+from tools.launcher.calls import Calls
+from tools.launcher.cluster import running_cluster
 
 EXAMPLES = 20  # sequences of one seed
 SENTINEL = b"the last event of a test"
@@ -55,8 +55,8 @@ class Server:
         try:
             if call.path == "Lease/LeaseKeepAlive":
                 stream = self.calls.stream(call.path, call.request, metadata=metadata)
-                response = next(stream.replies)
-                stream.end()
+                response = next(stream.responses)
+                stream.close()
             else:
                 response = self.calls(call.path, call.request, metadata=metadata)
         except grpc.RpcError as error:
@@ -93,7 +93,7 @@ class Server:
         stream = self.calls.stream("Watch/Watch", pb.WatchRequest(create_request=request), timeout_s=10)
         newest = 0
         try:
-            for response in stream.replies:
+            for response in stream.responses:
                 if response.created or response.canceled:
                     revision = response.header.revision if response.created else 0
                     reason = (response.canceled, response.compact_revision, response.cancel_reason)
@@ -107,7 +107,7 @@ class Server:
         except grpc.RpcError as error:
             received.append((error.code().name, error.details()))
         finally:
-            stream.end()
+            stream.close()
         return received
 
 

@@ -14,7 +14,8 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.compat.differential.command_lines import CommandLine, generate
 from tests.compat.differential.compare import Server, ServerPair
 from tests.compat.differential.strategies import SETUP, Call
-from tests.support.programs import clean_environment, program_path, run_kvctl
+from tests.support.programs import run_kvctl
+from tools.launcher.programs import clean_environment, program_path
 
 LEASES = [Call("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=number, TTL=600)) for number in (0x7B, 0x2EE6)]
 CONTENT = [

@@ -60,9 +60,9 @@ def test_several_requests_on_a_stream_of_watches(pair, requests):
     told = []
     for server in pair.servers:
         stream = server.calls.stream("Watch/Watch", *requests)
-        replies = [next(stream.replies) for _ in range(2)]
+        replies = [next(stream.responses) for _ in range(2)]
         told.append([(each.watch_id, each.created, each.canceled, each.cancel_reason) for each in replies])
-        stream.end()
+        stream.close()
     assert told[0] == told[1]
 
 

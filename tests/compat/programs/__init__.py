@@ -5,7 +5,7 @@ import subprocess
 import sys
 import time
 
-from tests.support.waiting import wait_for
+from tools.launcher.waiting import wait_for
 
 LIMIT_S = 120.0
 

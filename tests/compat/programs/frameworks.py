@@ -12,8 +12,8 @@ from pathlib import Path
 from kvstore.testing import running_member
 from kvstore.testing.member import free_port
 from tests.compat.programs import environment
-from tests.support.http import ask
-from tests.support.waiting import wait_for
+from tests.support.http import fetch
+from tools.launcher.waiting import wait_for
 
 ROOT = Path(__file__).parents[3]
 PACKAGES = ("--editable", ROOT, "flask", "gunicorn", "fastapi", "httpx", "nbclient", "ipykernel")
@@ -86,7 +86,7 @@ def flask(programs, variables, folder):
     command += ["--bind", f"127.0.0.1:{port}", "application:app"]
     server = subprocess.Popen(command, cwd=folder, env=variables)
     try:
-        answers = [wait_for(lambda: ask(f"http://127.0.0.1:{port}/")[1]).split() for _ in range(40)]
+        answers = [wait_for(lambda: fetch(f"http://127.0.0.1:{port}/")[1]).split() for _ in range(40)]
     finally:
         server.terminate()
         server.wait(20)

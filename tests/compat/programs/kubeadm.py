@@ -13,9 +13,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.support.certificates import Authority
-from tests.support.members import running_cluster
-from tests.support.programs import free_ports, need
+from tools.launcher.certificates import Authority
+from tools.launcher.cluster import running_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import require_program
 
 VERSION = "1.34.3"
 PLACE = Path(__file__).parents[3] / ".cache" / f"kubernetes-server-{VERSION}"
@@ -25,7 +26,7 @@ ETCD_FINDING = re.compile(r"\[(?:ERROR|WARNING) ExternalEtcd\w*\].*")
 
 def installed():
     if not (PLACE / "bin/kubeadm").exists():
-        create = [need("micromamba"), "create", "--yes", "--quiet", "--prefix", PLACE]
+        create = [require_program("micromamba"), "create", "--yes", "--quiet", "--prefix", PLACE]
         subprocess.run([*create, "--channel", "conda-forge", f"kubernetes-server={VERSION}"], check=True)
     return PLACE / "bin/kubeadm"
 
@@ -77,12 +78,12 @@ def check(kubeadm, folder):
 
 def main(arguments):
     if arguments[:1] == [ISOLATED]:
-        subprocess.run([need("ip"), "link", "set", "lo", "up"], check=True)
+        subprocess.run([require_program("ip"), "link", "set", "lo", "up"], check=True)
         with tempfile.TemporaryDirectory(prefix="kv-kubeadm-") as folder:
             check(arguments[1], Path(folder))
         return 0
     kubeadm = os.path.abspath(arguments[0] if arguments else installed())
-    unshare = [need("unshare"), "--net", *(["--map-root-user"] if os.geteuid() else [])]
+    unshare = [require_program("unshare"), "--net", *(["--map-root-user"] if os.geteuid() else [])]
     return subprocess.run([*unshare, sys.executable, "-m", __spec__.name, ISOLATED, kubeadm]).returncode
 
 

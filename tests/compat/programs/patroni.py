@@ -23,11 +23,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.compat.programs import environment, told, wait_until
-from tests.support.etcd.cutover import cutover, restored
-from tests.support.http import ask
-from tests.support.members import running_cluster
-from tests.support.programs import Process, command_line, free_ports, need
-from tests.support.successors import end_etcd, following
+from tests.support.etcd.cutover import cutover_command, restore_into_etcd
+from tests.support.http import fetch
+from tests.support.programs import argument_parser
+from tests.support.successors import kill_etcd, running_successors
+from tools.launcher.cluster import running_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Process
+from tools.launcher.programs import require_program
 
 PYTHON = "/usr/bin/python3"
 REQUIREMENTS = ("patroni[etcd3,psycopg3]==4.1.5", "psycopg[binary]>=3.1")
@@ -102,7 +105,7 @@ class Node:
 
     def kill(self):
         """SIGKILL to Patroni and to the PostgreSQL it runs."""
-        self.process.end()
+        self.process.close()
         pid = self.postmaster()
         if pid is not None:
             with contextlib.suppress(ProcessLookupError):
@@ -119,10 +122,10 @@ class Node:
 
     def answers(self, path):
         """Whether Patroni says yes to a question such as primary or replica."""
-        return ask(f"http://127.0.0.1:{self.rest_port}/{path}", timeout_s=2)[0] == 200
+        return fetch(f"http://127.0.0.1:{self.rest_port}/{path}", timeout_s=2)[0] == 200
 
     def state(self):
-        status, text = ask(f"http://127.0.0.1:{self.rest_port}/patroni", timeout_s=2)
+        status, text = fetch(f"http://127.0.0.1:{self.rest_port}/patroni", timeout_s=2)
         return json.loads(text) if status == 200 else {}
 
     def sql(self, text):
@@ -214,12 +217,14 @@ class Story:
             wait_until(lambda: self.order(primary) or time.monotonic() > until, "the lease's end")
             assert self.primary().state()["timeline"] == timeline
 
-        with following(self.cluster) as successors, contextlib.ExitStack() as stack:
-            end_etcd(self.cluster, lambda: self.order(primary))
+        with running_successors(self.cluster) as successors, contextlib.ExitStack() as stack:
+            kill_etcd(self.cluster, lambda: self.order(primary))
             successors.wait_ready()
             goes_on()
             folder = primary.folder / "etcd"
-            subprocess.run(cutover(successors, restored(successors, folder, stack), folder), check=True)
+            subprocess.run(
+                cutover_command(successors, restore_into_etcd(successors, folder, stack), folder), check=True
+            )
             goes_on()
             self.switch_over()
 
@@ -239,12 +244,12 @@ class Story:
 
 
 def main():
-    parser = command_line(__doc__)
+    parser = argument_parser(__doc__)
     parser.add_argument("--server", choices=("kvstore", "etcd", "succession"), default="kvstore")
     server = parser.parse_args().server
     # The newest release that is installed from Debian's packages.
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"), key=lambda path: int(path.parts[-3]))
-    postgres = Path(need(str(found[-1]) if found else "PostgreSQL")).parent
+    postgres = Path(require_program(str(found[-1]) if found else "postgres")).parent
     # PostgreSQL's user can enter it there.
     place = Path(tempfile.gettempdir()) / f"kvstore-patroni-{REQUIREMENTS[0].rpartition('=')[2]}"
     programs = environment(place, REQUIREMENTS, PYTHON)

@@ -6,8 +6,8 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.concurrency import SessionExpired, Turn, observe
-from tests.support.members import running_cluster
-from tests.support.recipes import waiting
+from tests.support.recipes import until_queued
+from tools.launcher.cluster import running_cluster
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +27,7 @@ async def test_turns_follow_one_another_and_are_observed(endpoints):
         holders = observe(client, "job")
         assert (await anext(holders))[1].value == b"one"
         next_turn = asyncio.create_task(second.acquire("two"))
-        await waiting(client, "job/", 2)
+        await until_queued(client, "job/", 2)
         await first.acquire("again")
         assert first.revision == created, "a lease keeps its position"
         assert (await anext(holders))[1].value == b"again"
@@ -48,7 +48,7 @@ async def test_a_waiter_that_is_cancelled_or_expires_leaves_the_queue(endpoints)
         holder, cancelled, expired = (Turn(client, "queue", lease) for lease in leases)
         await holder.acquire()
         tasks = [asyncio.create_task(turn.acquire()) for turn in (cancelled, expired)]
-        await waiting(client, "queue/", 3)
+        await until_queued(client, "queue/", 3)
         await client.get("queue/")  # both have their responses by now
         tasks[0].cancel()
         await asyncio.wait(tasks[:1])

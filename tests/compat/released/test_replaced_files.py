@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from kvstore.client.sync import Client
-from tests.support.programs import KVCTL, free_ports
-from tests.support.waiting import wait_for
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import KVCTL
+from tools.launcher.waiting import wait_for
 
 ROOT = Path(__file__).parents[3]
 RELEASE = "86b229e5"

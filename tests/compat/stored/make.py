@@ -24,8 +24,10 @@ from dataclasses import asdict
 from pathlib import Path
 
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.etcd.process import Member, clean_environment
-from tests.support.etcd.snapshots import Calls, contents, populate
+from tests.support.etcd.snapshots import contents, populate
+from tools.launcher.calls import Calls
+from tools.launcher.cluster import Member
+from tools.launcher.programs import clean_environment
 
 CLIENT, PEER = "http://127.0.0.1:23790", "http://127.0.0.1:23800"
 FLAGS = (
@@ -86,7 +88,7 @@ def main(source, target):
         subprocess.run([*kvctl, "quota", "set", "k", "--keys", "1000"], cwd=source, check=True)
         announce = [*kvctl, "announce", "web", "--address=127.0.0.1:9000", "--check=none"]
         announcer = subprocess.Popen([*announce, "--ttl=24h", "--grace=24h"], cwd=source)
-        while not any(kv.key == INSTANCE for kv in calls.everything().kvs):
+        while not any(kv.key == INSTANCE for kv in calls.range_all().kvs):
             time.sleep(0.1)
         held = {"stopped": served(calls)}
         subprocess.run([*kvctl, "snapshot", "save", str(folder / "snapshot.db")], cwd=source, check=True)

@@ -26,9 +26,10 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission
 from tests.compat.stored.make import PEER, _of_nobody, _short
 from tests.support.etcd.snapshots import leases_of, populate, roles_of, users_of
-from tests.support.members import Member
-from tests.support.programs import clean_environment, free_ports
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import Member
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import clean_environment
+from tools.launcher.waiting import wait_for
 
 KINDS = ("plaintext", "encrypted")
 KEY = "0123456789abcdef" * 4
@@ -58,7 +59,7 @@ IDLE_S = 35
 
 def state(calls):
     """Returns the revision, keys, leases, users and roles that a member serves, in the form of expected.json."""
-    found = calls.everything()
+    found = calls.range_all()
     keys = [(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in found.kvs]
     return {
         "revision": found.header.revision,
@@ -175,7 +176,7 @@ def record(source, target, kind):
         try:
             recording.run()
         finally:
-            recording.member.end()
+            recording.member.close()
         with tarfile.open(target / f"{kind}.tar.xz", "w:xz", preset=9) as packed:
             for path in (*sorted(directory.glob("archive*")), directory / "data"):
                 packed.add(path, path.name, filter=_of_nobody)

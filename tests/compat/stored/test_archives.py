@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.compat.stored.make_archive import KINDS, RELATIVE_URL, key_flags, member_of, state
-from tests.support.etcd.snapshots import KVCTL, assert_passwords, done, run
-from tests.support.programs import program_path
-from tests.support.waiting import wait_for
+from tests.support.etcd.snapshots import assert_passwords, output_of, run
+from tools.launcher.programs import KVCTL, program_path
+from tools.launcher.waiting import wait_for
 
 FORMATS = sorted(path.name for path in Path(__file__).parent.glob("archive-*"))
 
@@ -40,7 +40,7 @@ class Stored:
         data_dir = self.directory / name
         flags = (f"--data-dir={data_dir}", "--name=stored", "--initial-cluster=stored=http://localhost:2380")
         source = (f"--archive={self.url}", *key_flags(self.directory), *target)
-        done(KVCTL, "snapshot", "restore", *source, *flags, "--bump-revision=0")
+        output_of(KVCTL, "snapshot", "restore", *source, *flags, "--bump-revision=0")
         member = member_of([program_path("kvstore")], data_dir)
         try:
             member.serve()
@@ -48,7 +48,7 @@ class Stored:
             assert_passwords(member.calls)
             return found
         finally:
-            member.end()
+            member.close()
 
 
 @pytest.mark.parametrize("name", FORMATS)
@@ -75,11 +75,11 @@ def test_every_checkpoint_is_restored_by_revision_and_by_time(name, kind, tmp_pa
 def test_list_and_verify_accept_the_archive_and_detect_corruption(name, kind, tmp_path):
     stored = Stored.unpack(name, kind, tmp_path)
     [history] = (tmp_path / "archive").glob("*/")
-    listed = done(KVCTL, "archive", "list", stored.url)
+    listed = output_of(KVCTL, "archive", "list", stored.url)
     assert history.name in listed
     assert f"1-{stored.checkpoints['newest']['state']['revision']}," in listed
     verify = ("archive", "verify", stored.url, *key_flags(tmp_path))
-    done(KVCTL, *verify)
+    output_of(KVCTL, *verify)
 
     segment = max(history.glob("*.log"), key=lambda path: path.stat().st_size)
     content = bytearray(segment.read_bytes())
@@ -110,9 +110,9 @@ def test_an_upgraded_member_continues_its_archive(name, kind, tmp_path):
         newest = state(member.calls)
         wait_for(is_archived, lambda: f"the write is archived:\n{member.log_tail()}")
     finally:
-        member.end()
+        member.close()
 
     assert stored.restored("newest") == newest
     earlier = stored.checkpoints["merged"]
     assert stored.restored("earlier", f"--at={earlier['time']}") == earlier["state"]
-    done(KVCTL, "archive", "verify", stored.url, *key_flags(tmp_path))
+    output_of(KVCTL, "archive", "verify", stored.url, *key_flags(tmp_path))

@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.compat.stored.make import PEER, served
-from tests.support.etcd.process import Member, program_path
-from tests.support.etcd.snapshots import KVCTL, Calls, assert_passwords, done
-from tests.support.programs import free_ports
+from tests.support.etcd.snapshots import assert_passwords, output_of
+from tools.launcher.calls import Calls
+from tools.launcher.cluster import Member
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import KVCTL, program_path
 
 FORMATS = sorted(Path(__file__).parent.glob("format-*"))
 
@@ -33,7 +35,7 @@ def test_a_stored_directory_is_saved_without_starting_a_member(stored, tmp_path)
         packed.extractall(tmp_path)
     database, snapshot = tmp_path / "data/member/db/state.mdb", tmp_path / "snapshot.db"
     before = database.read_bytes()
-    done(KVCTL, "snapshot", "save", str(snapshot), f"--data-dir={tmp_path}/data")
+    output_of(KVCTL, "snapshot", "save", str(snapshot), f"--data-dir={tmp_path}/data")
     assert database.read_bytes() == before
     assert opened(restored(snapshot)) == json.loads((stored / "held.json").read_text())["stopped"]
 
@@ -43,7 +45,7 @@ def restored(snapshot):
     data_dir = snapshot.with_name("restored")
     flags = ["--name=stored", f"--initial-cluster=stored={PEER}", f"--initial-advertise-peer-urls={PEER}"]
     flags += [f"--data-dir={data_dir}", "--bump-revision=0", "--new-cluster-id=false"]
-    done(KVCTL, "snapshot", "restore", str(snapshot), *flags)
+    output_of(KVCTL, "snapshot", "restore", str(snapshot), *flags)
     return data_dir
 
 
@@ -59,7 +61,7 @@ def opened(data_dir):
     try:
         member.wait_ready()
         found = served(calls)
-        assert "k, bytes" in done(KVCTL, f"--endpoints={client}", "quota", "get", "k")
+        assert "k, bytes" in output_of(KVCTL, f"--endpoints={client}", "quota", "get", "k")
         assert_passwords(calls)
         return found
     finally:

@@ -12,7 +12,7 @@ from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import PUT
 from kvstore.pb.etcdserverpb_pb2 import PutRequest
 from tests.integration.abuse.attacks import ATTACKS
-from tests.support.members import running_cluster
+from tools.launcher.cluster import running_cluster
 
 pytestmark = pytest.mark.deep
 

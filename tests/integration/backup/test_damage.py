@@ -16,10 +16,10 @@ from kvstore.member.state.storage.process import open_environment, open_tables, 
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import MemberRecord
 from tests.integration.cluster.short_log import put_until_trimmed, shorten_log
-from tests.support.http import ask
-from tests.support.members import running_cluster
+from tests.support.http import fetch
 from tests.support.programs import run_kvctl
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import running_cluster
+from tools.launcher.waiting import wait_for
 
 COPIED = "replaced the damaged database by a copy from another member"
 REBUILT = "the state is rebuilt from the log"
@@ -99,8 +99,7 @@ def test_damaged_database_is_replaced_by_a_copy_from_another_member():
         assert len(cluster.hashes()) == 1
         # An operator finds a corrupt member, and does what etcd's guide says.
         corrupt = {"memberID": victim.status().header.member_id, "alarm": pb.AlarmType.CORRUPT}
-        leader.calls("Maintenance/Alarm", pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, **corrupt))
-        cluster.wait_equal()
+        victim.calls("Maintenance/Alarm", pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, **corrupt))
         victim.stop()
         (victim.data_dir / "member/snap").rename(victim.data_dir / "moved")
         victim.serve()
@@ -113,7 +112,6 @@ def test_a_snapshot_is_not_sent_again_while_it_is_checked():
         "--snapshot-count=50",
         "--heartbeat-interval=10",
         "--election-timeout=2000",
-        "--slow-leader-transfer=false",
     ]
     with running_cluster(size=3, flags=flags, prepare=shorten_log) as cluster:
         leader = cluster.leader()
@@ -157,7 +155,7 @@ def test_every_kind_of_read_starts_a_repair(how):
         damage(member, b"good value", b"evil value")
         with contextlib.suppress(grpc.RpcError):
             if how == "http":
-                ask(f"http://{member.endpoint}/v3/kv/range", b'{"key": "aw==", "range_end": "bQ=="}')
+                fetch(f"http://{member.endpoint}/v3/kv/range", b'{"key": "aw==", "range_end": "bQ=="}')
             else:
                 member.calls.range(b"k", range_end=b"m", revision=revision if how == "history" else 0)
         wait_for(lambda: member.has_logged(REBUILT), "the repair")

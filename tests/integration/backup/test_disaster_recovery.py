@@ -12,9 +12,13 @@ import pytest
 
 from tests.support import pages
 from tests.support.buckets import KEY, SECRET, running_bucket_server
-from tests.support.certificates import Authority, trusting
-from tests.support.programs import KVCTL, KVSTORE, Process, free_ports, member_flags, run_kvctl
-from tests.support.waiting import wait_for
+from tests.support.programs import run_kvctl
+from tools.launcher.certificates import Authority, client_context
+from tools.launcher.cluster import member_flags
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Process
+from tools.launcher.programs import KVCTL, KVSTORE
+from tools.launcher.waiting import wait_for
 
 HOSTS = {"n1": "127.0.0.1", "n2": "127.0.0.2", "n3": "127.0.0.3"}
 PASSWORD = "password-of-app"
@@ -69,7 +73,7 @@ class Original:
         self.directory = directory
         authority = Authority(directory)
         root = authority.issue("root", cn="root")
-        self.context = trusting(authority.cert)
+        self.context = client_context(authority.cert)
         self.context.load_cert_chain(root.cert, root.key)
         (directory / "archive.key").write_text(secrets.token_hex(32) + "\n")
 
@@ -134,7 +138,7 @@ def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
 
         def start(process):
             process.start()
-            stack.callback(process.end)
+            stack.callback(process.close)
             return process
 
         for member in original.members:
@@ -161,7 +165,7 @@ def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
         original.kvctl("services wait web")
         watcher = start(original.client("watcher", sys.executable, "-uc", WATCHER, *original.endpoints))
         original.kvctl("put config/release v42")
-        watcher.wait_said("v42")
+        watcher.wait_output("v42")
         before = json.loads(original.kvctl("get config/ --prefix -w json"))
         wait_for(original.is_archived, "the last write is archived")
         original.destroy()

@@ -8,7 +8,7 @@ import sys
 from kvstore import __main__ as program
 from kvstore.member.replication import log_trimming, state_comparison
 from kvstore.member.wal.log import Wal
-from tests.support.waiting import wait_for
+from tools.launcher.waiting import wait_for
 
 FIRST_SEGMENT_BYTES = 1 << 16
 SHORT_LOG = (sys.executable, "-m", "tests.integration.cluster.short_log")

@@ -10,8 +10,8 @@ from kvstore.client import Client, errors
 from kvstore.member.state.encoding.records import AUTH
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.members import QUICK_ELECTIONS, running_cluster
 from tests.unit.state.harness import hash_kv
+from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
 
 ROUNDS = 8
 FLAGS = ["--bcrypt-cost", "4", "--log-level", "warn"]
@@ -81,7 +81,7 @@ async def test_members_stay_equal_when_authentication_is_enabled_under_load():
             stop.set()  # a cancelled put could still commit after stored() has stopped the first member
             await asyncio.gather(*writing)
         assert seen == {(who, True) for who in ("nobody", "u", "root")} | {("nobody", False), ("u", False)}
-        cluster.wait_equal()
+        cluster.wait_equal(login=("root", "p"))
         first, *others = stored(cluster)
         assert others == [first, first]
         assert len(first[0]) == 1 + 2 + ROUNDS + 1  # state, users, a role

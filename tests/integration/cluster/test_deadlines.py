@@ -4,9 +4,9 @@ import asyncio
 from random import Random
 
 from kvstore.client import Client, ClientError, Op
-from tests.support.members import QUICK_ELECTIONS, running_cluster
-from tests.support.waiting import wait_for
 from tests.system.chaos.go_client import call_as_go_does
+from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
+from tools.launcher.waiting import wait_for
 
 SIZES = [10**4] * 5 + [10**5, 10**6]
 

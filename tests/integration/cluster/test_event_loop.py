@@ -7,9 +7,10 @@ import subprocess
 import pytest
 
 from tests.integration.cluster.short_log import put_until_trimmed, shorten_log
-from tests.support.members import running_cluster
-from tests.support.programs import need, run_kvctl
-from tests.support.waiting import wait_for
+from tests.support.programs import run_kvctl
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import require_program
+from tools.launcher.waiting import wait_for
 
 BLOCKING = (
     "unlink,unlinkat,rename,renameat,renameat2,link,linkat,truncate,ftruncate,fallocate,"
@@ -21,7 +22,7 @@ BLOCKING = (
 def traced(member, path):
     """Writes the blocking calls of all threads to a file."""
     options = ["-fy", f"--output={path}", f"--trace={BLOCKING}", f"--attach={member.process.pid}"]
-    with subprocess.Popen([need("strace"), *options], stderr=subprocess.PIPE) as tracer:
+    with subprocess.Popen([require_program("strace"), *options], stderr=subprocess.PIPE) as tracer:
         tracer.stderr.readline()  # "attached"
         try:
             yield

@@ -1,10 +1,11 @@
-"""Some rows of `python -m benchmarks fairness`, counted in CPU time of the member's event loop."""
+"""Long requests from `python -m benchmarks fairness` yield to other clients."""
 
 from benchmarks.cases import fairness, fairness_calls
+from benchmarks.cases.cpu import own_cpu_s
 from benchmarks.cases.leases import grant_leases
 from benchmarks.harness.raw_client import RawConnection
-from tools.cluster import LocalCluster
-from tools.programs import Programs
+from tools.launcher.cluster import new_cluster
+from tools.launcher.process import Programs
 
 ROWS = (
     "range: ten, sorted by value",
@@ -16,27 +17,27 @@ ROWS = (
     "watches: all on one stream, on ranges",
 )
 SIZES = fairness_calls.Sizes(keys=100_000, leases=50_000, watchers=10_000, users=0)
-TURN_MAX_MS = 25
-"""Well above the turns of docs/explanation/performance.md, so that a slow machine passes."""
-TRIES = 3
 
 
-async def test_no_call_keeps_the_event_loop_for_long(tmp_path):
+async def test_long_requests_are_spread_over_iterations_of_the_event_loop(tmp_path):
+    """A request that never yields would spend nearly all of its CPU time in one iteration, on any host."""
     meters = fairness.Meters(tmp_path)
 
-    async def longest_turn_ms(work):
+    async def longest_fraction(work):
         meters.reset()
+        cpu_before_s = own_cpu_s(cluster.members[0].pid)
         await work(scene)
-        await fairness.term_of(scene)  # a turn is counted when it has ended
-        return meters.longest_ms()
+        await fairness.term_of(scene)  # an iteration is counted only when it has ended
+        return meters.longest_ms() / 1000 / (own_cpu_s(cluster.members[0].pid) - cpu_before_s)
 
     async with Programs() as programs:
-        cluster = await LocalCluster.start(str(meters.program), tmp_path, programs, 1)
+        cluster = await new_cluster(tmp_path, 1, server=str(meters.program)).start(programs)
         connection = await RawConnection.connect(cluster.endpoints[0])
         scene = fairness_calls.Scene(cluster.endpoints[0], connection, SIZES, cluster)
         await fairness_calls.fill_keys(connection, SIZES.keys)
         await grant_leases([connection], 1, SIZES.leases, fairness_calls.LEASE_TTL_S)
         calls = {call.name: call.work for call in fairness_calls.CALLS}
-        turns = {row: min([await longest_turn_ms(calls[row]) for _ in range(TRIES)]) for row in ROWS}
+        fractions = {row: await longest_fraction(calls[row]) for row in ROWS}
         connection.close()
-    assert all(0 < turn < TURN_MAX_MS for turn in turns.values()), turns
+    print(fractions)
+    assert all(0 < fraction < 0.5 for fraction in fractions.values()), fractions

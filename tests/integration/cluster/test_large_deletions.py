@@ -7,7 +7,7 @@ import pytest
 from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import PUT, TXN, group_in_txns, pipeline
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.members import running_cluster
+from tools.launcher.cluster import running_cluster
 
 KEYS, LEASE = 50_000, 7
 ALL = {"key": b"k/", "range_end": b"k0"}

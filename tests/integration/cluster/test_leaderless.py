@@ -10,9 +10,9 @@ from google.protobuf.wrappers_pb2 import BytesValue
 from kvstore.member.api.access import REQUESTS, RULES
 from kvstore.member.api.stream_wrapper import NEEDS_NO_LEADER
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.members import QUICK_ELECTIONS, running_cluster
 from tests.support.programs import run_kvctl
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
+from tools.launcher.waiting import wait_for
 
 STREAMS = "Watch LeaseKeepAlive Snapshot Observe RangeStream Announce Successor ServerReflectionInfo".split()
 ASKING = (("hasleader", "true"),)
@@ -23,10 +23,10 @@ FIELDS = (("key", b"k"), ("name", b"n"), ("prefix", b"p"), ("revision", 1), ("ID
 def end(stream):
     """Reads the remaining replies. Returns the status and message with which the stream ends."""
     with contextlib.suppress(grpc.RpcError):
-        for _ in stream.replies:
+        for _ in stream.responses:
             pass
-    stream.end()
-    return stream.replies.code(), stream.replies.details()
+    stream.close()
+    return stream.responses.code(), stream.responses.details()
 
 
 def request_of(path):
@@ -61,7 +61,7 @@ def test_calls_that_require_a_leader_fail_without_one(tmp_path):
             for path in (keep_alive, "/v3electionpb.Election/Observe", watch)
         ]
         for stream in open_before:
-            assert next(stream.replies)
+            assert next(stream.responses)
         wait_for(lambda: all(each.clientURLs for each in calls.members()), "published addresses")
         for other in others:
             other.kill()
@@ -77,11 +77,11 @@ def test_calls_that_require_a_leader_fail_without_one(tmp_path):
             name = path.rpartition("/")[2]
             if name in STREAMS:
                 reply = None if path in REQUESTS else BytesValue
-                assert end(calls.stream(path, request_of(path), reply=reply, metadata=ASKING)) == NO_LEADER, (
-                    path
-                )
+                assert (
+                    end(calls.stream(path, request_of(path), response=reply, metadata=ASKING)) == NO_LEADER
+                ), path
                 continue
-            told = calls.method("unary_unary", path, reply=pb.RangeResponse).future(
+            told = calls.method("unary_unary", path, response=pb.RangeResponse).future(
                 request_of(path), timeout=20, metadata=ASKING
             )
             assert (told.code(), told.details()) == NO_LEADER, path

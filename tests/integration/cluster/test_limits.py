@@ -3,8 +3,8 @@
 import socket
 
 from kvstore.transport.wire import frames as h2
-from tests.support.members import running_cluster
-from tests.support.programs import port_of
+from tools.launcher.cluster import running_cluster
+from tools.launcher.ports import port_of
 
 
 def pinged(member, count):

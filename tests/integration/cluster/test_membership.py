@@ -10,11 +10,12 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.sync import Client as SyncClient
-from tests.support.guarantees import checking
-from tests.support.http import ask
-from tests.support.members import new_member, running_cluster
-from tests.support.programs import program_path, run_kvctl
-from tests.support.waiting import wait_for
+from tests.support.guarantees import checking_guarantees
+from tests.support.http import fetch
+from tests.support.programs import run_kvctl
+from tools.launcher.cluster import new_member, running_cluster
+from tools.launcher.programs import program_path
+from tools.launcher.waiting import wait_for
 
 
 def etcdctl(cluster, *words):
@@ -57,7 +58,7 @@ def grow(cluster, member):
     if len(cluster.members) > 2:  # of two voters none can be missed
         member.kill()
         member.start()
-    wait_for(member.votes, f"{member.name} votes")
+    wait_for(member.is_voter, f"{member.name} votes")
 
 
 def listed(cluster):
@@ -79,7 +80,7 @@ def test_cluster_grows_and_shrinks_under_load(tmp_path):
     with running_cluster() as cluster:
         founder, leader = cluster.members[0], joining[1]
         endpoints = [*cluster.endpoints, *(member.endpoint for member in joining)]
-        with checking(endpoints, "--for=30s") as found:
+        with checking_guarantees(endpoints, "--for=30s") as found:
             for member in joining:
                 grow(cluster, member)
                 assert voters(cluster) == {member.name for member in cluster.members}
@@ -92,7 +93,7 @@ def test_cluster_grows_and_shrinks_under_load(tmp_path):
                 assert member.has_logged("server error")
                 cluster.members.remove(member)
             assert voters(cluster) == {"m2", "m4", "m5"}
-        assert found.status == 0, found.said
+        assert found.status == 0, found.output
         assert len(cluster.hashes()) == 1
 
 
@@ -127,7 +128,7 @@ def test_reconfiguration_steps_of_etcds_guide(tmp_path):
             cluster.members.append(member)
             member.start()
         for member in (second, third):
-            wait_for(member.votes, f"{member.name} votes")
+            wait_for(member.is_voter, f"{member.name} votes")
         # The first gets its disk back as it was when it was alone: it must not lead a second cluster.
         first.stop()
         first.data_dir.rename(tmp_path / "kept")
@@ -145,9 +146,9 @@ def test_reconfiguration_steps_of_etcds_guide(tmp_path):
         cluster.members.append(fourth)
         fourth.start()
         wait_for(lambda: (s := fourth.status()) is not None and s.leader, "m4 has joined")
-        assert not fourth.votes()  # of four voters, all three that run would be needed
+        assert not fourth.is_voter()  # of four voters, all three that run would be needed
         step("member", "remove", id_of(third))
-        wait_for(fourth.votes, "m4 votes")
+        wait_for(fourth.is_voter, "m4 votes")
         # The one that was removed comes back: with its directory, and with an empty one.
         third.start()
         assert third.wait_exit() == 0
@@ -215,7 +216,7 @@ def test_no_promotion_succeeds_that_is_taken_back(tmp_path):
         member.resume()
         assert refused.returncode != 0
         done(cluster, "member", "promote", member_id)
-        wait_for(member.votes, "m2 votes")
+        wait_for(member.is_voter, "m2 votes")
 
 
 def add_reader(cluster, reader):
@@ -228,7 +229,7 @@ def add_reader(cluster, reader):
 
 
 def is_ready(member):
-    return ask(f"http://{member.endpoint}/readyz")[0] == 200
+    return fetch(f"http://{member.endpoint}/readyz")[0] == 200
 
 
 def serialized(member, key):

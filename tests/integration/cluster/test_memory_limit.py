@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import os
 import urllib.error
 import urllib.request
 
@@ -12,10 +11,10 @@ import pytest
 from kvstore.client import Client
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.support.control_groups import MemoryGroup
-from tests.support.members import running_cluster
 from tests.support.programs import run_kvctl
+from tools.launcher.cluster import running_cluster
 
-pytestmark = [pytest.mark.deep, pytest.mark.skipif(os.geteuid() != 0, reason="control groups require root")]
+pytestmark = pytest.mark.deep
 LIMIT_BYTES = 128 << 20
 MB = 10**6
 
@@ -78,7 +77,7 @@ def test_a_range_and_a_snapshot_of_120_mb(tmp_path):
         (member,) = cluster.members
         write(cluster.endpoints, 4, 30, MB)
         with pytest.raises(grpc.RpcError, match="read the range in pages"):
-            member.calls.everything()
+            member.calls.range_all()
         assert len(member.calls.range(b"k/", range_end=b"k0", limit=20).kvs) == 20
 
         url, body = (

@@ -1,8 +1,8 @@
 """Members that come back at other addresses, as containers do."""
 
-from tests.support.members import QUICK_ELECTIONS, running_cluster
-from tests.support.programs import free_ports
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.waiting import wait_for
 
 
 def peer_urls(member):

@@ -7,8 +7,8 @@ import grpc
 import pytest
 
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.members import QUICK_ELECTIONS, new_member
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import QUICK_ELECTIONS, new_member
+from tools.launcher.waiting import wait_for
 
 WAIT_S = 0.3
 
@@ -31,12 +31,12 @@ def assert_serves_only_probes(member):
     watch = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
     stream = member.calls.stream("Watch/Watch", watch, timeout_s=WAIT_S)
     for request in (
-        lambda: next(stream.replies),
+        lambda: next(stream.responses),
         lambda: member.calls.range(b"k", serializable=True, timeout_s=WAIT_S),
     ):
         with pytest.raises(grpc.RpcError):
             request()
-    stream.end()
+    stream.close()
     assert "etcdserver: no leader" in wait_for(member.status, "Status reports the missing leader").errors
     with pytest.raises(OSError):
         http(member, "/v3/kv/range", {"key": "aw==", "serializable": True})
@@ -55,7 +55,7 @@ def test_a_member_that_starts_late_waits_for_the_data_and_then_needs_no_quorum(t
 
         late.start()
         assert_serves_only_probes(late)
-        late.end()
+        late.close()
         late.start()  # it has a log now, but still no data
         assert_serves_only_probes(late)
 
@@ -72,4 +72,4 @@ def test_a_member_that_starts_late_waits_for_the_data_and_then_needs_no_quorum(t
         assert [kv.value for kv in late.calls.range(b"k", serializable=True).kvs] == [b"v"]
     finally:
         for member in members:
-            member.end()
+            member.close()

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import grpc
 
-from tests.support.members import running_cluster
-from tests.support.programs import port_of
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import running_cluster
+from tools.launcher.ports import port_of
+from tools.launcher.waiting import wait_for
 
 READS = 50
 READ_BYTES = 26  # at least: two frames' headers, the message's prefix, a key of one byte

@@ -10,12 +10,12 @@ from kvstore.client import Op
 from kvstore.client.sync import Client
 from kvstore.member.http.prometheus_sd import PAGE_KEYS
 from kvstore.shared.instance import Instance, drain_key, encode
-from tests.support.http import ask
-from tests.support.members import running_cluster
+from tests.support.http import fetch
 from tests.support.programs import run_kvctl
-from tests.support.prometheus import discovering
-from tests.support.routing.programs import environment
-from tests.support.waiting import wait_for
+from tests.support.prometheus import running_prometheus
+from tools.launcher.cluster import running_cluster
+from tools.launcher.routing import environment
+from tools.launcher.waiting import wait_for
 
 WEB = Instance("web", "a", "127.0.0.1:1", zone="z1", tags=("v2", "blue"))
 
@@ -29,7 +29,7 @@ def endpoint():
 def targets(endpoint, query="", login="", **headers):
     if login:
         headers["Authorization"] = f"Basic {b64encode(login.encode()).decode()}"
-    status, text = ask(f"http://{endpoint}/prometheus/targets{query}", **headers)
+    status, text = fetch(f"http://{endpoint}/prometheus/targets{query}", **headers)
     return status, json.loads(text)
 
 
@@ -80,7 +80,7 @@ def test_permissions_apply(endpoint):
         status, error = targets(endpoint, query, "app:a")
         assert status == 403
         assert "must be able to read /kvstore/services/" in error["message"]
-    login = ask(f"http://{endpoint}/v3/auth/authenticate", b'{"name": "root", "password": "r"}')[1]
+    login = fetch(f"http://{endpoint}/v3/auth/authenticate", b'{"name": "root", "password": "r"}')[1]
     assert targets(endpoint, Authorization=f"Bearer {json.loads(login)['token']}") == (200, [])
     with Client(endpoint, user="root", password="r") as root:
         root.user_change_password("app", "b")
@@ -99,7 +99,7 @@ async def test_prometheus_follows_the_start_and_exit_of_an_instance(endpoint, tm
     setup = ("user add root:r", "user grant-role root root", "auth enable")
     await asyncio.to_thread(kvctl, endpoint, *setup)
     expected = {"job": "services", "service": "web", "instance": "a", "zone": "z1", "tags": ",v2,"}
-    with discovering(tmp_path, endpoint, basic_auth={"username": "root", "password": "r"}) as active:
+    with running_prometheus(tmp_path, endpoint, basic_auth={"username": "root", "password": "r"}) as active:
         async with environment("web", endpoint) as env:
             announcer = await env.announce("a", "--zone=z1", "--tag=v2", "--user=root:r")
             await asyncio.to_thread(wait_for, lambda: active() == [expected], "the new target")

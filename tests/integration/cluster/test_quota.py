@@ -8,9 +8,9 @@ from kvstore.client.sync import Client
 from kvstore.rpc import Status
 from tests.integration.cluster.short_log import shorten_log
 from tests.support.http import metric
-from tests.support.members import QUICK_ELECTIONS, running_cluster
 from tests.support.programs import run_kvctl
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
+from tools.launcher.waiting import wait_for
 
 
 def quota_at(member):

@@ -11,11 +11,11 @@ from kvstore.client.rpc.methods import ANNOUNCE, WATCH
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest
 from kvstore.services.routing.hints import receive_hints
-from tests.support.http import ask
-from tests.support.members import running_cluster
-from tests.support.programs import free_ports
+from tests.support.http import fetch
 from tests.support.relay import Gateway, Relay
-from tests.support.waiting import until
+from tools.launcher.cluster import running_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.waiting import until
 
 LIMIT_S = 30.0
 
@@ -73,7 +73,7 @@ async def test_watches_share_one_upstream_watch_and_survive_the_leader(cluster, 
                 while len(values) < 30:
                     values += [event.kv.value for event in (await anext(watch)).events]
             assert values == expected
-    relay.end()
+    relay.close()
 
 
 async def test_serializable_reads_continue_without_the_cluster(cluster, tmp_path):
@@ -100,7 +100,7 @@ async def test_serializable_reads_continue_without_the_cluster(cluster, tmp_path
         with pytest.raises(NoLeader):
             await stream.read(20)
         assert relay.metric("lost_seconds") > 0
-    relay.end()
+    relay.close()
 
 
 async def test_leases_namespaces_and_the_list_of_relays(cluster, tmp_path):
@@ -120,7 +120,7 @@ async def test_leases_namespaces_and_the_list_of_relays(cluster, tmp_path):
         urls = {url for member in await client.members() for url in member.client_urls}
         assert urls == {relay.endpoint for relay in relays}
     for relay in relays:
-        relay.end()
+        relay.close()
 
 
 async def test_watches_and_reads_survive_every_fault_of_their_relay(tmp_path):
@@ -183,7 +183,7 @@ async def test_watches_and_reads_survive_every_fault_of_their_relay(tmp_path):
             assert await read() == [f"k{number}" for number in range(1, 9)]
         assert link.stop() == 0  # with the relay's connection
         assert "Traceback" not in link.log_tail()
-        relay.end()
+        relay.close()
 
 
 async def test_clients_share_one_stream_of_hints(tmp_path):
@@ -195,7 +195,7 @@ async def test_clients_share_one_stream_of_hints(tmp_path):
             hints(direct, [client] * 3) as heard,
         ):
             assert heard == [b"s/a"] * 3
-            _, page = await asyncio.to_thread(ask, f"http://{cluster.endpoints[0]}/metrics")
+            _, page = await asyncio.to_thread(fetch, f"http://{cluster.endpoints[0]}/metrics")
             started = re.search(r'grpc_server_started_total{.*grpc_method="Hints".*} (\S+)', page)
             assert started is not None and float(started[1]) == 1
-        relay.end()
+        relay.close()

@@ -12,11 +12,12 @@ import pytest
 from cryptography import x509
 
 from kvstore.client import Client, PermissionDenied, Tls
-from tests.support.certificates import Authority, trusting
-from tests.support.members import QUICK_ELECTIONS, Member, running_cluster
 from tests.support.metrics import scrape
-from tests.support.programs import free_ports, port_of, program_path
-from tests.support.waiting import wait_for
+from tools.launcher.certificates import Authority, client_context
+from tools.launcher.cluster import QUICK_ELECTIONS, Member, running_cluster
+from tools.launcher.ports import free_ports, port_of
+from tools.launcher.programs import program_path
+from tools.launcher.waiting import wait_for
 
 
 @pytest.fixture(scope="module")
@@ -186,7 +187,7 @@ async def test_auto_tls():
         pinned = Tls(str(member.data_dir / "fixtures" / "client" / "cert.pem"))
         async with Client(f"https://localhost:{secure}", tls=pinned) as client:
             await client.put("k", "v")
-        trusted = trusting(pinned.ca_file)
+        trusted = client_context(pinned.ca_file)
         url = f"https://localhost:{metrics}/metrics"
         page = await asyncio.to_thread(urllib.request.urlopen, url, timeout=10, context=trusted)
         assert b"etcd_server_has_leader 1" in page.read()

@@ -12,8 +12,8 @@ from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import PUT
 from benchmarks.reports import trace
 from kvstore.member.server.tracing import path_of
-from tests.support.programs import Programs
-from tools.cluster import LocalCluster, server_program
+from tools.launcher.cluster import new_cluster
+from tools.launcher.process import Programs
 
 PUTS = 20
 
@@ -21,7 +21,7 @@ PUTS = 20
 async def test_trace_has_every_stage_of_every_put(tmp_path):
     with tracing_to(tmp_path):
         async with Programs() as programs:
-            cluster = await LocalCluster.start(server_program(), tmp_path, programs)
+            cluster = await new_cluster(tmp_path).start(programs)
             leader = await leader_of(cluster)
             watcher = await open_watch(leader)
             client = await RawConnection.connect(leader.endpoint)

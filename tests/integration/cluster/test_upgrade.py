@@ -14,9 +14,9 @@ from kvstore.pb.etcdserverpb_pb2 import MemberAddRequest, MemberAddResponse, Put
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from raft import Entry
 from tests.integration.cluster.short_log import put_until_trimmed, shorten_log
-from tests.support.members import running_cluster
-from tests.support.programs import KVSTORE
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import KVSTORE
+from tools.launcher.waiting import wait_for
 
 NEWER = 250
 OLDER = (sys.executable, "-m", "tests.integration.cluster.older")

@@ -14,9 +14,10 @@ import tempfile
 import threading
 from functools import partial
 
-from tests.support.http import ask
-from tests.support.programs import free_ports, need
-from tests.support.waiting import wait_for
+from tests.support.http import fetch
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import require_program
+from tools.launcher.waiting import wait_for
 
 FLAGS = (
     "--headless",
@@ -121,7 +122,7 @@ class Browser:
 
 def call(url, body=None, method="POST"):
     data = json.dumps(body or {}).encode() if method == "POST" else None
-    status, text = ask(url, data, 120.0, method, **{"Content-Type": "application/json"})
+    status, text = fetch(url, data, 120.0, method, **{"Content-Type": "application/json"})
     value = json.loads(text)["value"]
     assert status == 200, f"{value['error']}: {value['message']}"
     return value
@@ -144,7 +145,7 @@ def serving(folder):
 @contextlib.contextmanager
 def chromium(extra=()):
     """A browser that remembers nothing, for as long as the context lasts."""
-    program, driver = need("chromium"), need("chromedriver")
+    program, driver = require_program("chromium"), require_program("chromedriver")
     is_root = hasattr(os, "geteuid") and os.geteuid() == 0
     flags = [*FLAGS, *extra, *(["--no-sandbox"] if is_root else [])]
     port = free_ports(1)[0]
@@ -158,7 +159,7 @@ def chromium(extra=()):
         url = f"http://127.0.0.1:{port}"
         session = ""
         try:
-            wait_for(lambda: '"ready":true' in ask(f"{url}/status")[1], "chromedriver", START_TIMEOUT_S)
+            wait_for(lambda: '"ready":true' in fetch(f"{url}/status")[1], "chromedriver", START_TIMEOUT_S)
             options = {"binary": program, "args": [*flags, f"--user-data-dir={profile}"]}
             capabilities = {"goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"}}
             session = call(f"{url}/session", {"capabilities": {"alwaysMatch": capabilities}})["sessionId"]

@@ -9,12 +9,12 @@ from random import Random
 from kvstore.shared.instance import ROOT, decode, drained_key
 from kvstore.shared.shares import sharing_service
 from tests.integration.console.browser import chromium
-from tests.support import shop
-from tests.support.http import ask
-from tests.support.members import running_cluster
+from tests.support.http import fetch
 from tests.support.programs import run_kvctl
+from tools import sample_shop
+from tools.launcher.cluster import running_cluster
 
-SHOP = (sys.executable, "-m", "tests.support.shop")
+SHOP = (sys.executable, "-m", "tools.sample_shop")
 PAGES = {
     "services": ("#/services", "instances ready"),
     "service": ("#/services/search", "search"),
@@ -30,12 +30,12 @@ def main(directory):
     with running_cluster(size=3, prepare=lambda member: setattr(member, "program", SHOP)) as cluster:
         random = Random(7)
         calls = cluster.members[0].calls
-        calls.put_all([*shop.instances(random), *shop.drains(random), *shop.shares()])
+        calls.put_all([*sample_shop.instances(random), *sample_shop.drains(random), *sample_shop.shares()])
         report_routes(cluster.members[0])
         add_users(cluster.members[0])
         earlier = json.dumps({"text": "Winter sale", "until": None}).encode()
         calls.put(b"/shop/config/storefront/banner", earlier)  # after the rest: changes have names by now
-        calls.put_all(shop.settings())
+        calls.put_all(sample_shop.settings())
         with chromium() as browser:
             browser.open(f"http://{cluster.endpoints[0]}/console")
             take_all(browser, directory)
@@ -60,16 +60,16 @@ def report_routes(member):
             for one in sorted(instances, key=lambda one: one.since_ms)[-60:]
         ]
         told = json.dumps({"router": "proxy", "instances": routed}).encode()
-        assert ask(f"http://{member.endpoint}/v3/overview/routed", told)[0] == 200
+        assert fetch(f"http://{member.endpoint}/v3/overview/routed", told)[0] == 200
 
 
 def add_users(member):
     commands = []
-    for role, prefixes in shop.ROLES.items():
+    for role, prefixes in sample_shop.ROLES.items():
         commands.append(["role", "add", role])
         for prefix, kind in prefixes.items():
             commands.append(["role", "grant-permission", role, kind, prefix, "--prefix"])
-    for user, roles in shop.USERS.items():
+    for user, roles in sample_shop.USERS.items():
         commands.append(["user", "add", f"{user}:made up"])
         commands += [["user", "grant-role", user, role] for role in roles]
     for words in commands:

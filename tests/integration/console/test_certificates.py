@@ -5,8 +5,8 @@ import json
 import pytest
 
 from tests.integration.console.browser import chromium
-from tests.support.certificates import Authority
-from tests.support.members import Member, running_cluster
+from tools.launcher.certificates import Authority
+from tools.launcher.cluster import Member, running_cluster
 
 
 @pytest.mark.deep

@@ -6,9 +6,9 @@ import pytest
 
 from kvstore.shared.instance import Instance, State, encode
 from tests.integration.console.browser import chromium
-from tests.support.members import running_cluster
 from tests.support.programs import run_kvctl
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import running_cluster
+from tools.launcher.waiting import wait_for
 
 HOSTILE = b"/odd/<img src=x onerror=document.title='run'>"
 ENTER, DOWN, RIGHT = "\ue007", "\ue015", "\ue014"

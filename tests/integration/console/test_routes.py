@@ -7,7 +7,7 @@ from kvstore.shared.instance import Instance, encode
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from kvstore.shared.shares import Share, decode_share, encode_share, share_key
 from tests.integration.console.browser import chromium
-from tests.support.members import running_cluster
+from tools.launcher.cluster import running_cluster
 
 
 @pytest.mark.deep

@@ -22,8 +22,8 @@ from pathlib import Path
 import grpc
 
 from tests.support.forked import preload, start_forked
-from tests.support.members import new_member
-from tests.support.programs import command_line
+from tests.support.programs import argument_parser
+from tools.launcher.cluster import new_member
 
 KINDS = {"full": "No space left on device", "write": "Input/output error", "sync": "Input/output error"}
 """The kinds of failing_disk.c, and what the system says."""
@@ -72,7 +72,7 @@ class Trials:
         member.log_path.write_bytes(b"")
         member.start(**environment)
         with contextlib.suppress(AssertionError):  # it has ended
-            member.wait_said("ready to serve client requests", START_LIMIT_S)
+            member.wait_output("ready to serve client requests", START_LIMIT_S)
             puts = work(member.calls)
         status = member.stop()
         return None if status == -signal.SIGTERM else status, member.log_tail(), puts
@@ -153,7 +153,7 @@ def search(kinds, first, every, verbose):
 
 
 def main():
-    parser = command_line(__doc__)
+    parser = argument_parser(__doc__)
     parser.add_argument("--kind", nargs="+", choices=list(KINDS), default=list(KINDS))
     parser.add_argument("--first", type=int, default=1, metavar="N", help="the first call that fails")
     parser.add_argument(

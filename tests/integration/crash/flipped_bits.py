@@ -31,9 +31,9 @@ from kvstore.member.wal.format import HEADER, PREAMBLE, frame_size
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.integration.crash.flipped_copies import flip
 from tests.support.forked import preload, start_forked
-from tests.support.members import QUICK_ELECTIONS, running_cluster
-from tests.support.programs import command_line
-from tests.support.waiting import PAUSE_S, wait_for
+from tests.support.programs import argument_parser
+from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
+from tools.launcher.waiting import POLL_INTERVAL_S, wait_for
 
 VALUES = {b"k%03d" % number: b"value %d " % number * (number % 40 + 1) for number in range(150)}
 KINDS = ("database", "log", "snapshot")
@@ -97,7 +97,7 @@ class Search:
                 print(f"{member.name} ended by SIGBUS, and is started again", flush=True)
                 member.start()
         wait_for(
-            lambda: all(member.votes() for member in self._cluster.members),
+            lambda: all(member.is_voter() for member in self._cluster.members),
             "a vote for the member that was replaced last",
         )
         wait_for(lambda: _put(other, last), "a leader")
@@ -125,7 +125,7 @@ class Search:
             self.longest_s = max(self.longest_s, time.monotonic() - started)
         else:
             print(f"{kind} {number}, after {end.__name__}(): {outcome}\n{said[-2000:]}", flush=True)
-            victim.end()  # and a new one lets the search go on
+            victim.close()  # and a new one lets the search go on
             self._replace(victim, other, last)
             assert self._start(victim, last) == "right", "a new member does not get everything"
 
@@ -173,7 +173,7 @@ class Search:
                 newest = victim.calls.range(b"last", timeout_s=1.0).kvs
                 found = _read(victim)
             except grpc.RpcError:
-                time.sleep(PAUSE_S)
+                time.sleep(POLL_INTERVAL_S)
                 continue
             is_right = early.items() <= VALUES.items() and found == VALUES and newest[0].value == last
             return "right" if is_right else "wrong"
@@ -208,7 +208,7 @@ def search(jobs, size, seed):
 
 
 def main():
-    parser = command_line(__doc__)
+    parser = argument_parser(__doc__)
     parser.add_argument("count", type=int, nargs="?", default=30, help="bits of each kind (default: 30)")
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS)
     parser.add_argument("--members", type=int, choices=(1, 3), default=3, help="of a cluster")

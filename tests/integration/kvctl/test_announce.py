@@ -5,9 +5,9 @@ import grpc
 import pytest
 
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse, KeepAlive, Withdraw
-from tests.support.calls import Calls
-from tests.support.members import running_cluster
-from tests.support.waiting import wait_for
+from tools.launcher.calls import Calls
+from tools.launcher.cluster import running_cluster
+from tools.launcher.waiting import wait_for
 
 LONG_MS = 60_000
 ANNOUNCED, RENEWED = AnnounceResponse.ANNOUNCED, AnnounceResponse.RENEWED
@@ -25,7 +25,7 @@ class Announcer:
 
     def __init__(self, member):
         self._calls = Calls(member.endpoint)
-        self.ask = self._calls.stream("/kvstore.v1.Readiness/Announce").ask
+        self.ask = self._calls.stream("/kvstore.v1.Readiness/Announce").exchange
 
     def announce(self, key, lease, *, grace_ms, ttl_ms=LONG_MS):
         request = Announcement(key=key, value=b"v", lease_id=lease, ttl_ms=ttl_ms, grace_ms=grace_ms)

@@ -25,8 +25,9 @@ from kvstore.client.sync import Client
 from kvstore.testing import running_member
 from kvstore.testing.member import free_port
 from tests.support.depth import scaled
-from tests.support.programs import clean_environment, run_kvctl
-from tests.support.waiting import wait_for
+from tests.support.programs import run_kvctl
+from tools.launcher.programs import clean_environment
+from tools.launcher.waiting import wait_for
 
 MAX_REQUEST_BYTES = 100_000
 MAX_TXN_OPS = 50

@@ -8,15 +8,12 @@ import subprocess
 import pytest
 
 from kvstore.shared.certs_layout import MEMBER_MARKER
-from tests.support.members import SERVERS
-from tests.support.programs import (
-    Process,
-    clean_environment,
-    free_ports,
-    member_flags,
-    program_path,
-    run_kvctl,
-)
+from tests.support.programs import run_kvctl
+from tests.support.servers import SERVERS
+from tools.launcher.cluster import member_flags
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Process
+from tools.launcher.programs import clean_environment, program_path
 
 
 @pytest.mark.parametrize("server", SERVERS)
@@ -37,8 +34,8 @@ def test_members_and_users_cannot_impersonate_each_other(server, tmp_path, monke
             flags += [f"{side}trusted-ca-file=certs/ca.crt", f"{side}client-cert-auth"]
     process = Process(server, url, [program_path(server), *flags], tmp_path / "log")
     process.start()
-    request.addfinalizer(process.end)
-    process.wait_said("ready to serve client requests")
+    request.addfinalizer(process.close)
+    process.wait_output("ready to serve client requests")
 
     def etcdctl(holder, words):
         files = ["--cacert=certs/ca.crt", f"--cert={holder}.crt", f"--key={holder}.key"]

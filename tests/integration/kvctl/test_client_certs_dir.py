@@ -8,9 +8,12 @@ import pytest
 
 from kvstore.client import ClientError, Tls
 from kvstore.client.sync import Client
-from tests.support.certificates import Authority
-from tests.support.programs import Process, free_ports, member_flags, run_kvctl
-from tests.support.waiting import wait_for
+from tests.support.programs import run_kvctl
+from tools.launcher.certificates import Authority
+from tools.launcher.cluster import member_flags
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Process
+from tools.launcher.waiting import wait_for
 
 
 def install(directory, authority, pair):
@@ -51,7 +54,7 @@ def test_kvctl_and_python_connect_and_use_renewed_files(tmp_path):
             install(directory, authority, authority.issue("new", cn="alice"))
             assert wait_for(lambda: value(client), "a read with the renewed certificate") == b"1"
     finally:
-        member.end()
+        member.close()
 
 
 @pytest.mark.parametrize(

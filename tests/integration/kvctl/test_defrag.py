@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.support.http import metric
-from tests.support.members import running_cluster
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import running_cluster
+from tools.launcher.waiting import wait_for
 
 
 def defrag(member, *flags):
@@ -38,8 +38,8 @@ def test_files_shrink_while_a_client_writes():
             assert metric(member.endpoint, "etcd_disk_backend_defrag_duration_seconds_count") == 1
             assert metric(member.endpoint, "etcd_disk_defrag_inflight") == 0
             member.kill()
-        cluster.restore()
-        assert {kv.key: kv.value for kv in cluster.members[0].calls.everything().kvs} == written
+        cluster.revive()
+        assert {kv.key: kv.value for kv in cluster.members[0].calls.range_all().kvs} == written
 
 
 def test_member_that_is_killed_during_a_defragmentation_loses_nothing():
@@ -52,7 +52,7 @@ def test_member_that_is_killed_during_a_defragmentation_loses_nothing():
         revision = member.calls.put(b"during", b"the copy").header.revision
         member.kill()
         running.result()
-        cluster.restore()
+        cluster.revive()
         stored = member.calls.range(b"\0", range_end=b"\0", count_only=True)
         assert (stored.count, stored.header.revision) == (101, revision)
         assert defrag(member).returncode == 0

@@ -4,9 +4,9 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from tests.support.http import ask
-from tests.support.members import new_member, running_cluster
-from tests.support.waiting import wait_for
+from tests.support.http import fetch
+from tools.launcher.cluster import new_member, running_cluster
+from tools.launcher.waiting import wait_for
 
 
 @contextmanager
@@ -20,7 +20,7 @@ def key_service():
 def http_service():
     with running_cluster("etcd", flags=["--enable-v2"]) as service:
         token = f"http://{service.endpoints[0]}/v2/keys/discovery/blue"
-        assert ask(f"{token}/_config/size", b"value=3", method="PUT")[0] == 201
+        assert fetch(f"{token}/_config/size", b"value=3", method="PUT")[0] == 201
         yield [f"--discovery={token}"]
 
 
@@ -30,7 +30,7 @@ def test_discovery_forms_a_cluster_and_refuses_further_members(tmp_path, service
         with service() as flags:
             members = [new_member(f"m{at}", tmp_path, flags, peers="") for at in range(4)]
             for member in members:
-                stack.callback(member.end)
+                stack.callback(member.close)
             for member in members[:3]:
                 member.start()
             wait_for(lambda: all(each.status() and each.status().leader for each in members[:3]), "a leader")

@@ -7,10 +7,10 @@ import select
 import subprocess
 
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.http import ask
-from tests.support.members import new_member, running_cluster
-from tests.support.programs import clean_environment
-from tests.support.waiting import wait_for
+from tests.support.http import fetch
+from tools.launcher.cluster import new_member, running_cluster
+from tools.launcher.programs import clean_environment
+from tools.launcher.waiting import wait_for
 
 
 def test_hash_and_counters_of_a_new_store():
@@ -22,7 +22,7 @@ def test_hash_and_counters_of_a_new_store():
         member.calls.compact(2)
         member.calls.put(b"b")
         assert member.calls("Maintenance/HashKV", pb.HashKVRequest()).compact_revision == 2
-        metrics = ask(f"http://{member.endpoint}/metrics")[1]
+        metrics = fetch(f"http://{member.endpoint}/metrics")[1]
         assert "\netcd_server_has_leader 1\n" in metrics
         assert re.findall(r"^[^#].* \d+\.0$", metrics, re.MULTILINE) == []
 

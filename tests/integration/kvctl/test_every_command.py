@@ -13,18 +13,19 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.depth import some
-from tests.support.fixtures.cli_examples import EXAMPLES, GO_ON
-from tests.support.fixtures.cli_options import VERBS
-from tests.support.members import running_cluster
-from tests.support.programs import KVCTL, clean_environment, run_kvctl
+from tests.support.depth import sample
+from tests.support.fixtures.cli_examples import EXAMPLES, LONG_RUNNING
+from tests.support.fixtures.cli_options import COMMANDS
+from tests.support.programs import run_kvctl
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import KVCTL, clean_environment
 
 RUNS_FOR_S = 2.5
 """A command that is still running after this time is interrupted."""
 NOWHERE = "127.0.0.1:1"
-COMMANDS = {
+INVOCATIONS = {
     **EXAMPLES,
-    **{name: shlex.split(f"{name} {flags}") for name, flags in GO_ON.items()},
+    **{name: shlex.split(f"{name} {flags}") for name, flags in LONG_RUNNING.items()},
     **{
         name: shlex.split(f"{name} {flags}")
         for name, flags in {
@@ -62,7 +63,7 @@ SITUATIONS = ("empty store", "no match", "unreachable store", "restricted user",
 
 
 def test_no_command_is_left_out():
-    assert set(COMMANDS) == {name for name, _ in VERBS}
+    assert set(INVOCATIONS) == {name for name, _ in COMMANDS}
 
 
 @contextmanager
@@ -105,7 +106,7 @@ def store(situation):
 
 def problem_of(name, flags, situation, directory):
     """Runs a command, and returns what is wrong with the way it ended, or None."""
-    words = [word.replace("{dir}", str(directory)) for word in COMMANDS[name]]
+    words = [word.replace("{dir}", str(directory)) for word in INVOCATIONS[name]]
     reader, writer = os.pipe()
     os.close(reader)
     with subprocess.Popen(
@@ -145,11 +146,11 @@ def check(situation, names, directory):
 @pytest.mark.parametrize("situation", SITUATIONS)
 def test_some_commands(situation, tmp_path):
     offset = SITUATIONS.index(situation)
-    check(situation, some([*itertools.islice(COMMANDS, offset, None)], 4), tmp_path)
+    check(situation, sample([*itertools.islice(INVOCATIONS, offset, None)], 4), tmp_path)
 
 
 @pytest.mark.deep
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("situation", SITUATIONS)
 def test_every_command(situation, tmp_path):
-    check(situation, COMMANDS, tmp_path)
+    check(situation, INVOCATIONS, tmp_path)

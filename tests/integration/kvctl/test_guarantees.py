@@ -2,18 +2,18 @@
 
 import pytest
 
-from tests.support.certificates import Authority
 from tests.support.depth import scaled
-from tests.support.guarantees import checking
-from tests.support.members import QUICK_ELECTIONS, running_cluster
+from tests.support.guarantees import checking_guarantees
 from tests.support.programs import run_kvctl
+from tools.launcher.certificates import Authority
+from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
 
 TRIES = 10
 
 
 def check(cluster, *flags):
     """Kills one member after the other meanwhile."""
-    with checking(cluster.endpoints, *flags) as found:
+    with checking_guarantees(cluster.endpoints, *flags) as found:
         for member in cluster.members * scaled(1):
             member.kill()
             member.serve()
@@ -25,7 +25,7 @@ def test_no_violation_here_and_nothing_is_left_but_what_others_write():
         others = ["--endpoints", cluster.endpoints[0]]
         run_kvctl(["put", "theirs", "1", *others])
         found = check(cluster, f"--for={scaled(5)}s", "--rate=300")
-        assert found.status == 0 and found.said.rstrip().endswith("no violation"), found.said
+        assert found.status == 0 and found.output.rstrip().endswith("no violation"), found.output
         assert len(cluster.hashes()) == 1
         assert run_kvctl(["get", "", "--prefix", *others])[1] == b"theirs\n1\n"
 
@@ -62,5 +62,5 @@ def test_a_known_bug_of_etcd_is_found():
             if found.status:
                 break
     assert found.status == 1
-    assert "VIOLATION: watch bookmark" in found.said
-    assert "The shortest history that shows it" in found.said
+    assert "VIOLATION: watch bookmark" in found.output
+    assert "The shortest history that shows it" in found.output

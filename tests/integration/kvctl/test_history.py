@@ -25,11 +25,12 @@ from kvstore import client as aio
 from kvstore.cli.times import format_time
 from kvstore.client.sync import Client
 from kvstore.member.replication.proposals import TIME_STEP_S
-from tests.support.certificates import Authority, trusting
 from tests.support.depth import scaled
-from tests.support.members import Member, running_cluster
-from tests.support.programs import clean_environment, run_kvctl
-from tests.support.waiting import wait_for
+from tests.support.programs import run_kvctl
+from tools.launcher.certificates import Authority, client_context
+from tools.launcher.cluster import Member, running_cluster
+from tools.launcher.programs import clean_environment
+from tools.launcher.waiting import wait_for
 
 WRITES = {"root": ("",), "ann": ("a/", "c/"), "bob": ("b/",)}
 READS = {**WRITES, "ann": ("a/", "c/", "r/")}
@@ -354,7 +355,7 @@ def test_changes_in_a_gap_of_the_log_are_reported_as_unknown():
 
 def test_change_over_http_has_the_name_of_the_certificate(tmp_path):
     authority = Authority(tmp_path)
-    own, context = authority.issue("client", cn="deploy", hosts=()), trusting(authority.cert)
+    own, context = authority.issue("client", cn="deploy", hosts=()), client_context(authority.cert)
     context.load_cert_chain(own.cert, own.key)
     flags = [
         *authority.issue("server").flags(""),

@@ -8,9 +8,9 @@ import pytest
 from kvstore.client.sync import Client
 from kvstore.shared.instance import Instance, encode
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
-from tests.support.members import running_cluster
 from tests.support.programs import run_kvctl
-from tests.support.routing.programs import environment
+from tools.launcher.cluster import running_cluster
+from tools.launcher.routing import environment
 
 ROUTE = "shop.example/api"
 

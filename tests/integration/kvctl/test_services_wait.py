@@ -8,8 +8,8 @@ import time
 import pytest
 
 from kvstore.shared.instance import Instance, encode
-from tests.support.members import running_cluster
-from tests.support.programs import KVCTL
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import KVCTL
 
 PERIOD_S = 1.5
 

@@ -10,8 +10,9 @@ import pytest
 
 from kvstore.client.compare import Op
 from kvstore.client.sync import Client
-from tests.support.members import running_cluster
-from tests.support.programs import KVCTL, clean_environment, run_kvctl
+from tests.support.programs import run_kvctl
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import KVCTL, clean_environment
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import pytest
 from kvstore.cli import review
 from kvstore.member.replication.proposals import TIME_STEP_S
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.members import running_cluster
 from tests.support.programs import run_kvctl
-from tests.support.waiting import wait_for
+from tools.launcher.cluster import running_cluster
+from tools.launcher.waiting import wait_for
 
 
 @pytest.fixture(scope="module")

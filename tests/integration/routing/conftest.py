@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.members import running_cluster
 from tests.support.routing.backends import fleet
-from tests.support.routing.programs import environment
+from tools.launcher.cluster import running_cluster
+from tools.launcher.routing import environment
 
 
 def pytest_generate_tests(metafunc):

@@ -8,9 +8,9 @@ import pytest
 from kvstore.client import Client
 from kvstore.discovery import announce
 from kvstore.shared.instance import Instance, encode, prefix
-from tests.support.programs import free_ports
 from tests.support.routing.announcements import stored, until_stored
-from tests.support.waiting import until
+from tools.launcher.ports import free_ports
+from tools.launcher.waiting import until
 
 
 async def test_stored_instance_has_the_given_fields(env):
@@ -40,7 +40,7 @@ async def test_signal_withdraws_the_instance_before_the_command_stops(env, name)
     """Each is what `docker stop` sends to some image: Traefik's, nginx's and Apache's."""
     announcer = await announced_script(env, f"trap 'echo stopping; exit 3' {name}")
     announcer.signal(signal.Signals[f"SIG{name}"])
-    assert await announcer.ended() == 3
+    assert await announcer.wait_exit() == 3
     told = [line for line in announcer.lines if line.endswith("withdrawn") or line == "stopping"]
     assert told[0].endswith("withdrawn")
     assert told[1] == "stopping"
@@ -69,7 +69,7 @@ async def test_other_signals_are_only_forwarded(env):
     assert not any("withdrawing" in line for line in announcer.lines)
     announcer.signal(signal.SIGTERM)
     await announcer.wait_line("^got INT")
-    assert await announcer.ended() == 0
+    assert await announcer.wait_exit() == 0
 
 
 async def test_instance_whose_key_was_deleted_by_hand_is_announced_again(env):
@@ -156,7 +156,7 @@ async def test_instance_name_can_be_taken_over(env, store):
     await first.wait_line("announced ")
     second = await env.kvctl("second", *words, "--address=10.0.0.8:80")
     await second.wait_line("announced ")
-    if store.is_ours:  # etcd has no way to tell it
+    if store.is_kvstore:  # etcd has no way to tell it
         await first.wait_line("the lease is lost; announcing again")
         await first.wait_line("is announced already by another announcer")
     assert await first.stop() == 0
@@ -170,7 +170,7 @@ async def test_key_that_was_put_by_hand_is_taken_or_reported(env, store):
     async with Client(env.endpoint) as client:
         await client.put(instance.key, encode(instance))
     announcer = await env.kvctl("a", "announce", env.service, "--id=a", "--address=:1", "--check=none")
-    if not store.is_ours:
+    if not store.is_kvstore:
         await announcer.wait_line("is announced already by another announcer, at 10.0.0.9:80")
         async with Client(env.endpoint) as client:
             await client.delete(instance.key)

@@ -11,8 +11,8 @@ from kvstore.client import Client
 from kvstore.services.readiness.terms import LINGERING
 from kvstore.shared.instance import drain_key, prefix
 from tests.support.fixtures.docker import document, labelled, published
-from tests.support.routing.instances import serving
-from tests.support.waiting import until
+from tools.launcher.routing import http_server
+from tools.launcher.waiting import until
 
 
 class Fixture:
@@ -59,7 +59,7 @@ class Fixture:
 async def docker(env):
     async with Client(env.endpoint) as client:
         made = Fixture(env, client)
-        async with serving(made.respond) as made.address:
+        async with http_server(made.respond) as made.address:
             yield made
 
 

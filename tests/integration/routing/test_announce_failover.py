@@ -10,8 +10,9 @@ from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResp
 from kvstore.services.readiness.registration import Registration
 from kvstore.services.routing.instance_watcher import InstanceWatcher
 from kvstore.shared.instance import Instance, encode, prefix
-from tests.support.members import running_cluster
-from tests.support.waiting import until
+from tests.support.metrics import scrape
+from tools.launcher.cluster import running_cluster
+from tools.launcher.waiting import until
 
 TTL_MS = 2000
 
@@ -74,6 +75,11 @@ async def test_instances_outlast_a_leader_that_hangs(monkeypatch):
                 task.cancel()
 
 
+def has_hint_stream(member):
+    started = scrape(member.endpoint).samples("grpc_server_started_total")
+    return any(labels["grpc_method"] == "Hints" and count for labels, count in started)
+
+
 async def test_hinted_instance_gets_requests_before_its_announcement_is_applied():
     sets, one = [], Instance(service="web", id="one", address="127.0.0.1:80")
     with running_cluster(size=3) as cluster:
@@ -86,7 +92,7 @@ async def test_hinted_instance_gets_requests_before_its_announcement_is_applied(
             await client.prefer_leader(timeout_s=10)
             endpoint = client.caller.choice.pinned
             await client.caller.connect(endpoint, 2.0)
-            await asyncio.sleep(0.2)  # its stream of hints is there
+            await until(lambda: has_hint_stream(leader), "the router to open its stream of hints")
             stream = client.caller.open_stream(endpoint, ANNOUNCE)
             before = (await client.get("x")).revision
 
@@ -95,7 +101,7 @@ async def test_hinted_instance_gets_requests_before_its_announcement_is_applied(
             try:
                 request = Announcement(key=one.key, value=encode(one), lease_id=7)
                 await stream.write(AnnounceRequest(announce=request))
-                await until(lambda: sets[-1] == [one], "the router has heard", 1.0)
+                await until(lambda: sets[-1] == [one], "the hint to reach the router")
                 assert follower.revision <= before, "it was replicated already"
             finally:
                 for member in followers:

@@ -8,7 +8,7 @@ from kvstore.services.readiness.announcer_pool import AnnouncerPool
 from kvstore.services.readiness.process import Children
 from kvstore.shared.instance import Instance, State
 from tests.support.routing.announcements import stored, until_stored
-from tests.support.waiting import until
+from tools.launcher.waiting import until
 
 
 @pytest.mark.smoke

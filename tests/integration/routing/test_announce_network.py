@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.machines import can_isolate, run_shell
-from tests.support.programs import KVCTL, Programs, need
 from tests.support.routing.announcements import stored
-from tests.support.waiting import until
-from tools.cluster import READY
+from tools.launcher.cluster import READY_MESSAGE
+from tools.launcher.hosts import require_namespaces, run_shell
+from tools.launcher.process import Programs
+from tools.launcher.programs import KVCTL, require_program
+from tools.launcher.waiting import until
 
 STORE, ADDRESS = "127.0.0.1:2379", "10.77.0.1"
 
@@ -51,10 +52,7 @@ class Machine:
 @contextmanager
 def network():
     """A network namespace of its own, as a file."""
-    if not can_isolate():
-        if os.environ.get("CI"):
-            pytest.fail("no network namespaces, and CI is set", pytrace=False)
-        pytest.skip("needs root, for network namespaces")
+    require_namespaces()
     holder = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
     try:
         while os.readlink(f"/proc/{holder.pid}/ns/net") == os.readlink("/proc/self/ns/net"):
@@ -79,7 +77,7 @@ async def machine(enter, tmp_path):
         made.shell(f"ip link set lo up; ip addr add {ADDRESS}/32 dev lo")
         urls = ["--listen-client-urls=http://0.0.0.0:2379", f"--advertise-client-urls=http://{ADDRESS}:2379"]
         member = await made.run("store", sys.executable, "-m", "kvstore", f"--data-dir={tmp_path}/d", *urls)
-        await member.wait_line(READY)
+        await member.wait_line(READY_MESSAGE)
         yield made
 
 
@@ -139,7 +137,7 @@ async def test_instances_follow_the_address_of_their_machine(machine, tmp_path):
         async def announced_at(host):
             async def found():
                 services = await machine.run("services", *KVCTL, "services", "-w", "json")
-                await services.ended()
+                await services.wait_exit()
                 records = json.loads(services.lines[0])
                 return [one["address"] for one in records] == [f"{host}:81", f"{host}:80", f"{host}:82"]
 
@@ -163,13 +161,8 @@ while :; do sleep 0.01; done
 
 @pytest.fixture
 def unshare():
-    program = need("unshare")
-    tried = subprocess.run([program, *IN_A_NAMESPACE, "true"], capture_output=True, text=True, timeout=20)
-    if tried.returncode != 0:
-        if os.environ.get("CI"):
-            pytest.fail(f"no namespace for processes, and CI is set: {tried.stderr}", pytrace=False)
-        pytest.skip(f"no namespace for processes: {tried.stderr}")
-    return program
+    require_namespaces()
+    return require_program("unshare")
 
 
 async def start(env, unshare, *command):
@@ -193,12 +186,12 @@ async def test_announcer_as_pid_1_reaps_and_forwards_signals(env, unshare):
 
     await until(nothing_is_left, "the orphan is reaped")
     os.kill(one, signal.SIGTERM)
-    assert await outer.ended() == 3
+    assert await outer.wait_exit() == 3
     assert await stored(env) == {}
 
 
 async def test_exit_status_after_a_signal_is_128_plus_its_number(env, unshare):
     outer, one = await start(env, unshare, "sh", "-c", "while :; do sleep 0.01; done")
     os.kill(one, signal.SIGHUP)
-    assert await outer.ended() == 128 + signal.SIGHUP
+    assert await outer.wait_exit() == 128 + signal.SIGHUP
     assert await stored(env) == {}

@@ -13,11 +13,12 @@ from kvstore.services.routing.builtin.ejection import EjectionPolicy
 from kvstore.services.routing.builtin.retry import Fault, RetryBudget
 from kvstore.services.routing.builtin.status import StatusServer
 from kvstore.shared.instance import Instance
-from tests.support.certificates import Authority, trusting
-from tests.support.programs import need
-from tests.support.routing.instances import accepts_and_closes, echo, head, named, proxying, serving
-from tests.support.routing.programs import count_answers, sending_requests
-from tests.support.waiting import until
+from tests.support.routing.clients import count_responses, sending_requests
+from tests.support.routing.instances import close_immediately, echo, local_proxy, name_responder, read_head
+from tools.launcher.certificates import Authority, client_context
+from tools.launcher.programs import require_program
+from tools.launcher.routing import http_server
+from tools.launcher.waiting import until
 
 DEAD = "127.0.0.1:1"  # nobody listens there
 LONG = EjectionPolicy(consecutive_failures=3, base_s=60.0, max_s=600.0)
@@ -28,16 +29,16 @@ def faults(local, name):
 
 
 async def test_requests_with_side_effects_are_not_retried():
-    async with proxying(named("a"), accepts_and_closes, ejection=LONG) as local:
-        assert await count_answers(local.url, 20, "POST") == {"a": 17, "502": 3}
+    async with local_proxy(name_responder("a"), close_immediately, ejection=LONG) as local:
+        assert await count_responses(local.url, 20, "POST") == {"a": 17, "502": 3}
 
 
 async def test_instance_that_refuses_connections_is_tried_once():
-    async with proxying(named("a"), DEAD, DEAD, DEAD, ejection=LONG) as local:
-        assert await count_answers(local.url, 20, "POST") == {"a": 20}
+    async with local_proxy(name_responder("a"), DEAD, DEAD, DEAD, ejection=LONG) as local:
+        assert await count_responses(local.url, 20, "POST") == {"a": 20}
         assert [faults(local, name)[Fault.CONNECT_FAILED] for name in "bcd"] == [1, 1, 1]
         local.withdraw("a")  # nobody is left that is well: all are asked, and say so themselves
-        assert await count_answers(local.url, 1) == {"503": 1}
+        assert await count_responses(local.url, 1) == {"503": 1}
         assert [faults(local, name)[Fault.CONNECT_FAILED] for name in "bcd"] == [2, 2, 2]
 
 
@@ -45,14 +46,16 @@ async def test_gateway_errors_eject_an_instance():
     async def sick(_):
         return web.Response(status=503)
 
-    async with proxying(sick, named("b"), ejection=LONG) as local:
-        assert await count_answers(local.url, 20) == {"503": 3, "b": 17}
+    async with local_proxy(sick, name_responder("b"), ejection=LONG) as local:
+        assert await count_responses(local.url, 20) == {"503": 3, "b": 17}
 
 
 async def test_without_retry_budget_the_client_gets_the_error():
     never, budget = EjectionPolicy(consecutive_failures=0), RetryBudget(share=0.0, min_per_s=0.2)
-    async with proxying(named("a"), accepts_and_closes, ejection=never, retry_budget=budget) as local:
-        assert await count_answers(local.url, 20) == {"a": 12, "502": 8}  # two of ten faults were made good
+    async with local_proxy(
+        name_responder("a"), close_immediately, ejection=never, retry_budget=budget
+    ) as local:
+        assert await count_responses(local.url, 20) == {"a": 12, "502": 8}  # two of ten faults were made good
         assert (
             local.proxy.services["web"].retry_budget.retry_count,
             local.proxy.services["web"].retry_budget.refused_count,
@@ -66,12 +69,15 @@ async def test_least_requests_avoids_slow_instances():
         await may_end.wait()
         return web.Response(text="slow")
 
-    async with serving(named("b")) as second, proxying(slow, algorithm=Algorithm.LEAST_REQUESTS) as local:
-        waiting = asyncio.ensure_future(count_answers(local.url, 1))
+    async with (
+        http_server(name_responder("b")) as second,
+        local_proxy(slow, algorithm=Algorithm.LEAST_REQUESTS) as local,
+    ):
+        waiting = asyncio.ensure_future(count_responses(local.url, 1))
 
         await until(lambda: len(local.proxy.busy_connections) == 1, "one request is with the slow one")
         local.announce("b", second)
-        assert await count_answers(local.url, 10) == {"b": 10}
+        assert await count_responses(local.url, 10) == {"b": 10}
         may_end.set()
         assert await waiting == {"slow": 1}
 
@@ -86,21 +92,21 @@ async def test_stop_finishes_requests_and_closes_idle_connections():
         await response.write(await request.read())
         return response
 
-    async with proxying(slow, stop_timeout_s=30.0, idle_grace_s=1.0) as local:
+    async with local_proxy(slow, stop_timeout_s=30.0, idle_grace_s=1.0) as local:
         idle, idle_writer = await local.connect()
         last, last_writer = await local.connect()
         busy, busy_writer = await local.connect()
         busy_writer.write(b"POST /slow HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
-        await head(busy)
+        await read_head(busy)
         for reader, writer in ((idle, idle_writer), (last, last_writer)):
             writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-            assert b"Connection: close" not in await head(reader)
+            assert b"Connection: close" not in await read_head(reader)
             assert await reader.readexactly(4) == b"fast"
         stopping = asyncio.ensure_future(local.listener.stop())
 
         await until(lambda: local.proxy.is_stopping, "it stops")
         last_writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")  # one more was on its way already
-        assert b"Connection: close" in await head(last)
+        assert b"Connection: close" in await read_head(last)
         assert await last.read() == b"fast"
         assert await idle.read() == b""
         with pytest.raises(OSError):
@@ -114,7 +120,7 @@ async def test_stop_finishes_requests_and_closes_idle_connections():
 
 
 async def test_the_status_page():
-    async with serving(named("a")) as good, proxying(ejection=LONG) as local:
+    async with http_server(name_responder("a")) as good, local_proxy(ejection=LONG) as local:
         status = StatusServer(local.proxy, "127.0.0.1", 0)
         await status.start()
         async with aiohttp.ClientSession(f"http://{status.address}") as client:
@@ -122,7 +128,7 @@ async def test_the_status_page():
                 assert answer.status == 503
             local.announce("a", good, zone="eu-1")
             local.announce("b", DEAD)
-            await count_answers(local.url, 4)
+            await count_responses(local.url, 4)
             async with client.get("/ready") as answer:
                 assert answer.status == 200
             async with client.get("/") as answer:
@@ -157,19 +163,21 @@ async def test_proxy_and_announcers_continue_without_the_store(store, env):
     await env.announce("a")
     await env.announce("b")
     async with sending_requests(await env.builtin("--balance=least-requests")) as answers:
-        await answers.answered_by("a", "b")
+        await answers.until_served_by("a", "b")
         await asyncio.to_thread(store.kill)
         c = await env.start_announce("c")
         await c.wait_line("the store cannot be reached: .*; retrying")
         env.kill_web("a")  # nobody can be told: the proxy finds out by itself
-        await answers.answered_by("b")
+        await answers.until_served_by("b")
         await asyncio.to_thread(store.serve)
-        await answers.answered_by("b", "c")
+        await answers.until_served_by("b", "c")
         assert answers.failures == []
 
 
 async def curl(*words):
-    process = await asyncio.create_subprocess_exec(need("curl"), "-s", *words, stdout=asyncio.subprocess.PIPE)
+    process = await asyncio.create_subprocess_exec(
+        require_program("curl"), "-s", *words, stdout=asyncio.subprocess.PIPE
+    )
     out, _ = await process.communicate()
     assert process.returncode is not None
     return process.returncode, out.decode()
@@ -191,7 +199,7 @@ async def test_tls_with_a_renewed_certificate(env, backends, tmp_path):
             os.replace(tmp_path / "new", target)
 
     install(pair.cert, pair.key)
-    async with serving(answer) as address:
+    async with http_server(answer) as address:
         await backends.put(Instance(env.service, "a", address))
         words = ["route", "builtin", f"--service={env.service}", "--listen=127.0.0.1:0"]
         proxy = await env.kvctl("proxy", *words, f"--tls-cert={cert}", f"--tls-key={key}")
@@ -200,7 +208,7 @@ async def test_tls_with_a_renewed_certificate(env, backends, tmp_path):
         assert (await curl("--cacert", str(second.cert), url))[0] != 0
         refused, _ = await curl("--cacert", str(first.cert), "--tls-max", "1.1", url)
         assert refused == 35
-        context = trusting(first.cert)
+        context = client_context(first.cert)
         async with aiohttp.ClientSession() as session, session.ws_connect(url, ssl=context) as socket:
             await socket.send_str("hello")
             assert await socket.receive_str() == "hello"

@@ -13,8 +13,9 @@ from aiohttp import web
 from kvstore.services.routing.builtin.exchange import BUFFER_BYTES
 from kvstore.services.routing.builtin.headers import TrustedProxies
 from kvstore.services.routing.builtin.upstreams import Timeouts
-from tests.support.routing.instances import head, named, proxying, saying, serving
-from tests.support.waiting import until
+from tests.support.routing.instances import local_proxy, name_responder, raw_responder, read_head
+from tools.launcher.routing import http_server
+from tools.launcher.waiting import until
 
 PIECE = bytes(range(256)) * 256
 LIMIT_BYTES = 24 * 1024 * 1024  # of what the kernel's and the proxy's buffers may hold together
@@ -45,7 +46,7 @@ async def test_response_is_streamed_at_the_speed_of_the_client():
             sent[0] += len(PIECE)
         return response
 
-    async with proxying(download) as local:
+    async with local_proxy(download) as local:
         async with local.client.get("/") as answer:
             assert await steady(sent) < LIMIT_BYTES
             got = 0
@@ -70,7 +71,7 @@ async def test_request_body_is_streamed_at_the_speed_of_the_instance(length):
             sent[0] += len(PIECE)
             yield PIECE
 
-    async with proxying(upload) as local:
+    async with local_proxy(upload) as local:
         headers = {} if length is None else {"Content-Length": str(length)}
         sending_requests = asyncio.ensure_future(local.client.post("/", data=body(), headers=headers))
         assert await steady(sent) < LIMIT_BYTES
@@ -81,7 +82,7 @@ async def test_request_body_is_streamed_at_the_speed_of_the_instance(length):
 
 
 async def test_expect_100_continue():
-    async with serving(named("a")) as address, proxying() as local:
+    async with http_server(name_responder("a")) as address, local_proxy() as local:
         request = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n"
         refused = await local.exchange(request)  # and then the connection ends: nobody knows what follows
         assert refused.startswith(b"HTTP/1.1 503 ")
@@ -90,9 +91,9 @@ async def test_expect_100_continue():
         for length, body in ((b"4", b"body"), (b"100000", b"x" * 100_000)):
             reader, writer = await local.connect()
             writer.write(request.replace(b"4", length, 1))
-            assert await head(reader) == b"HTTP/1.1 100 Continue\r\n\r\n"
+            assert await read_head(reader) == b"HTTP/1.1 100 Continue\r\n\r\n"
             writer.write(body)
-            assert (await head(reader)).startswith(b"HTTP/1.1 200 ")
+            assert (await read_head(reader)).startswith(b"HTTP/1.1 200 ")
             writer.close()
 
 
@@ -112,7 +113,7 @@ async def test_hop_by_hop_headers_are_removed_and_forwarded_headers_added():
     hop_by_hop = {"Connection": "X-Secret, keep-alive", "X-Secret": "1", "TE": "trailers", "Upgrade": "h2c"}
     hop_by_hop |= {"Keep-Alive": "timeout=5", "Proxy-Authorization": "Basic eA=="}
     forged = {**FORWARDED, "Forwarded": "for=1.2.3.4"}
-    async with proxying(seen_by_instance) as local:
+    async with local_proxy(seen_by_instance) as local:
         seen = await headers_seen(local, {**hop_by_hop, **forged, "X-Kept": "1", "Host": "web.example"})
         for name in ("Accept", "Accept-Encoding", "User-Agent"):
             seen.pop(name)
@@ -126,7 +127,7 @@ async def test_hop_by_hop_headers_are_removed_and_forwarded_headers_added():
 
 
 async def test_forwarded_headers_of_a_trusted_proxy_are_kept():
-    async with proxying(seen_by_instance, trusted=TrustedProxies(["127.0.0.0/8"])) as local:
+    async with local_proxy(seen_by_instance, trusted=TrustedProxies(["127.0.0.0/8"])) as local:
         seen = await headers_seen(local, FORWARDED)
         assert FORWARDED | {"X-Forwarded-For": "1.2.3.4, 127.0.0.1"} == {
             name: seen[name] for name in FORWARDED
@@ -145,7 +146,7 @@ async def test_hop_by_hop_headers_of_responses_are_removed():
         b"HTTP/1.1 200 Fine\r\nConnection: X-Hop\r\nX-Hop: 1\r\nKeep-Alive: timeout=9\r\nX-Kept: 1\r\n"
         b"Set-Cookie: a=1\r\nSet-Cookie: b=2\r\nContent-Type: text/x\r\nDate: now\r\nContent-Length: 2\r\n\r\nhi"
     )
-    async with proxying(saying(answer)) as local, local.client.get("/") as got:
+    async with local_proxy(raw_responder(answer)) as local, local.client.get("/") as got:
         assert (got.reason, await got.read()) == ("Fine", b"hi")
         assert sorted(f"{name}: {value}" for name, value in got.headers.items()) == [
             "Content-Length: 2",
@@ -163,7 +164,7 @@ async def test_no_content_type_is_added(size):
     """RFC 9110, 8.3: without a Content-Type, the receiver may find out what it is. Long answers are passed on in
     pieces, others whole."""
     answer = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (size, b"x" * size)
-    async with proxying(saying(answer)) as local, local.client.get("/") as got:
+    async with local_proxy(raw_responder(answer)) as local, local.client.get("/") as got:
         assert "Content-Type" not in got.headers
         assert len(await got.read()) == size
 
@@ -180,7 +181,7 @@ async def test_no_content_type_is_added(size):
     ],
 )
 async def test_path_is_not_normalized(asked, seen):
-    async with proxying(seen_by_instance) as local:
+    async with local_proxy(seen_by_instance) as local:
         request = f"GET {asked} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode("latin-1")
         answer = await local.exchange(request)
         assert answer.startswith(b"HTTP/1.1 200 "), answer
@@ -195,7 +196,7 @@ async def test_responses_without_a_body():
             return web.Response(headers={"Content-Length": "1000000"})
         return web.Response(status=int(request.raw_path[1:]))
 
-    async with proxying(answer) as local:
+    async with local_proxy(answer) as local:
         async with local.client.head("/") as got:
             assert got.headers["Content-Length"] == "1000000"
         for status in (204, 304, 205):
@@ -215,7 +216,7 @@ async def test_disconnected_client_cancels_its_request():
             raise
         raise AssertionError
 
-    async with proxying(wait) as local:
+    async with local_proxy(wait) as local:
         _, writer = await local.connect()
         writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
         await asyncio.wait_for(began.wait(), 10)
@@ -245,7 +246,7 @@ HIDDEN = b"GET /hidden HTTP/1.1\r\nHost: x\r\n\r\n"
 )
 async def test_ambiguous_requests_are_refused(request_bytes):
     asked = []
-    async with proxying(named("a", asked)) as local:
+    async with local_proxy(name_responder("a", asked)) as local:
         answer = await local.exchange(request_bytes)
         assert set(re.findall(rb"HTTP/1\.\d (\d+)", answer)) == {b"400"}, answer
         assert asked == []
@@ -259,7 +260,7 @@ async def test_malformed_body_is_refused():
         bodies[-1] = await request.read()
         return web.Response()
 
-    async with proxying(upload, timeouts=Timeouts(read_s=0.2)) as local:
+    async with local_proxy(upload, timeouts=Timeouts(read_s=0.2)) as local:
         reader, writer = await local.connect()
         writer.write(HEAD + b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n")
 
@@ -272,7 +273,7 @@ async def test_malformed_body_is_refused():
 
 
 async def test_too_long_header_is_refused():
-    async with proxying(named("a"), max_header_bytes=4096) as local:
+    async with local_proxy(name_responder("a"), max_header_bytes=4096) as local:
         for size, status in ((3000, b"200"), (5000, b"400")):
             request = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\nX: " + b"x" * size + b"\r\n\r\n"
             assert (await local.exchange(request)).split()[1] == status
@@ -288,7 +289,7 @@ async def test_instance_without_a_response_times_out(begins, status):
         await asyncio.Event().wait()
         return response
 
-    async with proxying(silent, timeouts=Timeouts(read_s=0.2)) as local, local.client.get("/") as answer:
+    async with local_proxy(silent, timeouts=Timeouts(read_s=0.2)) as local, local.client.get("/") as answer:
         if status is not None:
             assert answer.status == status
         else:
@@ -298,7 +299,7 @@ async def test_instance_without_a_response_times_out(begins, status):
 
 @pytest.mark.parametrize("size", [100, 1_000_000])
 async def test_client_that_does_not_send_its_body_times_out(size):
-    async with proxying(named("a"), timeouts=Timeouts(read_s=0.2)) as local:
+    async with local_proxy(name_responder("a"), timeouts=Timeouts(read_s=0.2)) as local:
         answer = await local.exchange(HEAD + b"Content-Length: %d\r\n\r\nx" % size)
         assert answer.startswith(b"HTTP/1.1 408 ")
 
@@ -313,13 +314,13 @@ async def test_instance_that_does_not_read_the_body_times_out():
             yield PIECE
 
     async with (
-        proxying(ignore, timeouts=Timeouts(read_s=0.3)) as local,
+        local_proxy(ignore, timeouts=Timeouts(read_s=0.3)) as local,
         local.client.post("/", data=body()) as answer,
     ):
         assert answer.status == 504
 
 
 async def test_connect_is_refused():
-    async with proxying(named("a")) as local:
+    async with local_proxy(name_responder("a")) as local:
         answer = await local.exchange(b"CONNECT x:443 HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         assert answer.startswith(b"HTTP/1.1 501 ")

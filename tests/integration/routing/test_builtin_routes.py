@@ -10,11 +10,12 @@ from kvstore.client import Client
 from kvstore.services.readiness.route_claims import RouteClaims
 from kvstore.shared.instance import Instance, encode
 from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT
-from tests.support.members import running_cluster
 from tests.support.pages import ROOT
-from tests.support.programs import free_ports, run_kvctl
+from tests.support.programs import run_kvctl
 from tests.support.routing import sites
-from tests.support.waiting import until
+from tools.launcher.cluster import running_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.waiting import until
 
 
 @pytest.fixture

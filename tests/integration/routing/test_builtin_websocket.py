@@ -8,8 +8,8 @@ import pytest
 from aiohttp import WSMsgType, web
 
 from kvstore.services.routing.builtin.upstreams import Timeouts
-from tests.support.routing.instances import proxying
-from tests.support.waiting import until
+from tests.support.routing.instances import local_proxy
+from tools.launcher.waiting import until
 
 
 @dataclass(slots=True)
@@ -43,7 +43,7 @@ class Echo:
 @asynccontextmanager
 async def echoing(**options):
     echo = Echo()
-    async with proxying(echo, **options) as local:
+    async with local_proxy(echo, **options) as local:
         yield local, echo
 
 
@@ -146,7 +146,7 @@ async def test_close_frame_is_sent_between_fragments():
             await socket.send_bytes(b"x" * 100_000)
 
     async with (
-        proxying(flood, timeouts=Timeouts(drain_s=0.2)) as local,
+        local_proxy(flood, timeouts=Timeouts(drain_s=0.2)) as local,
         local.client.ws_connect("/") as socket,
         local.client.ws_connect("/"),
     ):

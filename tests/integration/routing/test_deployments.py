@@ -8,10 +8,10 @@ import pytest
 
 from kvstore.client import Client
 from tests.support.programs import run_kvctl
-from tests.support.routing.backends import PART_S, PARTS, Backend
-from tests.support.routing.programs import sending_requests, several_clients
-from tests.support.routing.proxies import PROXIES, running
-from tests.support.waiting import until
+from tests.support.routing.backends import CHUNK_INTERVAL_S, CHUNKS, Backend
+from tests.support.routing.clients import sending_requests, several_clients
+from tools.launcher.proxies import PROXIES, start_proxy
+from tools.launcher.waiting import until
 
 STORES = ("kvstore",)
 INSTANCES = 2  # of each version
@@ -46,24 +46,24 @@ class Load:
 
     async def download(self, session):
         async with session.get(f"{self._url}long") as answer:
-            assert (await answer.text()).count("\n") == PARTS, answer.status
+            assert (await answer.text()).count("\n") == CHUNKS, answer.status
 
     async def upload(self, session):
         async def body():
-            for _ in range(PARTS):
+            for _ in range(CHUNKS):
                 yield b"part"
-                await asyncio.sleep(PART_S)
+                await asyncio.sleep(CHUNK_INTERVAL_S)
 
         async with session.post(f"{self._url}upload", data=body()) as answer:
             text = await answer.text()
-            assert text.endswith(f" {4 * PARTS}"), text
+            assert text.endswith(f" {4 * CHUNKS}"), text
 
     async def talk(self, session):
         async with session.ws_connect(f"{self._url}socket") as websocket:
-            for _ in range(PARTS):
+            for _ in range(CHUNKS):
                 await websocket.send_str("hello")
                 await websocket.receive_str(timeout=10)
-                await asyncio.sleep(PART_S)
+                await asyncio.sleep(CHUNK_INTERVAL_S)
 
     async def run(self, kind):
         async with aiohttp.ClientSession() as session:
@@ -143,7 +143,7 @@ class Deployer:
 
 
 async def run_deployments(kind, env, folder, behaviours):
-    proxy = await running(kind, env, folder)
+    proxy = await start_proxy(kind, env, folder)
     services = folder / "services"
     services.mkdir()
     await env.kvctl("agent", "announce", "folder", str(services), "--interval=100ms")

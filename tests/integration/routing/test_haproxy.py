@@ -12,12 +12,13 @@ from kvstore.services.routing.haproxy.backend import HaproxyUpdater
 from kvstore.services.routing.haproxy.plan import parse_state
 from kvstore.services.routing.haproxy.runtime_api import ask
 from kvstore.shared.instance import encode
-from tests.support.programs import free_ports
 from tests.support.routing.backends import Backend
-from tests.support.routing.instances import echo, instance, serving
-from tests.support.routing.programs import sending_requests, several_clients
-from tests.support.routing.proxies import Haproxy
-from tests.support.waiting import until
+from tests.support.routing.clients import sending_requests, several_clients
+from tests.support.routing.instances import echo, instance
+from tools.launcher.ports import free_ports
+from tools.launcher.proxies import Haproxy
+from tools.launcher.routing import http_server
+from tools.launcher.waiting import until
 
 STORES = ("kvstore",)  # what is tested here is HAProxy
 
@@ -30,20 +31,20 @@ async def test_unavailable_haproxy_is_logged_once_and_gets_its_servers_again(env
     await ask(haproxy.socket, ["add server web/by-hand 127.0.0.1:1"])
     await env.announce("a")
     async with sending_requests(haproxy.url) as answers:
-        await answers.answered_by("a")
+        await answers.until_served_by("a")
         await running.kill()
         await router.wait_line(r"warning: .*\.sock: Connection refused; trying again")
         b, seen = await env.announce("b"), len(router.lines)
         await haproxy.start()
         await router.wait_line("HAProxy answers again after", start=seen)
-        await answers.answered_by("a", "b")
+        await answers.until_served_by("a", "b")
         assert len([line for line in router.lines if "refused; trying again" in line]) == 1
         await router.kill()
         assert await b.stop() == 128 + 15
         await env.announce("c")
         answers.failures.clear()
         await haproxy.route()  # takes up from what HAProxy says of its slots
-        await answers.answered_by("a", "c")
+        await answers.until_served_by("a", "c")
         assert answers.failures == []
 
 
@@ -56,13 +57,13 @@ async def test_preferred_zone_gets_all_requests_while_it_has_instances(env, tmp_
     far, near = free_ports(2)
     await env.announce("far", port=far)
     async with sending_requests(haproxy.url) as answers:
-        await answers.answered_by("far")
+        await answers.until_served_by("far")
         answers.failures.clear()
         for _ in range(3):
             first = await env.announce("near", "--zone=z1", port=near)
-            await answers.answered_by("near")
+            await answers.until_served_by("near")
             await first.stop()
-        await answers.answered_by("far")
+        await answers.until_served_by("far")
         assert answers.failures == []
 
     async def is_tidied():
@@ -100,7 +101,7 @@ async def test_haproxy_is_updated_without_waiting_for_the_event_loop(env, tmp_pa
 async def test_a_websocket_outlives_silence_and_its_instance_and_checks_are_made(env, tmp_path):
     """It is silent for longer than a request may be, while HAProxy finds out by itself that nobody answers at the
     next instance's address."""
-    haproxy = Haproxy(env, tmp_path, minute="1s")
+    haproxy = Haproxy(env, tmp_path, timeout="1s")
     await haproxy.start()
     updater = HaproxyUpdater(haproxy.socket, "web", server_options="check inter 100ms")
     running = asyncio.create_task(updater.run())
@@ -112,7 +113,7 @@ async def test_a_websocket_outlives_silence_and_its_instance_and_checks_are_made
     async def is_deleted():
         return await haproxy.servers() == ["kv:127.0.0.1:1"]
 
-    async with serving(echo) as there, aiohttp.ClientSession() as client:
+    async with http_server(echo) as there, aiohttp.ClientSession() as client:
         updater.update([instance("a", there)])
         await until(lambda: updater.is_settled, "HAProxy has a")
         async with client.ws_connect(haproxy.url) as websocket:
@@ -137,7 +138,7 @@ async def test_errors_of_haproxy_are_reported(env, tmp_path):
     router = await haproxy.route("--slots=slot")
     await router.wait_line("HAProxy refused 'set server web/slot1 addr .*address family is only supported")
     async with sending_requests(haproxy.url) as answers:
-        await answers.answered_by("a")  # by a server that was added instead
+        await answers.until_served_by("a")  # by a server that was added instead
 
 
 @pytest.mark.parametrize("slots", [0, 2])
@@ -154,11 +155,11 @@ async def test_withdrawn_instance_gets_no_request_after_the_switch(env, backends
             new = webs[number % len(webs)].instance
             await backends.client.txn((), [Op.put(new.key, encode(new)), *gone])  # both in one revision
             for one in clients:
-                await one.answered_by(new.id)
+                await one.until_served_by(new.id)
                 one.names.clear()
                 one.failures.clear()
             for one in clients:
-                await one.answered_by(new.id, count=6)
+                await one.until_served_by(new.id, count=6)
             heard = {name for one in clients for name in one.names}
             assert heard == {new.id}, f"switch {number}: {heard}"
             assert [one.failures for one in clients if one.failures] == []

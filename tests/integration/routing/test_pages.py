@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import ROOT, blocks, path_of, run
-from tests.support.programs import need
+from tests.support.pages import ROOT, path_of, run
+from tools.code_blocks import blocks
+from tools.launcher.programs import require_program
 
 BIN = Path(sys.executable).parent
 
@@ -29,7 +30,7 @@ BIN = Path(sys.executable).parent
 )
 def test_commands_print_what_the_page_shows(page, programs, tmp_path):
     for program in programs:
-        need(program)
+        require_program(program)
     (tmp_path / "Caddyfile").write_text(":8081\nreverse_proxy 127.0.0.1:1\n")
     run(path_of(page), tmp_path, replaced={"/run/haproxy": str(tmp_path)} if "haproxy" in page else None)
 
@@ -67,7 +68,7 @@ dig @127.0.0.1 -p 5353 +tcp web.kv.internal | grep 127.0.0.1$
 def test_dns(program, more, tmp_path):
     """Unbound validates answers by the root's key, as packaged ones do."""
     for each in ("dig", "haproxy", program):
-        need(each)
+        require_program(each)
     run("docs/how-to/route-dns.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)}, more=more)
 
 
@@ -147,7 +148,7 @@ def test_deploy_script(tmp_path: Path) -> None:
 def nginx(folder):
     """Packaged nginx looks where it was built for, which only root may write: a program of that name in folder tells
     it to look there."""
-    program = need("nginx")
+    program = require_program("nginx")
     temporary = " ".join(
         f"{name}_temp_path {folder};" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     )

@@ -6,29 +6,29 @@ import aiohttp
 import pytest
 
 from kvstore.shared.instance import Instance
-from tests.support.programs import free_ports
 from tests.support.routing.backends import fleet
-from tests.support.routing.programs import sending_requests, several_clients
-from tests.support.routing.proxies import PROXIES, running
-from tests.support.waiting import until
+from tests.support.routing.clients import sending_requests, several_clients
+from tools.launcher.ports import free_ports
+from tools.launcher.proxies import PROXIES, start_proxy
+from tools.launcher.waiting import until
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("kind", PROXIES)
 async def test_ready_instances_get_requests_until_they_drain_or_die(env, tmp_path, kind):
-    proxy = await running(kind, env, tmp_path)
+    proxy = await start_proxy(kind, env, tmp_path)
     async with sending_requests(proxy.url) as answers:
-        await env.announce("a", *proxy.announcing)
-        await answers.answered_by("a")
-        await env.announce("b", *proxy.announcing)
-        await answers.answered_by("a", "b")
+        await env.announce("a", *proxy.announce_options)
+        await answers.until_served_by("a")
+        await env.announce("b", *proxy.announce_options)
+        await answers.until_served_by("a", "b")
         answers.failures.clear()
         await env.drain("b")
-        await answers.answered_by("a")
+        await answers.until_served_by("a")
         await env.drain("b", "--undo")
-        await answers.answered_by("a", "b")
+        await answers.until_served_by("a", "b")
         env.kill_web("a")
-        await answers.answered_by("b")
+        await answers.until_served_by("b")
         assert answers.failures == [] or not proxy.retries
         answers.failures.clear()
         env.kill_web("b")  # the last one: nothing is kept that is known to be gone
@@ -44,9 +44,9 @@ async def text_of(answer):
 async def test_no_request_fails_and_connections_stay_with_their_instance(env, store, tmp_path, kind):
     """Instances are replaced, fail, and return under an old address. The proxy, its router and the store are
     restarted."""
-    if not store.is_ours:
+    if not store.is_kvstore:
         pytest.skip("what follows the store is tested with etcd above")
-    proxy = await running(kind, env, tmp_path)
+    proxy = await start_proxy(kind, env, tmp_path)
     async with (
         fleet(env, proxy.keys) as backends,
         several_clients(proxy.url, 2) as connected,

@@ -18,9 +18,9 @@ from kvstore.services.readiness.registration import Registration
 from kvstore.shared.instance import Instance
 from tests.support.http import metric
 from tests.support.routing.announcements import stored, until_stored
-from tests.support.routing.programs import sending_requests
-from tests.support.routing.proxies import running
-from tests.support.waiting import until
+from tests.support.routing.clients import sending_requests
+from tools.launcher.proxies import start_proxy
+from tools.launcher.waiting import TIMEOUT_S, until
 
 STORES = ("kvstore",)  # etcd does not know the calls
 ROOT = Path(__file__).parents[3]
@@ -49,21 +49,21 @@ def times(endpoint):
 @pytest.mark.parametrize("kind", ["builtin", "haproxy"])
 async def test_the_time_of_each_new_instance_is_reported(env, tmp_path, kind):
     await env.announce("early")
-    proxy = await running(kind, env, tmp_path)
+    proxy = await start_proxy(kind, env, tmp_path)
     async with sending_requests(proxy.url) as answers:
-        await answers.answered_by("early")
-        before = times(env.endpoint)
+        await answers.until_served_by("early")
+        before, started = times(env.endpoint), time.monotonic()
         await env.announce("new")
 
         await until(lambda: times(env.endpoint)[1] > before[1], "the router has told the store")
     total_s, count = times(env.endpoint)
     assert count == before[1] + 1, "the one that was there before the router is not new"
-    assert 0 <= total_s - before[0] < 5
+    assert 0 <= total_s - before[0] <= time.monotonic() - started
 
 
 def wait_blocking(env, wanted):
     """Waits until the store has these instances, without letting this thread's event loop run."""
-    deadline = time.monotonic() + 5
+    deadline = time.monotonic() + TIMEOUT_S
     with ThreadPoolExecutor(1) as elsewhere:
         while set(elsewhere.submit(asyncio.run, stored(env)).result()) != wanted:
             assert time.monotonic() < deadline, f"the store does not hold {wanted}"

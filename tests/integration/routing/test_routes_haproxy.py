@@ -14,9 +14,9 @@ from kvstore.services.routing.haproxy.runtime_api import ask
 from kvstore.shared.routes import ROUTES_ROOT
 from tests.support.pages import ROOT
 from tests.support.routing import sites
-from tests.support.routing.instances import serving
-from tests.support.routing.proxies import Haproxy
-from tests.support.waiting import until
+from tools.launcher.proxies import Haproxy
+from tools.launcher.routing import http_server
+from tools.launcher.waiting import until
 
 STORES = ("kvstore",)
 
@@ -97,7 +97,7 @@ async def test_an_exhausted_pool_gives_503_until_a_backend_has_finished_its_requ
         await finish.wait()
         return web.Response(text="old /")
 
-    async with serving(slow) as address, aiohttp.ClientSession() as session:
+    async with http_server(slow) as address, aiohttp.ClientSession() as session:
         async with announce("old", address=address, routes=["old.example"], endpoints=client):
             await router.wait_line("old.example/ old")
             request = asyncio.create_task(sites.responder(session, proxy.url, "old.example", "/"))
@@ -142,11 +142,11 @@ async def test_a_configuration_without_the_pool_is_reported(env, client, tmp_pat
     router = await env.kvctl("router", "route", "haproxy", f"--socket={proxy.socket}")
     await router.wait_line("without --service, HAProxy needs the configuration")
     router.signal(signal.SIGTERM)
-    assert await router.ended() == 0
+    assert await router.wait_exit() == 0
 
 
 @pytest.mark.parametrize("option", ["--backend=web", "--service=web", "--slots=web"])
 async def test_service_and_backend_are_required_together(env, option):
     router = await env.kvctl("router", "route", "haproxy", "--socket=unused", option)
-    assert await router.ended() != 0
+    assert await router.wait_exit() != 0
     assert "--backend" in router.tail()

@@ -11,13 +11,16 @@ import pytest
 from kvstore.client import Client
 from kvstore.shared.instance import Instance, encode
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
-from tests.support.certificates import Authority
-from tests.support.pages import ROOT, blocks
-from tests.support.programs import free_ports, need
+from tests.support.pages import ROOT
 from tests.support.routing import sites
-from tests.support.routing.instances import named, serving
-from tests.support.routing.proxies import caddyfile_template
-from tests.support.waiting import until
+from tests.support.routing.instances import name_responder
+from tools.code_blocks import blocks
+from tools.launcher.certificates import Authority
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import require_program
+from tools.launcher.proxies import caddyfile_template
+from tools.launcher.routing import http_server
+from tools.launcher.waiting import until
 
 STORES = ("kvstore",)
 ODD_SITES = {
@@ -68,7 +71,7 @@ async def start_nginx(env, folder):
     (folder / "nginx.conf").write_text(
         f"daemon off; pid {folder}/pid; events {{}} http {{ access_log off; {paths} include {output}; }}"
     )
-    nginx = f"{need('nginx')} -c {folder}/nginx.conf -e {folder}/error.log"
+    nginx = f"{require_program('nginx')} -c {folder}/nginx.conf -e {folder}/error.log"
     commands = [f"--check={nginx} -t", f"--reload={nginx} -s reload"]
     router = await env.kvctl("router", "route", "template", str(template), f"--output={output}", *commands)
     await router.wait_line("wrote ")
@@ -80,7 +83,7 @@ async def start_nginx(env, folder):
 async def running_caddy(env, folder, more="", server_name="shop.example"):
     """Starts Caddy with deploy/https/Caddyfile.j2 and its own certificate authority. Yields the URL of a plaintext
     relay to its HTTPS port, so that any Host header can be sent. `more` is appended to the template."""
-    caddy = need("caddy")
+    caddy = require_program("caddy")
     admin, dns, http, https = free_ports(4)
     options = f"local_certs\ndefault_bind 127.0.0.1\nhttp_port {http}\nhttps_port {https}"
     text = caddyfile_template().replace("# email you@example.com", options)
@@ -130,7 +133,11 @@ async def test_caddy_routes_by_host_and_path(env, client, tmp_path):
 
 async def test_caddy_keeps_sessions_and_its_configuration_while_instances_change(env, client, tmp_path):
     await client.put(claim_key("shop", parse_route("shop.example")), CLAIM_VALUE)
-    async with running_caddy(env, tmp_path) as url, serving(named("a")) as a, serving(named("b")) as b:
+    async with (
+        running_caddy(env, tmp_path) as url,
+        http_server(name_responder("a")) as a,
+        http_server(name_responder("b")) as b,
+    ):
         written = (tmp_path / "Caddyfile").stat().st_mtime_ns
         keys = {"a": await put_instance(client, "shop", a)}
         keys["b"] = await put_instance(client, "shop", b.replace("127.0.0.1", "localhost"))

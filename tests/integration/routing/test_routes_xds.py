@@ -9,7 +9,7 @@ from kvstore.client import Client
 from kvstore.discovery import announce
 from kvstore.services.routing.xds.resources import MAX_WILDCARD_LABELS
 from tests.support.routing import sites
-from tests.support.routing.proxies import ControlPlane, Envoy
+from tools.launcher.proxies import ControlPlane, Envoy
 
 STORES = ("kvstore",)
 
@@ -22,7 +22,7 @@ async def client(store):
 
 
 async def start_router(env, plane, *options):
-    router = await env.kvctl("router", "route", *plane.words(), *options)
+    router = await env.kvctl("router", "route", *plane.route_arguments(), *options)
     await router.wait_line("listening on")
     return router
 

@@ -9,7 +9,7 @@ from kvstore.client import Client
 from kvstore.discovery import Instances
 from kvstore.shared.instance import Instance, State, encode
 from tests.support.programs import run_kvctl
-from tests.support.waiting import until
+from tools.launcher.waiting import until
 
 STORES = ("kvstore",)
 
@@ -33,7 +33,7 @@ async def test_wait_ends_when_enough_of_the_version_are_ready_and_stay_so(env):
         await waiting.wait_line("b 10.0.0.7:80 failed: HTTP status 500")
         ready = instance(env, "b", "v2")
         await client.put(ready.key, encode(ready))
-        assert await waiting.ended() == 0
+        assert await waiting.wait_exit() == 0
 
 
 @pytest.mark.smoke

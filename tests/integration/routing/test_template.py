@@ -5,8 +5,8 @@ import pytest
 from kvstore.client import Client
 from kvstore.shared.instance import Instance
 from tests.support.routing.backends import Fleet
-from tests.support.routing.proxies import Nginx
-from tests.support.waiting import until
+from tools.launcher.proxies import Nginx
+from tools.launcher.waiting import until
 
 
 async def test_file_that_fails_its_check_is_reverted(env, tmp_path):
@@ -85,12 +85,12 @@ async def test_two_services_and_keys_are_in_one_file(env, written, output):
 
 async def test_a_file_is_written_once(env, written, output):
     options = ["{{ instances | length }} {{ keys['once/url'] }}", "--keys=once/", "--once"]
-    assert await (await written(*options)).ended() == 1, "without the key"
+    assert await (await written(*options)).wait_exit() == 1, "without the key"
     async with Client(env.endpoint) as client:
         await client.put("once/url", "http://a")
-    assert await (await written(*options, "--check=false")).ended() == 1
+    assert await (await written(*options, "--check=false")).wait_exit() == 1
     assert not output.exists()
-    assert await (await written(*options)).ended() == 0
+    assert await (await written(*options)).wait_exit() == 0
     assert output.read_text() == "0 http://a"
 
 

@@ -13,11 +13,11 @@ from kvstore.services.routing.traefik import WRITER_KEY
 from kvstore.shared.instance import Instance, drain_key, drain_value, encode
 from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT
 from kvstore.shared.shares import Share, encode_share, share_key
-from tests.support.programs import free_ports
 from tests.support.routing import sites
-from tests.support.routing.programs import sending_requests
-from tests.support.routing.proxies import Traefik
-from tests.support.waiting import until
+from tests.support.routing.clients import sending_requests
+from tools.launcher.ports import free_ports
+from tools.launcher.proxies import Traefik
+from tools.launcher.waiting import until
 
 
 async def keys(env):
@@ -57,9 +57,9 @@ async def test_keys_of_an_instance_are_deleted_with_it(env):
     await env.announce("b", "--traefik=Host(`w`)", "--weight=7", port=second)
     of_b = server(env, "b", second, 7)
     await until_keys(env, all_of_them | server(env, "a", first) | of_b)
-    os.kill(env.webs["a"], signal.SIGSTOP)  # it is not ready any more
+    os.kill(env.web_pids["a"], signal.SIGSTOP)  # it is not ready any more
     await until_keys(env, all_of_them | of_b)
-    os.kill(env.webs["a"], signal.SIGCONT)
+    os.kill(env.web_pids["a"], signal.SIGCONT)
     await until_keys(env, all_of_them | server(env, "a", first) | of_b)
     await a.stop()
     assert await keys(env) == all_of_them | of_b, "gone when it is withdrawn, not later"
@@ -103,7 +103,7 @@ async def test_traefik_entry_points_and_weights(env, tmp_path):
     await env.announce("a", *rule)
     await env.announce("b", *rule, "--weight=0")
     async with sending_requests(traefik.other_url) as answers, sending_requests(traefik.url) as strangers:
-        await answers.answered_by("a")
+        await answers.until_served_by("a")
         await strangers.until_failing_with("404 404 page not found")
         env.kill_web("a")
         await answers.until_failing_with("503 no available server")

@@ -10,11 +10,11 @@ from collections import Counter
 
 import pytest
 
-from tests.support.certificates import Authority
-from tests.support.programs import free_ports
-from tests.support.routing.programs import count_answers, sending_requests
-from tests.support.routing.proxies import ControlPlane, Envoy
-from tests.support.waiting import until
+from tests.support.routing.clients import count_responses, sending_requests
+from tools.launcher.certificates import Authority
+from tools.launcher.ports import free_ports
+from tools.launcher.proxies import ControlPlane, Envoy
+from tools.launcher.waiting import until
 
 STORES = ("kvstore",)
 
@@ -61,14 +61,14 @@ async def test_grpc_clients_call_announced_instances_only(env, plane, backends):
     await web.program.wait_line("! UNAVAILABLE .*")
     await backends.announce("w1", service="web", protocol="grpc")
     await backends.announce("a1", service="api", protocol="grpc")
-    await web.answered_by("w1")
-    await api.answered_by("a1")
+    await web.until_served_by("w1")
+    await api.until_served_by("a1")
     await backends.announce("w2", service="web", protocol="grpc", zone="z")
-    await web.answered_by("w1", "w2")
+    await web.until_served_by("w1", "w2")
     before = len(web.failures)
     await backends.withdraw("w1")
-    await web.answered_by("w2")
-    await api.answered_by("a1")
+    await web.until_served_by("w2")
+    await api.until_served_by("a1")
     assert len(web.failures) == before
     await backends.withdraw("w2")
     await web.program.wait_line("! UNAVAILABLE .*", start=len(web.program.lines))
@@ -81,7 +81,7 @@ async def test_weights_and_calls_in_hand_of_an_instance_that_drains(env, plane, 
     c = await backends.announce("c", protocol="grpc", weight=0)
     bootstrap = await plane.bootstrap("grpc")
     client = await GrpcClient.start(env, f"xds:///{env.service}", bootstrap)
-    await client.answered_by("a", "b", count=24)
+    await client.until_served_by("a", "b", count=24)
     start = len(client.program.lines)
     await until(lambda: len(client.program.lines) >= start + 400, "400 calls", 30.0)
     shares = Counter(client.program.lines[start : start + 400])
@@ -95,9 +95,9 @@ async def test_weights_and_calls_in_hand_of_an_instance_that_drains(env, plane, 
     await backends.drain("a")
     await other.program.wait_line("^b$")
     held = a.held
-    await other.answered_by("b")
+    await other.until_served_by("b")
     a.released.set()
-    await client.answered_by("b")
+    await client.until_served_by("b")
     assert a.answered >= held
     assert client.failures == []
 
@@ -112,11 +112,11 @@ async def test_clients_prefer_their_zone_over_mutual_tls(env, plane, backends):
     dead = f"--server=127.0.0.1:{free_ports(1)[0]}"
     flags = [dead, f"--server={plane.server}", "--zone=zb", f"--ca-file={authority.cert}", *theirs.flags()]
     client = await GrpcClient.start(env, f"xds:///{env.service}", await plane.bootstrap("grpc", *flags))
-    await client.answered_by("b")
+    await client.until_served_by("b")
     gone = await backends.withdraw("b")
-    await client.answered_by("a")
+    await client.until_served_by("a")
     await backends.put(gone.instance)
-    await client.answered_by("b")
+    await client.until_served_by("b")
     assert client.failures == []
 
 
@@ -125,22 +125,22 @@ async def test_without_the_store_and_without_us_everything_goes_on(store, env, p
         await backends.announce(name, protocol="grpc")
     route = await plane.route()
     client = await GrpcClient.start(env, f"xds:///{env.service}", await plane.bootstrap("grpc"))
-    await client.answered_by("a", "b")
+    await client.until_served_by("a", "b")
     before = len(client.failures)
     await asyncio.to_thread(store.kill)
     late = await env.kvctl("late", "announce", "late", "--address=127.0.0.1:1", "--check=none")
-    await client.answered_by("a", "b")
+    await client.until_served_by("a", "b")
     await route.kill()
-    await client.answered_by("a", "b")
+    await client.until_served_by("a", "b")
     again = await plane.route()
     await again.wait_line(f"the instances of {env.service} are not known yet")
     await again.wait_line("is connected, state of the world")
-    await client.answered_by("a", "b")
+    await client.until_served_by("a", "b")
     await asyncio.to_thread(store.serve)
     await late.wait_line("announced ")
     await backends.withdraw("a")
     await backends.announce("c", protocol="grpc")
-    await client.answered_by("b", "c")
+    await client.until_served_by("b", "c")
     assert client.failures[before:] == []
 
 
@@ -166,14 +166,14 @@ async def test_envoy_s_weights_and_requests_in_hand_of_an_instance_that_drains(e
     c = await backends.announce("c", weight=0)
     await envoy.start()
     async with sending_requests(envoy.url) as answers:
-        await answers.answered_by("a", "b", count=24)
-    shares = await count_answers(envoy.url, 400)
+        await answers.until_served_by("a", "b", count=24)
+    shares = await count_responses(envoy.url, 400)
     assert set(shares) == {"a", "b"}
     assert 290 <= shares["a"] <= 310, shares
     assert c.answered == 0
 
     a.is_holding = True
-    waiting = [asyncio.ensure_future(count_answers(envoy.url, 1)) for _ in range(8)]
+    waiting = [asyncio.ensure_future(count_responses(envoy.url, 1)) for _ in range(8)]
     await until(lambda: a.held > 0, "a has a request in hand")
     await backends.drain("a")
 
@@ -183,7 +183,7 @@ async def test_envoy_s_weights_and_requests_in_hand_of_an_instance_that_drains(e
         return "eds" in flags.get(a.port, "") and flags.get(b.port) == "healthy"
 
     await until(drains, "Envoy knows that a drains")
-    assert set(await count_answers(envoy.url, 20)) == {"b"}
+    assert set(await count_responses(envoy.url, 20)) == {"b"}
     a.released.set()
     assert Counter(a=1) in await asyncio.gather(*waiting)
 
@@ -217,7 +217,7 @@ async def test_several_services_host_names_tcp_and_a_static_listener(envoy, back
     await envoy.start(listener=own_listener(own, "api"))
     for address, name in ((web, "w"), (api, "i"), (raw, "r"), (own, "i")):
         async with sending_requests(f"http://{address}/") as answers:
-            await answers.answered_by(name)
+            await answers.until_served_by(name)
 
 
 async def test_envoy_uses_http2_for_grpc_instances(env, envoy, backends):
@@ -225,7 +225,7 @@ async def test_envoy_uses_http2_for_grpc_instances(env, envoy, backends):
     await backends.announce("a", protocol="grpc")
     await envoy.start()
     calls = await GrpcClient.start(env, f"ipv4:{envoy.address}")
-    await calls.answered_by("a")
+    await calls.until_served_by("a")
 
 
 async def test_rejected_resource_is_logged_and_affects_no_other(env, envoy, backends):
@@ -238,10 +238,10 @@ async def test_rejected_resource_is_logged_and_affects_no_other(env, envoy, back
         rf"warning: e1 rejected listener .*{env.service}@{nowhere}.*: .*cannot bind '{nowhere}'.*; it keeps"
     )
     async with sending_requests(envoy.url) as answers:
-        await answers.answered_by("a")
+        await answers.until_served_by("a")
         answers.failures.clear()
         await backends.replace("a", "b")
-        await answers.answered_by("b")
+        await answers.until_served_by("b")
         assert answers.failures == []
     name = "listener_manager.lds.update_rejected"
     stats = json.loads(await envoy.admin_page(f"/stats?filter=^{re.escape(name)}$&format=json"))["stats"]
@@ -265,11 +265,11 @@ async def test_one_of_two_control_planes_is_enough(env, envoy, backends, tmp_pat
     flags = ["--node-id=e1", "--zone=za", f"--ca-file={authority.cert}", *theirs.flags()]
     await envoy.start("--delta", *servers, *flags)
     async with sending_requests(envoy.url) as answers:
-        await answers.answered_by("a")
+        await answers.until_served_by("a")
         answers.failures.clear()
         words = "is connected, incremental"
         serving = next(plane for plane, _ in planes if any(words in line for line in plane.lines))
         await serving.kill()
         await backends.announce("b", zone="za")
-        await answers.answered_by("a", "b")
+        await answers.until_served_by("a", "b")
         assert answers.failures == []

@@ -11,7 +11,7 @@ A session calls one member, and switches to the next after an error or a timeout
 from kvstore.guarantees.history import FOREVER, Operation
 from kvstore.member.api.access import REQUESTS
 from tests.simulation.member.rpc import UNKNOWN
-from tests.support.calls import reply_to
+from tools.launcher.calls import response_class
 
 PATHS = {request: path for path, request in reversed(REQUESTS.items())}  # the first of those with one kind
 
@@ -36,7 +36,7 @@ class Session:
 
     def call(self, request):
         """Makes a unary call. The result is the Operation, whose outcome is unknown if the call timed out."""
-        path, response_type = PATHS[type(request)], reply_to(type(request))
+        path, response_type = PATHS[type(request)], response_class(type(request))
         simulator, clients = self.simulator, self.clients
         operation = Operation(
             self.name, simulator.next_order(), FOREVER, request, invoked_s=simulator.now, error=UNKNOWN

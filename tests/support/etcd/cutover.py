@@ -6,10 +6,11 @@ import time
 
 from kvstore.client import ClientError
 from kvstore.client.sync import Client
-from tests.support.etcd.snapshots import done, restore
-from tests.support.members import SERVERS, Cluster, new_member
-from tests.support.programs import program_path
-from tests.support.waiting import wait_for
+from tests.support.etcd.snapshots import output_of, restore
+from tests.support.servers import SERVERS
+from tools.launcher.cluster import Cluster, new_member
+from tools.launcher.programs import program_path
+from tools.launcher.waiting import wait_for
 
 ETCD = next((server for server in SERVERS if server != "kvstore"), "etcd")
 
@@ -17,15 +18,15 @@ ETCD = next((server for server in SERVERS if server != "kvstore"), "etcd")
 ETCDCTL = (program_path("etcdctl"),)
 
 
-class Load:
-    """One program counts, the other watches. pauses_s: the longest time without a write, since the last look."""
+class CounterLoad:
+    """Two threads, of which one increments a counter and the other watches it."""
 
     def __init__(self, endpoints, stack, **options):
         self._client = stack.enter_context(Client(endpoints, timeout_s=1.0, **options))
         self._watch = stack.enter_context(self._client.watch("counter"))
         self._stop, self.written, self.pause_s = threading.Event(), 0, 0.0
         self.seen = []  # (revision, value)
-        for work in (self._count, self._look):
+        for work in (self._count, self._record_events):
             thread = threading.Thread(target=work)
             thread.start()
             stack.callback(thread.join)
@@ -45,55 +46,61 @@ class Load:
             with contextlib.suppress(ClientError):
                 if not self._client.compare_and_swap("counter", current, wanted):
                     found = self._client.value("counter")
-                    # It may be from an earlier try, without an answer.
+                    # An earlier attempt may have succeeded without a response.
                     assert found == wanted.encode(), f"{found} after {current}"
                 self.written += 1
                 return
 
-    def _look(self):
+    def _record_events(self):
         while not self._stop.is_set():
             with contextlib.suppress(TimeoutError):
                 for event in self._watch.next(0.5).events:
                     self.seen.append((event.kv.mod_revision, int(event.kv.value)))
 
-    def goes_on(self):
+    def wait_for_writes(self):
+        """Waits for several more writes."""
         before = self.written
         wait_for(lambda: self.written > before + 5, "further writes")
 
-    def take_pause(self):
+    def take_longest_pause(self):
+        """Returns the longest time in seconds without a write since the previous call."""
         pause, self.pause_s = self.pause_s, 0.0
         return round(pause, 2)
 
     def check(self):
-        """No write was lost or done twice, and the watch has seen each."""
-        wait_for(lambda: self.seen and self.seen[-1][1] >= self.written, "the watch has everything")
+        """Asserts that no write was lost or applied twice, and that the watch has received every write."""
+        wait_for(
+            lambda: self.seen and self.seen[-1][1] >= self.written, "the watch to receive the last write"
+        )
         revisions, values = zip(*self.seen, strict=True)
         assert list(revisions) == sorted(set(revisions))
         assert list(values) == list(range(values[0], values[-1] + 1))
 
 
-def restored(cluster, folder, stack, prepare=lambda member: None):
-    """Returns members of etcd at other addresses, from a snapshot. All end with the stack. prepare: called for each."""
+def restore_into_etcd(cluster, folder, stack, prepare=lambda member: None):
+    """Restores a snapshot of the cluster into etcd members at other addresses, and starts them until `stack` exits.
+    `prepare` is called for each member before it starts."""
     folder.mkdir()
     saved, flags = str(folder / "saved.db"), ["--max-txn-ops=10000"]
-    done(ETCDCTL, f"--endpoints={cluster.running[0].endpoint}", "snapshot", "save", saved)
-    back = Cluster([new_member(member.name, folder, flags, server=ETCD) for member in cluster.members])
-    peers = ",".join(f"{member.name}={member.peer_url}" for member in back.members)
-    for member in back.members:
-        member.set_flag("initial-cluster", peers)
+    output_of(ETCDCTL, f"--endpoints={cluster.running[0].endpoint}", "snapshot", "save", saved)
+    etcd_cluster = Cluster(
+        [new_member(member.name, folder, flags, server=ETCD) for member in cluster.members]
+    )
+    etcd_cluster.bootstrap()
+    for member in etcd_cluster.members:
         restore((program_path("etcdutl"),), saved, member)
         prepare(member)
-    for member in back.members:  # together, as leases begin to run out
-        stack.callback(member.end)
+    for member in etcd_cluster.members:  # they start together, because leases begin to expire
+        stack.callback(member.close)
         member.start()
-    back.wait_ready()
-    for ours, etcd in zip(cluster.members, back.members, strict=True):
-        (ours.data_dir / "successor").write_text(etcd.flag("listen-client-urls"))
-    return back
+    etcd_cluster.wait_ready()
+    for kvstore, etcd in zip(cluster.members, etcd_cluster.members, strict=True):
+        (kvstore.data_dir / "successor").write_text(etcd.flag("listen-client-urls"))
+    return etcd_cluster
 
 
-def cutover(cluster, back, folder):
-    """The command after which members of kvstore lead their clients to etcd's."""
-    source, target = (",".join(f"http://{one}" for one in each.endpoints) for each in (cluster, back))
+def cutover_command(cluster, etcd_cluster, folder):
+    """Returns the command that makes the kvstore members forward their clients to the etcd members."""
+    source, target = (",".join(f"http://{one}" for one in each.endpoints) for each in (cluster, etcd_cluster))
     words = [f"--from={source}", f"--endpoints={target}", f"--state={folder}/state.json", "--cutover"]
     return [program_path("kvctl"), "migrate", *words]

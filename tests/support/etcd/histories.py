@@ -11,21 +11,21 @@ import grpc
 
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission
-from tests.support.calls import Calls
-from tests.support.members import QUICK_ELECTIONS, new_member
-from tests.support.programs import free_ports
-from tests.support.successors import CAUGHT_UP, started_by
-from tests.support.waiting import wait_for
+from tests.support.successors import CAUGHT_UP, with_server
+from tools.launcher.calls import Calls
+from tools.launcher.cluster import QUICK_ELECTIONS, new_member
+from tools.launcher.ports import free_ports
+from tools.launcher.waiting import wait_for
 
 FLAGS = (*QUICK_ELECTIONS, "--strict-reconfig-check=false", "--bcrypt-cost=4")
 MEMBERS_MAX = 3
-LIMIT_S = 30.0
+TIMEOUT_S = 30.0
 USERS, ROLES, PASSWORDS = ("ann", "bob"), ("readers", "writers"), ("one", "two")
 TRANSIENT = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 class Session(Calls):
-    """Calls as a user, or anonymous calls if the user cannot log in."""
+    """Sends requests as a user, or anonymously if the user cannot log in."""
 
     def __init__(self, endpoint, user="root", password="root"):
         super().__init__(endpoint)
@@ -33,16 +33,16 @@ class Session(Calls):
         try:
             token = self("Auth/Authenticate", pb.AuthenticateRequest(name=user, password=password)).token
             self.metadata = (("token", token),)
-        except grpc.RpcError as refusal:
-            if refusal.code() in TRANSIENT:
+        except grpc.RpcError as error:
+            if error.code() in TRANSIENT:
                 self.close()
                 raise
 
-    def __call__(self, path, request, reply=None, timeout_s=10.0):
-        return super().__call__(path, request, reply, min(timeout_s, 3.0), self.metadata)
+    def __call__(self, path, request, response=None, timeout_s=10.0):
+        return super().__call__(path, request, response, min(timeout_s, 3.0), self.metadata)
 
 
-def retried(member, action, *login):
+def retry_while_unavailable(member, action, *login):
     """Returns action(session), which is repeated while the member is unavailable."""
     last = []
 
@@ -51,12 +51,14 @@ def retried(member, action, *login):
         try:
             with contextlib.closing(Session(member.endpoint, *login)) as session:
                 return [action(session)]
-        except grpc.RpcError as refusal:
-            if refusal.code() not in TRANSIENT:
+        except grpc.RpcError as error:
+            if error.code() not in TRANSIENT:
                 raise
-            last[:] = [refusal.details()]
+            last[:] = [error.details()]
 
-    return wait_for(attempt, lambda: f"a response of {member.name}: {last}\n{member.log_tail()}", LIMIT_S)[0]
+    return wait_for(
+        attempt, lambda: f"a response from {member.name}: {last}\n{member.log_tail()}", TIMEOUT_S
+    )[0]
 
 
 class History:
@@ -68,14 +70,15 @@ class History:
         self.steps, self.created = [], []
         self.voters = [self._new_member() for _ in range(self.random.choice((1, 1, 2, 3)))]
         self.learners = []
-        self.successors = {}  # etcd member -> the kvstore with the same flags
+        self.successors = {}  # maps each etcd member to the kvstore member with the same flags
         self.compacted = 1
 
     @property
     def members(self):
         return [*self.voters, *self.learners]
 
-    def begin(self):
+    def start(self):
+        """Starts the cluster, and creates the root user and some keys."""
         peers = ",".join(f"{member.name}={member.peer_url}" for member in self.voters)
         for member in self.voters:
             member.set_flag("initial-cluster", peers)
@@ -86,9 +89,9 @@ class History:
         self.request("Auth/UserGrantRole", pb.AuthUserGrantRoleRequest(user="root", role="root"))
         self.write()
 
-    def end(self):
+    def close(self):
         for member in (*self.created, *self.successors.values()):
-            member.end()
+            member.close()
 
     def run(self, count):
         """Performs random steps, each followed by some writes."""
@@ -107,7 +110,9 @@ class History:
     def request(self, path, request, *login, member=None):
         """Returns the response, or None if etcd rejects the request."""
         try:
-            return retried(member or self.voters[0], lambda calls: calls(path, request), *login)
+            return retry_while_unavailable(
+                member or self.voters[0], lambda calls: calls(path, request), *login
+            )
         except grpc.RpcError:
             return None
 
@@ -193,19 +198,21 @@ class History:
         return self._wait_ready()
 
     def _stop(self, member):
-        """Stops an etcd. If kvstore follows it, this aborts the takeover, before or after kvstore has noticed."""
+        """Stops an etcd member. That aborts its takeover, if any, before or after kvstore has noticed."""
         successor, late, gently = self.successors.get(member), *(self.random.random() < 0.5 for _ in "12")
         follows = successor is not None and successor.is_running
         if follows and late and self.voters != [member]:
             self.steps.append("abort while electing")
-            count = _logged(successor, "took over the data of etcd")
+            count = _count_logged(successor, "took over the data of etcd")
             member.kill()
             wait_for(
-                lambda: _logged(successor, "took over the data of etcd") > count or not successor.is_running,
+                lambda: (
+                    _count_logged(successor, "took over the data of etcd") > count or not successor.is_running
+                ),
                 successor.log_tail,
             )
         if follows:
-            successor.end()
+            successor.close()
         if member.is_running:
             member.stop() if gently and len(self.members) == 1 else member.kill()
 
@@ -220,10 +227,13 @@ class History:
         new = self._new_member()
         request = pb.MemberAddRequest(peerURLs=[new.peer_url], isLearner=learner)
         if self.request("Cluster/MemberAdd", request) is None:
-            assert learner  # a second one
+            assert learner  # etcd allows only one learner
             return
         if len(self.voters) > 1:  # the new member asks any of them
-            wait_for(lambda: all(self._id_of(new, asked) for asked in self.voters), "all know the new member")
+            wait_for(
+                lambda: all(self._id_of(new, asked) for asked in self.voters),
+                "all voters to know the new member",
+            )
         new.join(",".join(f"{each.name}={each.peer_url}" for each in (*self.members, new)))
         new.start()
         (self.learners if learner else self.voters).append(new)
@@ -254,10 +264,10 @@ class History:
         request = pb.MemberRemoveRequest(ID=self._id_of(member))
         (self.voters if member in self.voters else self.learners).remove(member)
         if member in self.successors:
-            self.successors[member].end()
+            self.successors[member].close()
         self.request("Cluster/MemberRemove", request)
         assert self._id_of(member) is None
-        member.end()
+        member.close()
         self._wait_ready()
 
     def replace_member(self):
@@ -297,7 +307,7 @@ class History:
         return self.created[-1]
 
     def _listed(self, asked=None):
-        return retried(asked or self.voters[0], Calls.members)
+        return retry_while_unavailable(asked or self.voters[0], Calls.members)
 
     def _id_of(self, member, asked=None):
         return next((each.ID for each in self._listed(asked) if member.peer_url in each.peerURLs), None)
@@ -305,18 +315,19 @@ class History:
     def _wait_ready(self):
         """Returns when every member serves, and the voters have applied all that the cluster has committed."""
         for member in self.members:
-            wait_for(lambda member=member: _serves(member), member.log_tail, LIMIT_S)
+            wait_for(lambda member=member: _is_serving(member), member.log_tail, TIMEOUT_S)
         for member in self.voters:
             if self.request("KV/Range", pb.RangeRequest(key=b"k"), member=member) is None:
                 # After a snapshot that enables authentication, etcd 3.5.1 accepts no token until it restarts.
                 member.kill()
                 member.start()
-                retried(member, lambda calls: calls.range(b"k"))
+                retry_while_unavailable(member, lambda calls: calls.range(b"k"))
 
     # The takeover
 
     def successor(self, member):
-        return self.successors.setdefault(member, started_by("kvstore", member))
+        """Returns the kvstore member that takes over from an etcd member."""
+        return self.successors.setdefault(member, with_server("kvstore", member))
 
     def follow(self):
         """Starts kvstore alongside each voter where it does not run, and waits until it has caught up. Saves a new
@@ -330,14 +341,16 @@ class History:
                     if successor.process is not None and successor.process.returncode > 0:
                         assert "snapshot save" in successor.log_tail(400), successor.log_tail()
                     if not (member.data_dir / "kvstore").exists():
-                        (member.data_dir / "snapshot.db").write_bytes(retried(member, _snapshot))
-                    waiting[successor] = _logged(successor, CAUGHT_UP)
+                        (member.data_dir / "snapshot.db").write_bytes(
+                            retry_while_unavailable(member, _snapshot)
+                        )
+                    waiting[successor] = _count_logged(successor, CAUGHT_UP)
                     successor.start()
             for each, count in waiting.items():
                 wait_for(
-                    lambda e=each, c=count: _logged(e, CAUGHT_UP) > c or not e.is_running,
+                    lambda e=each, c=count: _count_logged(e, CAUGHT_UP) > c or not e.is_running,
                     each.log_tail,
-                    LIMIT_S,
+                    TIMEOUT_S,
                 )
             if all(each.is_running for each in waiting):
                 return
@@ -354,22 +367,22 @@ class History:
         return [self.successor(member) for member in self.members]
 
 
-def _serves(member):
+def _is_serving(member):
     """An etcd that receives its own publish request inside a snapshot waits five seconds before it tries again. A
     restart is faster."""
     assert member.is_running, member.log_tail()
     try:
         member.calls.range(b"k", timeout_s=0.7, serializable=True)
-    except grpc.RpcError as refusal:
+    except grpc.RpcError as error:
         since_start = member.log_path.read_text().rpartition("starting an etcd server")[2]
-        if refusal.code() == grpc.StatusCode.DEADLINE_EXCEEDED and "applied snapshot" in since_start:
+        if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED and "applied snapshot" in since_start:
             member.kill()
             member.start()
-        return refusal.code() not in TRANSIENT
+        return error.code() not in TRANSIENT
     return True
 
 
-def _logged(member, message):
+def _count_logged(member, message):
     return member.log_path.read_text().count(message) if member.log_path.exists() else 0
 
 

@@ -4,18 +4,16 @@ import contextlib
 import subprocess
 
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.etcd.snapshots import contents, done, leases_of, populate, restore
-from tests.support.members import running_cluster
-from tests.support.programs import KVCTL, clean_environment, program_path
+from tests.support.etcd.snapshots import contents, leases_of, output_of, populate, restore
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import KVCTL, clean_environment, program_path
 
-LIMIT_S = 30
-
-
-COMPACTED = 44  # by populate()
+TIMEOUT_S = 30
+COMPACTED = 44  # the revision that populate() compacts
 
 
-class Pair:
-    """The old store and the new one, and the program between them."""
+class MigrationPair:
+    """The source and the target of `kvctl migrate`."""
 
     def __init__(self, source, target, folder):
         self.members = source, target
@@ -23,6 +21,7 @@ class Pair:
         self.state = folder / "state.json"
 
     def start(self, *more):
+        """Starts `kvctl migrate` with additional flags."""
         source, target = (member.endpoint for member in self.members)
         command = [*KVCTL, "migrate", "--from", f"http://{source}", "--endpoints", target]
         return subprocess.Popen(
@@ -34,12 +33,13 @@ class Pair:
         )
 
     def run(self, *more):
+        """Runs `kvctl migrate`, and returns its exit status, stdout and stderr."""
         process = self.start(*more)
-        out, errors = process.communicate(timeout=LIMIT_S)
+        out, errors = process.communicate(timeout=TIMEOUT_S)
         return process.returncode, out, errors
 
     def pairs(self, calls):
-        return [(kv.key, kv.value, kv.lease) for kv in calls.everything().kvs]
+        return [(kv.key, kv.value, kv.lease) for kv in calls.range_all().kvs]
 
     def assert_equal(self):
         assert self.pairs(self.source) == self.pairs(self.target)
@@ -47,24 +47,27 @@ class Pair:
 
 
 @contextlib.contextmanager
-def restored(old, new, folder, brief_s=6):
-    """A cluster, and another one that was restored from its snapshot. brief_s: the TTL of a lease."""
+def migration_pair(old, new, folder, short_ttl_s=6):
+    """Yields a cluster of the server `old`, and one of `new` that was restored from an earlier snapshot of the first.
+    The snapshot contains a lease with a TTL of `short_ttl_s`."""
     saved = folder / "saved.db"
     with running_cluster(old) as source:
         calls = source.members[0].calls
         populate(calls)
-        calls("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=6, TTL=brief_s))
+        calls("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=6, TTL=short_ttl_s))
         calls.put(b"brief", b"life", 6)
-        done((program_path("etcdctl"),), f"--endpoints={source.endpoints[0]}", "snapshot", "save", str(saved))
+        output_of(
+            (program_path("etcdctl"),), f"--endpoints={source.endpoints[0]}", "snapshot", "save", str(saved)
+        )
 
         etcdutl = (program_path("etcdutl"),)
         with running_cluster(new, prepare=lambda member: restore(etcdutl, saved, member)) as target:
-            pair = Pair(source.members[0], target.members[0], folder)
+            pair = MigrationPair(source.members[0], target.members[0], folder)
             for number in range(30):
                 pair.source.put(b"w%d" % (number % 7), b"%d" % number)
             yield pair
 
 
 def assert_same_revisions(pair):
-    """Nor does anything else that can be read differ: history, leases, users, roles."""
+    """Asserts that both stores have the same revisions, history, leases, users and roles."""
     assert contents(pair.source, COMPACTED) == contents(pair.target, COMPACTED)

@@ -1,4 +1,4 @@
-"""Stores to be carried over, and everything that can be read of one: what the tests of snapshots compare."""
+"""Fills a store with varied data, and reads all of it back, so that tests can compare a copy with its original."""
 
 import os
 import subprocess
@@ -9,10 +9,6 @@ import pytest
 
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission
-from tests.support.calls import Calls
-from tests.support.programs import KVCTL
-
-__all__ = ["KVCTL", "Calls"]  # for tests/compat/stored, too
 
 RESTORE_FLAGS = (
     "name",
@@ -36,7 +32,7 @@ class Contents:
 
 
 def populate(calls):
-    """A bit of everything that a history can hold, and a compaction in its middle; users and roles."""
+    """Writes users, roles, leases and every kind of key history, and compacts in the middle of that history."""
     for name in ("root", "reader"):
         calls("Auth/RoleAdd", pb.AuthRoleAddRequest(name=name))
         user = pb.AuthUserAddRequest(name=name, password=f"of {name}")
@@ -52,7 +48,7 @@ def populate(calls):
     calls.delete(b"k3")
     calls.put(b"gone", b"soon")
     calls.delete(b"gone")
-    revision = calls.everything().header.revision
+    revision = calls.range_all().header.revision
     calls.delete(b"k5")  # a tombstone above the compaction point
     calls.put(b"k3", b"again", 0x1234ABCD)
     calls.put(b"k1", b"held", 0x1234ABCD)
@@ -66,14 +62,14 @@ def populate(calls):
 
 
 def contents(calls, since):
-    """since: the compaction point; history is read from the revision after it."""
-    found = calls.everything()
+    """Reads the store's Contents, with the history from revision `since` on."""
+    found = calls.range_all()
     newest = [
         (kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in found.kvs
     ]
     history = []
     for revision in range(since, found.header.revision + 1):
-        for kv in calls.everything(revision).kvs:
+        for kv in calls.range_all(revision).kvs:
             history.append(
                 (revision, kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
             )
@@ -83,7 +79,7 @@ def contents(calls, since):
 
 
 def leases_of(calls):
-    """TTL and keys of each."""
+    """Returns the granted TTL and the keys of each lease."""
     leases = {}
     for each in calls("Lease/LeaseLeases", pb.LeaseLeasesRequest()).leases:
         request = pb.LeaseTimeToLiveRequest(ID=each.ID, keys=True)
@@ -93,7 +89,7 @@ def leases_of(calls):
 
 
 def users_of(calls):
-    """The roles of each."""
+    """Returns the roles of each user."""
     users = {}
     for name in calls("Auth/UserList", pb.AuthUserListRequest()).users:
         got = calls("Auth/UserGet", pb.AuthUserGetRequest(name=name))
@@ -102,7 +98,7 @@ def users_of(calls):
 
 
 def roles_of(calls):
-    """Encoded; of root nothing, as releases differ in what they say of it: it permits everything."""
+    """Returns each role serialized. The root role is left empty, because etcd releases describe it differently."""
     roles = {}
     for name in calls("Auth/RoleList", pb.AuthRoleListRequest()).roles:
         role = calls("Auth/RoleGet", pb.AuthRoleGetRequest(role=name))
@@ -125,18 +121,19 @@ def assert_passwords(calls):
 
 
 def run(program, *words):
-    """etcdctl and etcdutl log to stderr; what counts is stdout and the status."""
+    """Runs kvctl, etcdctl or etcdutl, and returns the CompletedProcess. etcd's tools log to stderr even on success."""
     environment = {**os.environ, "ETCDCTL_API": "3"}
     return subprocess.run([*program, *words], capture_output=True, text=True, timeout=180, env=environment)
 
 
-def done(program, *words):
+def output_of(program, *words):
+    """Calls run(), asserts that the command succeeded, and returns its stdout."""
     finished = run(program, *words)
-    assert finished.returncode == 0, f"{words} ended with {finished.returncode}: {finished.stderr[-2000:]}"
+    assert finished.returncode == 0, f"{words} exited with {finished.returncode}: {finished.stderr[-2000:]}"
     return finished.stdout
 
 
 def restore(program, snapshot, member, *more):
-    """Into the member's data directory, with the flags it will be started with."""
+    """Restores a snapshot into a member's data directory, with the member's own flags."""
     flags = [word for name in RESTORE_FLAGS for word in (f"--{name}", member.flag(name))]
-    done(program, "snapshot", "restore", str(snapshot), *flags, *more)
+    output_of(program, "snapshot", "restore", str(snapshot), *flags, *more)

@@ -1,1 +1,1 @@
-"""Real proxies and instances, for tests and benchmarks of routing."""
+"""Backends, clients and sites for routing tests."""

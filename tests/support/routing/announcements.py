@@ -1,11 +1,12 @@
-"""Reads the instances that are stored."""
+"""Reads the announced instances from the store."""
 
 from kvstore.client import Client
 from kvstore.shared.instance import decode, prefix
-from tests.support.waiting import until
+from tools.launcher.waiting import until
 
 
 async def stored(env):
+    """Returns the instances of the environment's service by ID."""
     async with Client(env.endpoint) as client:
         found = await client.get(prefix(env.service), prefix=True)
     instances = [decode(kv.key, kv.value) for kv in found.kvs]
@@ -13,9 +14,9 @@ async def stored(env):
 
 
 async def until_stored(env, *names, timeout_s=10.0):
-    """Waits until the store has these instances with traffic, and no others."""
+    """Waits until exactly these instances are stored as serving."""
 
-    async def holds():
+    async def matches():
         return {name for name, one in (await stored(env)).items() if one.is_serving} == set(names)
 
-    await until(holds, f"the store holds {names}", timeout_s)
+    await until(matches, f"the store to hold {names}", timeout_s)

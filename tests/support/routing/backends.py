@@ -1,4 +1,4 @@
-"""Instances inside the test process, which are announced with a put: for tests that would need too many programs."""
+"""Instances that run in the test process and are announced with a put, which is cheaper than starting programs."""
 
 import asyncio
 import contextlib
@@ -10,21 +10,27 @@ from aiohttp import web
 
 from kvstore.client import Client
 from kvstore.shared.instance import Instance, drain_key, drain_value, encode
-from tests.support.programs import free_ports
-from tests.support.waiting import until
+from tools.launcher.ports import free_ports
+from tools.launcher.waiting import until
 
 METHOD = "/test.Echo/Name"
 DRAIN_S = 0.05  # kvctl announce's default
-PARTS, PART_S = 5, 0.04  # of a long answer
+CHUNKS, CHUNK_INTERVAL_S = 5, 0.04  # the chunks of a long response, and the pause after each
 
 
 class Backend:
-    """Answers with its name, over HTTP/1.1 or gRPC: / at once, /held when `released` is set, /long in PARTS, /upload
-    with the size of the request body, and /socket, a websocket, to every message. /health answers with the status
-    `health` after health_after_s. While is_holding, all requests are held."""
+    """A server that responds with its name, over HTTP/1.1 or gRPC.
+
+    /         responds immediately, unless `is_holding` is true
+    /held     responds when `released` is set
+    /long     streams CHUNKS chunks
+    /upload   appends the size of the request body
+    /socket   is a websocket that responds to every message
+    /health   responds with the status `health` after `health_after_s` seconds
+    """
 
     def __init__(self, service, name, *, host="127.0.0.1", port=0, **fields):
-        """fields: of its Instance."""
+        """`fields` are additional fields of the Instance."""
         self.port = port or free_ports(1)[0]
         self.instance = Instance(service=service, id=name, address=f"{host}:{self.port}", **fields)
         self._ip = str(socket.getaddrinfo(host, None)[0][4][0])  # the first address that a client would use
@@ -32,7 +38,7 @@ class Backend:
         self.is_holding = False
         self.in_progress = self.long_in_progress = self.held = self.answered = 0
         self.health, self.health_after_s = 200, 0.0
-        self._runner = web.ServerRunner(web.Server(self._answer, access_log=None), shutdown_timeout=0.1)
+        self._runner = web.ServerRunner(web.Server(self._respond, access_log=None), shutdown_timeout=0.1)
         self._grpc = None
 
     async def start(self):
@@ -51,12 +57,12 @@ class Backend:
         return self
 
     async def stop(self):
-        """Waits until all requests are finished."""
+        """Releases the held requests, waits until all have finished, and stops the server."""
         self.released.set()
         if self._grpc is not None:
             await self._grpc.stop(0)
             return
-        await until(lambda: not self.in_progress, f"{self.instance.id} has finished")
+        await until(lambda: not self.in_progress, f"{self.instance.id} to finish its requests")
         await self._runner.cleanup()
 
     async def _hold(self):
@@ -69,7 +75,7 @@ class Backend:
         self.answered += 1
         return self.instance.id.encode()
 
-    async def _answer(self, request):
+    async def _respond(self, request):
         is_long = request.path in ("/held", "/long", "/upload", "/socket")
         self.in_progress += 1
         self.long_in_progress += is_long
@@ -84,12 +90,12 @@ class Backend:
                 await asyncio.sleep(self.health_after_s)
                 return web.Response(status=self.health)
             if request.path == "/long":
-                answer = web.StreamResponse()
-                await answer.prepare(request)
-                for _ in range(PARTS):
-                    await answer.write(f"{self.instance.id}\n".encode())
-                    await asyncio.sleep(PART_S)
-                return answer
+                response = web.StreamResponse()
+                await response.prepare(request)
+                for _ in range(CHUNKS):
+                    await response.write(f"{self.instance.id}\n".encode())
+                    await asyncio.sleep(CHUNK_INTERVAL_S)
+                return response
             if request.path == "/held" or self.is_holding:
                 await self._hold()
             size = len(await request.read())
@@ -102,7 +108,7 @@ class Backend:
 
 @dataclass(slots=True)
 class Fleet:
-    """The backends of a service. keys: additional keys that announce an instance."""
+    """The backends of a service. `keys` returns the additional keys that announce an instance."""
 
     service: str
     client: Client
@@ -110,7 +116,7 @@ class Fleet:
     running: dict[str, Backend] = field(default_factory=dict)
 
     async def announce(self, name, *, service="", **fields):
-        """Starts a backend, and announces it. fields: see Backend."""
+        """Starts a backend, and announces it. `fields` are passed to Backend."""
         made = self.running[name] = await Backend(service or self.service, name, **fields).start()
         await self.put(made.instance)
         return made
@@ -125,17 +131,17 @@ class Fleet:
             await self.client.delete(key)
 
     async def withdraw(self, name):
-        """Returns the backend, which still runs."""
-        gone = self.running.pop(name)
-        await self.delete(gone.instance)
-        return gone
+        """Deletes an instance's keys, and returns its backend, which keeps running."""
+        backend = self.running.pop(name)
+        await self.delete(backend.instance)
+        return backend
 
     async def replace(self, old, new):
-        """As `kvctl announce` does it: the old one ends after the proxy has had time to notice."""
+        """Replaces an instance like `kvctl announce`, which gives the proxy time before it stops the old server."""
         await self.announce(new)
-        gone = await self.withdraw(old)
+        backend = await self.withdraw(old)
         await asyncio.sleep(DRAIN_S)
-        await gone.stop()
+        await backend.stop()
 
     async def drain(self, name):
         await self.client.put(drain_key(self.running[name].instance.key), drain_value(0))
@@ -143,6 +149,7 @@ class Fleet:
 
 @contextlib.asynccontextmanager
 async def fleet(env, keys=lambda _: {}):
+    """Yields an empty Fleet, and stops its backends afterwards."""
     async with Client(env.endpoint, wait_for_endpoints=False) as client:
         made = Fleet(env.service, client, keys)
         try:

@@ -1,4 +1,4 @@
-"""Calls a target again and again, and prints who answered: python -m tests.support.routing.grpc_calls TARGET"""
+"""Calls a gRPC target repeatedly, and prints each response: python -m tests.support.routing.grpc_calls TARGET"""
 
 import sys
 import time
@@ -14,8 +14,8 @@ def main():
         while True:
             try:
                 print(call(b"", timeout=10.0).decode(), flush=True)
-            except grpc.RpcError as problem:
-                print(f"! {problem.code().name} {problem.details()}", flush=True)
+            except grpc.RpcError as error:
+                print(f"! {error.code().name} {error.details()}", flush=True)
             time.sleep(0.002)
 
 

@@ -1,4 +1,4 @@
-"""Instances and a builtin proxy in the test's own event loop: for what HTTP does, where no store is needed."""
+"""Runs the built-in proxy and its instances in the test's event loop, for HTTP tests that need no store."""
 
 import asyncio
 import contextlib
@@ -13,49 +13,37 @@ from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.service import Options
 from kvstore.shared.instance import Instance, State
 from tests.support.tcp_server import tcp_server
+from tools.launcher.routing import http_server
 
 
-@contextlib.asynccontextmanager
-async def serving(handler):
-    """An HTTP server; its address. What a client leaves is cancelled there."""
-    server = web.Server(handler, handler_cancellation=True, access_log=None, auto_decompress=False)
-    runner = web.ServerRunner(server, shutdown_timeout=0.1)
-    await runner.setup()
-    try:
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
-        yield "{}:{}".format(*runner.addresses[0])
-    finally:
-        await runner.cleanup()
-
-
-async def accepts_and_closes(_, __):
+async def close_immediately(_, __):
     pass
 
 
-def saying(answer):
-    """Answers a request with these bytes, and closes."""
+def raw_responder(response):
+    """Returns a connection handler that responds to one request with these bytes and closes the connection."""
 
     async def serve(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(answer)
+        writer.write(response)
 
     return serve
 
 
-def named(name, count=None):
-    """Answers its name, and notes it."""
+def name_responder(name, count=None):
+    """Returns a request handler that responds with the name, and appends the name to the list `count`."""
 
-    async def answer(request):
+    async def respond(request):
         await request.read()
         if count is not None:
             count.append(name)
         return web.Response(text=name)
 
-    return answer
+    return respond
 
 
 async def echo(request):
-    """Sends the messages of a websocket back."""
+    """Accepts a websocket, and echoes its messages."""
     websocket = web.WebSocketResponse()
     await websocket.prepare(request)
     async for message in websocket:
@@ -68,8 +56,8 @@ def instance(name, address, **fields):
 
 
 @dataclass(slots=True)
-class Local:
-    """A proxy that listens, and is told its instances here. client: takes paths."""
+class LocalProxy:
+    """A listening proxy whose instances the test sets directly. `client` has the proxy as its base URL."""
 
     proxy: BuiltinProxy
     listener: Listener
@@ -82,17 +70,17 @@ class Local:
 
     def announce(self, name, address, **fields):
         self.instances[name] = instance(name, address, **fields)
-        self._tell()
+        self._update_proxy()
 
     def drain(self, name):
         self.instances[name] = replace(self.instances[name], state=State.DRAINING)
-        self._tell()
+        self._update_proxy()
 
     def withdraw(self, name):
         del self.instances[name]
-        self._tell()
+        self._update_proxy()
 
-    def _tell(self):
+    def _update_proxy(self):
         self.proxy.update([self.instances[name] for name in sorted(self.instances)])
 
     async def connect(self):
@@ -100,7 +88,7 @@ class Local:
         return await asyncio.open_connection(host, int(port))
 
     async def exchange(self, data):
-        """Sends it, and reads until the proxy closes."""
+        """Sends the bytes on a new connection, and returns all that the proxy sends until it closes the connection."""
         reader, writer = await self.connect()
         writer.write(data)
         try:
@@ -110,9 +98,9 @@ class Local:
 
 
 @contextlib.asynccontextmanager
-async def proxying(*instances, **options):
-    """A proxy with the instances a, b, c…. Each is an address, or a function that gets requests, or connections if it
-    has two parameters. options: of Options and of Listener."""
+async def local_proxy(*instances, **options):
+    """Yields a proxy with the instances a, b, c and d. Each argument is an address, a request handler, or a connection
+    handler, which has two parameters. `options` are passed to Options or Listener."""
     listening = {name: options.pop(name) for name in signature(Listener).parameters if name in options}
     proxy = BuiltinProxy("web", Options(**options))
     listener = Listener(proxy, "127.0.0.1", 0, **{"stop_timeout_s": 0.0, **listening})
@@ -120,15 +108,16 @@ async def proxying(*instances, **options):
         await listener.start()
         stack.push_async_callback(listener.stop)
         client = await stack.enter_async_context(aiohttp.ClientSession(f"http://{listener.address}"))
-        local = Local(proxy, listener, client)
+        local = LocalProxy(proxy, listener, client)
         for name, each in zip("abcd", instances, strict=False):
             if callable(each):
-                server = tcp_server(each) if len(signature(each).parameters) == 2 else serving(each)
+                server = tcp_server(each) if len(signature(each).parameters) == 2 else http_server(each)
                 local.announce(name, await stack.enter_async_context(server))
             else:
                 local.announce(name, each)
         yield local
 
 
-async def head(reader):
+async def read_head(reader):
+    """Reads the start line and the headers of an HTTP message."""
     return await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 10)

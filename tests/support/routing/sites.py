@@ -15,8 +15,8 @@ from yarl import URL
 from kvstore.client import Client
 from kvstore.discovery import announce
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
-from tests.support.routing.instances import serving
-from tests.support.waiting import until
+from tools.launcher.routing import http_server
+from tools.launcher.waiting import until
 
 SITES = {
     "shop": ["shop.example", "www.shop.example"],
@@ -74,7 +74,7 @@ async def site(client, service, routes):
         return web.Response(text=f"{service} {request.raw_path}")
 
     async with (
-        serving(respond) as address,
+        http_server(respond) as address,
         announce(service, address=address, routes=routes, endpoints=client),
     ):
         for route in routes:

@@ -17,8 +17,6 @@ from collections import Counter
 from pathlib import Path
 
 from kvstore.version import VERSION
-from tests.support.machines import isolate
-from tests.support.programs import KVSTORE
 from tests.system.chaos.campaign import campaign
 from tests.system.chaos.faults import CHANGES_OF_MEMBERS, FAULTS, Pattern
 from tests.system.chaos.findings import OPERATIONS_MIN
@@ -26,6 +24,8 @@ from tests.system.chaos.machines import file_systems, make_certificates
 from tests.system.chaos.processes import make_clocks
 from tests.system.chaos.run import Plan
 from tests.verification.report import next_seed, record
+from tools.launcher.hosts import isolate
+from tools.launcher.programs import KVSTORE
 
 ROUTING_EVERY = 10
 CAN_ROUTE = shutil.which("haproxy") is not None and (Path(sys.executable).parent / "envoy").exists()

@@ -5,8 +5,8 @@ import json
 import pickle
 import sys
 
-from tests.support.machines import OWN_NAMESPACES
 from tests.system.chaos.findings import Findings
+from tools.launcher.hosts import OWN_NAMESPACES
 
 LINE_BYTES_MAX = 64 << 20
 

@@ -20,9 +20,9 @@ from kvstore.client.rpc.methods import MEMBER_ADD_READ_ONLY
 from kvstore.guarantees.history import Violation
 from kvstore.guarantees.session import until_done
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.machines import CLIENTS, run_shell
 from tests.system.chaos.machines import Deployment, Machine, patience
 from tests.system.chaos.processes import set_clock
+from tools.launcher.hosts import CLIENT_ADDRESS, run_shell
 
 SLOW_LINKS_KBIT = (512, 4096)
 CHANGE_LIMIT_S = 300.0
@@ -112,7 +112,7 @@ async def vanished(scene):
     """Peers and clients get no FIN and no RST: their connections stay open."""
     with scene.reserved() as machine:
         others = [each for each in scene.deployment.machines if each is not machine]
-        everybody = [CLIENTS, *(each.address for each in others)]
+        everybody = [CLIENT_ADDRESS, *(each.address for each in others)]
         machine.block(*everybody)
         machine.shell("iptables -I OUTPUT ! -o lo -j DROP")
         machine.kill()

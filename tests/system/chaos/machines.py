@@ -14,12 +14,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kvstore.client import Tls
-from tests.support.certificates import Authority, Pair
 from tests.support.forked import Forked
-from tests.support.machines import CLIENTS, Host, address, make_bridge, run_shell
-from tests.support.programs import KVSTORE, clean_environment, member_flags
-from tests.support.waiting import wait_for
 from tests.system.chaos.processes import clock_path, start_member, start_program
+from tools.launcher.certificates import Authority, KeyPair
+from tools.launcher.cluster import member_flags
+from tools.launcher.hosts import CLIENT_ADDRESS, Host, address, make_bridge, run_shell
+from tools.launcher.programs import KVSTORE, clean_environment
+from tools.launcher.waiting import wait_for
 
 DISK_BYTES = 320 << 20
 """The least that mkfs.xfs takes is 300 MiB."""
@@ -332,7 +333,7 @@ class Deployment:
 
     def start_relay(self):
         """`kvstore grpc-proxy` beside the clients. Returns its endpoint."""
-        endpoint, trusted = f"{CLIENTS}:2379", _authority(self.certificates)
+        endpoint, trusted = f"{CLIENT_ADDRESS}:2379", _authority(self.certificates)
         pair = _pair(self.certificates, "relay")
         command = [*KVSTORE, "grpc-proxy", "start", f"--listen-addr={endpoint}"]
         command += [f"--endpoints={','.join(f'https://{each}' for each in self.endpoints)}"]
@@ -359,7 +360,7 @@ def make_certificates(folder):
         name, address = _name_and_address(number)
         authority.issue(name, cn=name, hosts=(address, "127.0.0.1"))
     authority.issue("client", cn="root")
-    authority.issue("relay", cn="root", hosts=(CLIENTS,))
+    authority.issue("relay", cn="root", hosts=(CLIENT_ADDRESS,))
 
 
 def _authority(certificates):
@@ -367,7 +368,7 @@ def _authority(certificates):
 
 
 def _pair(certificates, name):
-    return Pair(certificates / f"{name}.pem", certificates / f"{name}.key", serial=0)
+    return KeyPair(certificates / f"{name}.pem", certificates / f"{name}.key", serial=0)
 
 
 def deploy(folder, certificates, size, program, file_system):

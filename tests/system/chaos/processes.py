@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.support.forked import Forked
-from tests.support.programs import KVSTORE, clean_environment
+from tools.launcher.programs import KVSTORE, clean_environment
 
 CLONE_NEWNET = 0x40000000
 
@@ -31,7 +31,9 @@ def start_member(flags, network, log_path):
     clock = clock_path(log_path)
     if not clock.exists():
         clock.write_bytes(bytes(8))
-    return Forked([*KVSTORE, *flags], log_path, {}, partial(_enter, network, clock))
+    return Forked(
+        [*KVSTORE, "--slow-leader-transfer=true", *flags], log_path, {}, partial(_enter, network, clock)
+    )
 
 
 def _enter(network, clock):

@@ -16,12 +16,12 @@ import aiohttp
 from kvstore.guarantees.history import Violation
 from kvstore.guarantees.session import until_done
 from kvstore.shared.instance import ROOT, encode
-from tests.support.programs import Programs
 from tests.support.routing.backends import Backend
-from tests.support.routing.programs import Environment
-from tests.support.routing.proxies import Envoy, Haproxy
 from tests.system.chaos.findings import Findings, hits
 from tests.system.chaos.machines import patience
+from tools.launcher.process import Programs
+from tools.launcher.proxies import Envoy, Haproxy
+from tools.launcher.routing import Environment
 
 SERVICE = "web"
 INSTANCES = 4

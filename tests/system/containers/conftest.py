@@ -4,20 +4,18 @@ import os
 
 import pytest
 
-from tests.support.members import running_cluster
-from tests.support.routing.programs import environment
 from tests.system.containers.engine import running_engine
 from tests.system.containers.image import build_all
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import require_root
+from tools.launcher.routing import environment
 
 collect_ignore_glob = [] if os.environ.get("CONTAINERS") else ["test_*.py"]
 
 
 @pytest.fixture(scope="session")
 def engine():
-    if os.geteuid() != 0:
-        if os.environ.get("CI"):
-            pytest.fail("a Docker engine is started as root, and CI is set", pytrace=False)
-        pytest.skip("a Docker engine is started as root")
+    require_root("start a Docker engine")
     with running_engine() as made:
         build_all(made)
         yield made

@@ -13,8 +13,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.support.programs import need
-from tests.support.waiting import wait_for
+from tools.launcher.programs import require_program
+from tools.launcher.waiting import wait_for
 
 START_TIMEOUT_S = 60.0
 
@@ -28,8 +28,8 @@ class Engine:
         self._enter = enter
         self.folder = folder
         self.url = f"unix://{folder}/d.sock"
-        self._docker = need("docker")
-        self._dockerd = need("dockerd")
+        self._docker = require_program("docker")
+        self._dockerd = require_program("dockerd")
         self._process = None
         # The classic builder: it can do without a plugin, and without a network.
         self.environment = {**os.environ, "DOCKER_HOST": self.url, "DOCKER_BUILDKIT": "0"}

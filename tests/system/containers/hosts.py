@@ -14,10 +14,10 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.machines import run_shell
-from tests.support.waiting import wait_for
 from tests.system.containers.engine import Engine, running_engine
 from tests.system.containers.image import ROOT
+from tools.launcher.hosts import run_shell
+from tools.launcher.waiting import wait_for
 
 IMAGE = "mounted"
 MOUNTS = sorted({f"{path}:{path}:ro" for path in ("/usr", ROOT, sys.prefix, sys.base_prefix)})

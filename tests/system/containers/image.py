@@ -14,8 +14,8 @@ import threading
 import tomllib
 from pathlib import Path
 
-from tests.support.programs import need
 from tests.system.installed import copy_tracked
+from tools.launcher.programs import require_program
 
 ROOT = Path(__file__).parents[3]
 CACHE = ROOT / ".cache" / "containers"
@@ -32,7 +32,7 @@ def build_all(engine):
     fetching.start()
     archive = base_archive()
     with archive.open("rb") as content:
-        docker = [need("docker"), "import", "-", BASE]
+        docker = [require_program("docker"), "import", "-", BASE]
         subprocess.run(docker, stdin=content, env=engine.environment, check=True, timeout=300)
     engine.docker("tag", BASE, BUILD_BASE)
     with tempfile.TemporaryDirectory() as folder:
@@ -80,7 +80,7 @@ def base_archive(packages=PACKAGES):
     CACHE.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=CACHE) as folder:
         root = Path(folder) / "root"
-        command = ["unshare", "--mount", need("debootstrap")]  # what it mounts ends with it
+        command = ["unshare", "--mount", require_program("debootstrap")]  # what it mounts ends with it
         command += ["--variant=minbase", f"--include={packages}", "bookworm", str(root)]
         _run(command, timeout_s=900.0)
         for name in ("python", "python3"):

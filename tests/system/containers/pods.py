@@ -8,8 +8,8 @@ from types import MappingProxyType
 
 import yaml
 
-from tests.support.http import ask
-from tests.support.waiting import wait_for
+from tests.support.http import fetch
+from tools.launcher.waiting import wait_for
 
 NETWORK = "pods"
 READY_S = 120.0
@@ -94,7 +94,7 @@ class Pod:
         container = self._spec["containers"][0]
         asked = container[probe]["httpGet"]
         port = next(each["containerPort"] for each in container["ports"] if each["name"] == asked["port"])
-        return ask(f"http://{self.address}:{port}{asked['path']}", timeout_s=5)[0] == 200
+        return fetch(f"http://{self.address}:{port}{asked['path']}", timeout_s=5)[0] == 200
 
     def delete(self):
         """SIGTERM to all containers, and time to end. Those with a preStop hook get it when the hook has ended."""

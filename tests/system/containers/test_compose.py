@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.http import ask
-from tests.support.programs import free_ports, need
-from tests.support.waiting import wait_for
+from tests.support.http import fetch
 from tests.system.containers.image import ROOT
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import require_program
+from tools.launcher.waiting import wait_for
 
 UP_S = 90.0
 
@@ -36,7 +37,7 @@ class Compose:
 
     def request(self):
         """The answer of the next web server; "" where there was none."""
-        return ask(f"http://127.0.0.1:{self.web}/", timeout_s=5)[1].strip()
+        return fetch(f"http://127.0.0.1:{self.web}/", timeout_s=5)[1].strip()
 
     def answering(self):
         return {self.request() for _ in range(6)}
@@ -47,10 +48,10 @@ class Compose:
 
 def _program():
     """The plugin, or the program that was there before it."""
-    docker = need("docker")
+    docker = require_program("docker")
     if subprocess.run([docker, "compose", "version"], capture_output=True, env=os.environ).returncode == 0:
         return [docker, "compose"]
-    return [need("docker-compose")]
+    return [require_program("docker-compose")]
 
 
 @pytest.fixture

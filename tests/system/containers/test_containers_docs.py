@@ -5,8 +5,8 @@ import re
 from kvstore.services.readiness.docker.labels import FIELDS, PREFIX, SERVICE
 from tests.support.containers import docker, until_announced
 from tests.support.pages import run
-from tests.support.programs import free_ports
 from tests.system.containers.image import ROOT
+from tools.launcher.ports import free_ports
 
 PAGE = ROOT / "docs/how-to/containers.md"
 

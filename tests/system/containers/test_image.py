@@ -5,9 +5,9 @@ import signal
 
 import pytest
 
-from tests.support.programs import free_ports
-from tests.support.waiting import wait_for
 from tests.system.containers.image import build_compiled
+from tools.launcher.ports import free_ports
+from tools.launcher.waiting import wait_for
 
 HOST = "--network=host"
 IMPATIENT = ("--health-interval=1s", "--health-timeout=2s", "--health-retries=1")

@@ -6,8 +6,8 @@ import os
 import signal
 
 from tests.support.containers import WAIT_S, announced, docker, until_announced
-from tests.support.http import ask
-from tests.support.programs import free_ports
+from tests.support.http import fetch
+from tools.launcher.ports import free_ports
 
 SERVER = ["kvstore", "python", "-m", "http.server", "--directory=/opt"]
 
@@ -31,7 +31,7 @@ async def run(engine, env, name, *options, command):
 
 
 def answers(port):
-    return ask(f"http://127.0.0.1:{port}/", timeout_s=5)[0] == 200
+    return fetch(f"http://127.0.0.1:{port}/", timeout_s=5)[0] == 200
 
 
 async def test_published_ports_and_the_hosts_network(env, cleared):

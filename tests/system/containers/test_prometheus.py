@@ -3,9 +3,9 @@
 import asyncio
 
 from tests.support.containers import docker
-from tests.support.programs import free_ports
-from tests.support.prometheus import discovering
-from tests.support.waiting import wait_for
+from tests.support.prometheus import running_prometheus
+from tools.launcher.ports import free_ports
+from tools.launcher.waiting import wait_for
 
 
 async def test_prometheus_follows_the_start_and_exit_of_a_container(env, cleared, tmp_path):
@@ -14,7 +14,7 @@ async def test_prometheus_follows_the_start_and_exit_of_a_container(env, cleared
     options = [f"--label=kvstore.{name}={value}" for name, value in labels.items()]
     announcer = await env.kvctl("announcer", "announce", "docker", f"--engine={cleared.url}", "--linger=0")
     await announcer.wait_line("the Docker engine runs")
-    with discovering(tmp_path, env.endpoint) as active:
+    with running_prometheus(tmp_path, env.endpoint) as active:
 
         def services():
             found = active()

@@ -2,16 +2,17 @@
 
 import asyncio
 import json
-import os
 import signal
 import sys
 
 import pytest
 
-from tests.support.programs import KVCTL, KVSTORE, Programs, member_flags, need
-from tests.support.waiting import until
 from tests.system.containers.hosts import IMAGE, MOUNTS, two_hosts
 from tests.system.containers.image import ROOT
+from tools.launcher.cluster import member_flags
+from tools.launcher.process import Programs
+from tools.launcher.programs import KVCTL, KVSTORE, require_program, require_root
+from tools.launcher.waiting import until
 
 ENDPOINT = "10.77.0.1:2379"
 PROXY = "127.0.0.1:9000"
@@ -87,8 +88,7 @@ async def until_responses(host, *names):
 
 @pytest.fixture(scope="module")
 def hosts():
-    if os.geteuid():
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("namespaces and Docker engines need root")
+    require_root("start a Docker engine")
     with two_hosts() as made:
         yield made
 
@@ -119,7 +119,7 @@ def compose(directory, **services):
     common = {"image": IMAGE, "volumes": MOUNTS, "environment": {"PYTHONPATH": str(ROOT)}}
     content = {"version": "2.4", "services": {name: common | one for name, one in services.items()}}
     (directory / "compose.yaml").write_text(json.dumps(content))
-    return [need("docker-compose"), "--project-name=site", f"--file={directory}/compose.yaml"]
+    return [require_program("docker-compose"), "--project-name=site", f"--file={directory}/compose.yaml"]
 
 
 async def test_same_compose_file_on_two_hosts(site, tmp_path):

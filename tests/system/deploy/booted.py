@@ -9,10 +9,10 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from tests.support.machines import make_bridge, run_shell
-from tests.support.programs import need
-from tests.support.waiting import wait_for
 from tests.system.containers.image import base_archive
+from tools.launcher.hosts import make_bridge, run_shell
+from tools.launcher.programs import require_program
+from tools.launcher.waiting import wait_for
 
 PACKAGES = "systemd,systemd-sysv,dbus,python3,python3-venv,python3-pip,ca-certificates"
 BOOT_S = 120.0
@@ -25,7 +25,13 @@ class Booted:
 
     def __init__(self, root, name="alone", address=""):
         self.root, self.name, self.address = root, name, address
-        command = [need("systemd-nspawn"), "--quiet", "--boot", f"--directory={root}", f"--machine={name}"]
+        command = [
+            require_program("systemd-nspawn"),
+            "--quiet",
+            "--boot",
+            f"--directory={root}",
+            f"--machine={name}",
+        ]
         command += ["--register=no", "--keep-unit", "--console=pipe"]
         command += ["--network-bridge=br0"] if address else ["--private-network"]
         self._container = subprocess.Popen(

@@ -14,10 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import yaml
 
-from tests.support.http import ask
-from tests.support.waiting import wait_for
+from tests.support.http import fetch
 from tests.system.containers.image import ROOT, own_wheel
 from tests.system.deploy.booted import network, system
+from tools.launcher.programs import require_root
+from tools.launcher.waiting import wait_for
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(1800)]
 MEMBERS = ("kv1", "kv2", "kv3")
@@ -55,8 +56,7 @@ def package(folder):
 
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory):
-    if os.geteuid() != 0:
-        pytest.skip("machines are started as root")
+    require_root("boot a system with systemd-nspawn")
     names = [*MEMBERS, "proxy", *WEBS]
     hosts = {name: f"10.77.{n // 250 + 1}.{n % 250 + 1}" for n, name in enumerate(names)}
     with system() as root:
@@ -70,7 +70,7 @@ def machines(tmp_path_factory):
 
 def answered_by(address):
     """Which web server answers through the proxy; "" where none does."""
-    return ask(f"http://{address}/", timeout_s=5)[1].strip()
+    return fetch(f"http://{address}/", timeout_s=5)[1].strip()
 
 
 def test_members_web_servers_and_a_proxy_find_each_other(machines):

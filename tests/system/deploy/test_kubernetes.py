@@ -9,10 +9,11 @@ import yaml
 
 from kvstore.member.settings.config import load
 from tests.system.deploy.chart import CHART, DEPLOY, manifests, rendered
+from tools.launcher.programs import require_module
 
 if not os.environ.get("CI"):
-    pytest.importorskip("helm_python", reason="`make venv` installs it")
-    pytest.importorskip("kubernetes_validate")
+    require_module("helm_python")
+    require_module("kubernetes_validate")
 
 OLDEST, NEWEST = "1.25", "1.37"
 EVERYTHING = {

@@ -14,10 +14,11 @@ import pytest
 
 from kvstore.client import ClientError
 from kvstore.client.sync import Client
-from tests.support.machines import Host, address, can_isolate, isolate, make_bridge
-from tests.support.pages import ROOT, blocks
-from tests.support.programs import need, program_path
-from tests.support.waiting import wait_for
+from tests.support.pages import ROOT
+from tools.code_blocks import blocks
+from tools.launcher.hosts import Host, address, isolate, make_bridge, require_namespaces
+from tools.launcher.programs import program_path, require_program
+from tools.launcher.waiting import wait_for
 
 GUIDE = ROOT / "docs/tutorials/secure-cluster.md"
 KVSTORE_ID = 990
@@ -174,9 +175,8 @@ def follow_guide(folder):
 @pytest.mark.deep
 @pytest.mark.timeout(300)
 def test_guide_and_replacement_of_all_certificates_under_load(tmp_path):
-    if not can_isolate():
-        pytest.skip("needs root, for network namespaces")
-    need("rsync")
+    require_namespaces()
+    require_program("rsync")
     command = [sys.executable, "-m", "tests.system.deploy.test_secure_cluster", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]

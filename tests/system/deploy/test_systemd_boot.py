@@ -1,16 +1,16 @@
 """docs/how-to/systemd.md, followed on a machine whose process 1 is a real systemd."""
 
-import os
 import re
 import shutil
 import time
 
 import pytest
 
-from tests.support.waiting import wait_for
 from tests.system.containers.image import ROOT, wheels
 from tests.system.deploy.booted import booted
 from tests.system.installed import copy_tracked
+from tools.launcher.programs import require_root
+from tools.launcher.waiting import wait_for
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(900)]
 PAGE = (ROOT / "docs/how-to/systemd.md").read_text()
@@ -20,8 +20,7 @@ WEB = "[Service]\nExecStart=python3 -m http.server 80\n"
 
 @pytest.fixture(scope="module")
 def machine():
-    if os.geteuid() != 0:
-        pytest.skip("a machine is started as root")
+    require_root("boot a system with systemd-nspawn")
     with booted() as made:
         copy_tracked(made.root / "src")
         shutil.copytree(wheels(), made.root / "src" / "wheels")

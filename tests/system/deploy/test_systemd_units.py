@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.programs import need
+from tools.launcher.programs import require_program
 
 UNITS = Path(__file__).parents[3] / "deploy" / "systemd"
 SERVICES = sorted(UNITS.glob("*.service"))
@@ -15,7 +15,7 @@ EXPOSURE_LIMIT = 20  # tenths, of 100; systemd says "OK" below 50
 
 
 def test_systemd_understands_every_line(tmp_path):
-    analyze = need("systemd-analyze")
+    analyze = require_program("systemd-analyze")
     shutil.copytree("/usr/lib/systemd/system", tmp_path / "usr/lib/systemd/system", symlinks=True)
     programs = tmp_path / "usr/bin"
     programs.mkdir()
@@ -35,7 +35,12 @@ def test_systemd_understands_every_line(tmp_path):
 
 @pytest.mark.parametrize("unit", SERVICES, ids=lambda unit: unit.stem)
 def test_systemd_units_are_sandboxed(unit):
-    command = [need("systemd-analyze"), "security", "--offline=true", f"--threshold={EXPOSURE_LIMIT}"]
+    command = [
+        require_program("systemd-analyze"),
+        "security",
+        "--offline=true",
+        f"--threshold={EXPOSURE_LIMIT}",
+    ]
     done = subprocess.run(
         [*command, "--json=short", "--no-pager", str(unit)], capture_output=True, text=True, timeout=60
     )

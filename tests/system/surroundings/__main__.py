@@ -13,11 +13,11 @@ from pathlib import Path
 
 from kvstore.client import ClientError
 from kvstore.shared.instance import ROOT, Instance, encode
-from tests.support.machines import CLIENTS, isolate
 from tests.system.chaos.machines import patience
 from tests.system.surroundings.changes import CHANGES
 from tests.system.surroundings.subjects import start
 from tests.system.surroundings.world import World
+from tools.launcher.hosts import CLIENT_ADDRESS, isolate
 
 PAGE = Path(__file__).parents[3] / "docs/explanation/verification.md"
 BEGIN, END = "<!-- written by python -m tests.system.surroundings --record -->", "<!-- end of the table -->"
@@ -51,7 +51,7 @@ class Announced:
 
 
 def probe(client, number):
-    one = Instance("web", f"probe-{number}", f"{CLIENTS}:{1000 + number}")
+    one = Instance("web", f"probe-{number}", f"{CLIENT_ADDRESS}:{1000 + number}")
     for key, value in ((b"probe", str(number)), (one.key, encode(one))):
         written = False
         while not written:

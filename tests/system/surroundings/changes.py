@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 from kvstore.client import ClientError
 from kvstore.client.sync import Client
-from tests.support.machines import address, run_shell
-from tests.support.waiting import wait_for
 from tests.system.surroundings.world import APP, PASSWORD, USER, World
+from tools.launcher.hosts import address, run_shell
+from tools.launcher.waiting import wait_for
 
 ASLEEP_S = 4.0
 """Twice the TTL of what is announced, and of locks."""

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 
 from kvstore.client import ClientError
 from kvstore.client.sync import Client
-from tests.support.http import ask
-from tests.support.machines import address
-from tests.support.programs import KVSTORE, need
-from tests.support.waiting import wait_for
+from tests.support.http import fetch
 from tests.system.surroundings.world import APP, ENDPOINTS, PASSWORD, USER
+from tools.launcher.hosts import address
+from tools.launcher.programs import KVSTORE, require_program
+from tools.launcher.waiting import wait_for
 
 HELD_S = 0.5
 """What a program last held so long ago, it does not hold."""
@@ -67,7 +67,7 @@ from tests.support.fixtures.docker_engine import SilentEngine
 
 found = document(labels={"kvstore.service": "app", "kvstore.id": "docker"})
 engine = web.Application()
-engine.router.add_get("/{path:.*}", SilentEngine(found).answer)
+engine.router.add_get("/{path:.*}", SilentEngine(found).handle)
 web.run_app(engine, host="127.0.0.1", port=2375)
 """
 
@@ -109,17 +109,17 @@ def start(world):
     tls = ("cacert", "ca.pem"), ("cert", "app.pem"), ("key", "app.key")
     stats, mirror, target = folder / "haproxy.sock", f"{app}:2379", f"{app}:2381"
     (folder / "haproxy.cfg").write_text(HAPROXY.format(stats))
-    world.run("haproxy", need("haproxy"), "-f", str(folder / "haproxy.cfg"))
+    world.run("haproxy", require_program("haproxy"), "-f", str(folder / "haproxy.cfg"))
     world.kvctl("to-haproxy", "route", "haproxy", *route, f"--socket={stats}", "--backend=web")
     world.kvctl("xds", "route", "xds", *route, f"--listen={app}:18000")
     (folder / "caddy.json").write_text(json.dumps(CADDY))
-    world.run("caddy", need("caddy"), "run", f"--config={folder}/caddy.json")
+    world.run("caddy", require_program("caddy"), "run", f"--config={folder}/caddy.json")
     world.kvctl("to-caddy", "route", "caddy", *route, f"--admin=http://127.0.0.1:{CADDY_ADMIN}", "--id=web")
     for number, endpoint in enumerate((mirror, target), 2380):
         urls = [f"--{kind}-client-urls=http://{endpoint}" for kind in ("listen", "advertise")]
         peers = f"--listen-peer-urls=http://127.0.0.1:{number}"
         copy = world.run(f"copy-{number}", *KVSTORE, f"--data-dir={folder}/copy-{number}", *urls, peers)
-        copy.wait_said("ready to serve client requests")
+        copy.wait_output("ready to serve client requests")
     world.kvctl("make-mirror", "make-mirror", mirror, "--dest-insecure-transport")
     from_store = [f"--from-{name}={folder / file}" for name, file in tls]
     from_store += [f"--from-user={USER}:{PASSWORD}", f"--from={ENDPOINTS}"]
@@ -194,7 +194,7 @@ def _servers(stats):
 
 
 def _http(host, port, path="/"):
-    return ask(f"http://{host}:{port}{path}", timeout_s=0.5)[1]
+    return fetch(f"http://{host}:{port}{path}", timeout_s=0.5)[1]
 
 
 def _dns(host, port, number):

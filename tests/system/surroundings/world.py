@@ -7,10 +7,12 @@ import signal
 from dataclasses import dataclass
 
 from kvstore.client.sync import Client
-from tests.support.certificates import Authority
-from tests.support.machines import Host, address, make_bridge, run_shell
-from tests.support.programs import KVCTL, KVSTORE, Process, clean_environment, member_flags
 from tests.system.chaos.processes import make_clocks, set_clock
+from tools.launcher.certificates import Authority
+from tools.launcher.cluster import member_flags
+from tools.launcher.hosts import Host, address, make_bridge, run_shell
+from tools.launcher.process import Process
+from tools.launcher.programs import KVCTL, KVSTORE, clean_environment
 
 USER, PASSWORD = "app", "old"
 APP = 10

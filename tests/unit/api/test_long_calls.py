@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 from kvstore.member.api.long_calls import STARTED_MAX, LongCalls
 from tests.support.fakes import FakeCall
-from tests.support.fixtures.scheduler import Bench, ended
+from tests.support.fixtures.scheduler import SchedulerHarness, finished_jobs
 
 
-class Calls(Bench):
+class Calls(SchedulerHarness):
     def __init__(self):
         super().__init__()
         meter = SimpleNamespace(clock=lambda: self.now, response_bytes=0)
@@ -42,7 +42,7 @@ def test_few_calls_keep_a_partial_response_and_all_end_once():
         assert len({name.split("/")[0] for name in bench.unfinished}) == len(bench.unfinished)
         most = max(most, len(bench.unfinished))
     assert most == STARTED_MAX
-    assert sorted(ended(done)) == sorted(names)
+    assert sorted(finished_jobs(done)) == sorted(names)
 
 
 def test_a_short_call_does_not_wait_for_a_place():
@@ -52,7 +52,7 @@ def test_a_short_call_does_not_wait_for_a_place():
     for _ in range(4 * STARTED_MAX):
         bench.next_slice()
     bench.call(0, "short", 1)
-    assert "short" in [name for _ in range(2 * STARTED_MAX) for name in ended(bench.next_slice())]
+    assert "short" in [name for _ in range(2 * STARTED_MAX) for name in finished_jobs(bench.next_slice())]
 
 
 def test_cancelled_calls_end_whether_they_run_or_wait():
@@ -62,7 +62,7 @@ def test_cancelled_calls_end_whether_they_run_or_wait():
         bench.next_slice()
     for call in calls:
         call.cancelled = True
-    assert sorted(ended(bench.finish())) == list(range(2_000))
+    assert sorted(finished_jobs(bench.finish())) == list(range(2_000))
     assert not bench.unfinished
 
 

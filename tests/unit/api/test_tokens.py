@@ -18,7 +18,7 @@ from kvstore import errors
 from kvstore.member.api.tokens import METHODS, SimpleTokens, TokenAhead, TokenOptions, open_jwt, parse_options
 from kvstore.member.state.auth.store import AuthStore, Identity
 from kvstore.pb.internal_pb2 import UserRecord
-from tests.support.certificates import Authority
+from tools.launcher.certificates import Authority
 
 WHO = Identity("u", 3)
 SECRET = b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"

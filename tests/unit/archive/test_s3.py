@@ -11,9 +11,9 @@ import pytest
 from kvstore.member.archive import s3
 from kvstore.member.archive.stores import NotFound, StoreFailed, open_store
 from tests.support.buckets import fake_credentials, running_bucket_server
-from tests.support.certificates import Authority
 from tests.support.depth import scaled
 from tests.support.fake_s3 import Cut, FakeS3, Reject, Slow
+from tools.launcher.certificates import Authority
 
 HISTORY = "9f3c2a7be01d4c55"
 PATH = f"{HISTORY}/file"

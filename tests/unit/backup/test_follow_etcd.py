@@ -24,8 +24,8 @@ from raft import Entry as RaftEntry
 from raft import HardState as RaftState
 from raft.membership import initial
 from tests.support.fixtures.etcd_directory import ADD, change, database
-from tests.support.waiting import until
 from tests.unit.etcd_db.etcd_log import Writer
+from tools.launcher.waiting import until
 
 MEMBERS = (7, 8, 9)
 

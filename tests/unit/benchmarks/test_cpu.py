@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 from benchmarks.cases.cpu import cpu_s
-from tests.support.waiting import wait_for
+from tools.launcher.waiting import wait_for
 
 PARENT = """
 import subprocess, sys

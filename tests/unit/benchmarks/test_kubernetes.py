@@ -11,7 +11,7 @@ from benchmarks.cases.workloads.kubernetes import control_plane
 from benchmarks.cases.workloads.kubernetes_mix import PODS, Request, Verb, Wave, generate
 from benchmarks.harness.load import LoadFailed
 from benchmarks.reports.figures import percentile
-from tools.cluster import server_program
+from tools.launcher.programs import program_path
 
 
 def test_the_command_line_lists_the_case():
@@ -31,7 +31,7 @@ def test_the_mix_matches_the_recording(seed):
 
 
 async def test_a_member_passes_and_wrong_results_fail(tmp_path, monkeypatch):
-    async with control_plane(server_program(), tmp_path) as (_, replay):
+    async with control_plane(program_path(), tmp_path) as (_, replay):
         await replay.run(generate(1, 400))
         assert replay.event_count > 150
         key = next(iter(replay._stored))

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from tests.support.programs import program_path
 from tests.unit.client.server import Peer, answers, serving
+from tools.launcher.programs import program_path
 
 
 @pytest.mark.parametrize("command", ["status", "health", "hashkv"])

@@ -14,10 +14,10 @@ from kvstore.cli.main import main, root
 from kvstore.cli.options import DURATIONS, NAMES, SWITCHES, Settings, from_environment
 from kvstore.cli.run import variables
 from kvstore.client import Tls
-from tests.support.fixtures.cli_options import VERBS, parse
+from tests.support.fixtures.cli_options import COMMANDS, parse
 
 
-@pytest.mark.parametrize(("name", "command"), VERBS, ids=[name for name, _ in VERBS])
+@pytest.mark.parametrize(("name", "command"), COMMANDS, ids=[name for name, _ in COMMANDS])
 def test_every_verb_has_help_with_an_example(name, command):
     context = click.Context(command, info_name=name)
     shown = command.get_help(context)
@@ -27,7 +27,7 @@ def test_every_verb_has_help_with_an_example(name, command):
     assert all(option.help or option.hidden for option in command.params if isinstance(option, click.Option))
 
 
-@pytest.mark.parametrize(("name", "command"), VERBS, ids=[name for name, _ in VERBS])
+@pytest.mark.parametrize(("name", "command"), COMMANDS, ids=[name for name, _ in COMMANDS])
 def test_every_example_can_be_pasted(name, command):
     """The command and its flags exist, and explanations are shell comments."""
     text = re.sub(r"\\\n *", "", command.epilog or "")
@@ -92,7 +92,9 @@ def test_usage_errors_suggest_a_correction(capsys, words, said):
 
 def test_numbers_fit_in_what_is_sent():
     """Otherwise protobuf refuses them with a traceback."""
-    unbounded = [(name, each.name) for name, verb in VERBS for each in verb.params if each.type is click.INT]
+    unbounded = [
+        (name, each.name) for name, verb in COMMANDS for each in verb.params if each.type is click.INT
+    ]
     assert not unbounded
 
 

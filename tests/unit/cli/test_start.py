@@ -11,8 +11,8 @@ import pytest
 from kvstore.cli import main
 from kvstore.cli.options import Settings
 from kvstore.cli.run import _reach
-from tests.support.waiting import until
 from tests.unit.client.server import Peer, serving
+from tools.launcher.waiting import until
 
 PROGRAM = """
 import os, signal, sys

@@ -15,11 +15,13 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.commands.txn_parser import read_txn
-from tests.support.certificates import Authority
-from tests.support.depth import some
-from tests.support.fixtures.cli_examples import EXAMPLES, GO_ON
-from tests.support.members import running_cluster
-from tests.support.programs import KVCTL, Process, run_kvctl
+from tests.support.depth import sample
+from tests.support.fixtures.cli_examples import EXAMPLES, LONG_RUNNING
+from tests.support.programs import run_kvctl
+from tools.launcher.certificates import Authority
+from tools.launcher.cluster import running_cluster
+from tools.launcher.process import Process
+from tools.launcher.programs import KVCTL
 
 
 def listener(folder: Path, first: bytes = b"", context: ssl.SSLContext | None = None) -> str:
@@ -76,7 +78,7 @@ def troubles(tmp_path_factory):
 def test_every_command_beside_every_trouble(troubles, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     wrong = []
-    for name, cause in some(list(itertools.product(EXAMPLES, troubles)), 120):
+    for name, cause in sample(list(itertools.product(EXAMPLES, troubles)), 120):
         status, _, err = run_kvctl(
             [*troubles[cause], *EXAMPLES[name]], b"\n\n\n" if name == "txn" else b"p\np\n"
         )
@@ -86,15 +88,15 @@ def test_every_command_beside_every_trouble(troubles, tmp_path, monkeypatch):
     assert not wrong, "\n".join(wrong)
 
 
-@pytest.mark.parametrize("name", some(list(GO_ON), 2))
+@pytest.mark.parametrize("name", sample(list(LONG_RUNNING), 2))
 def test_what_goes_on_says_why_and_ends_quietly(name, tmp_path):
     (tmp_path / "template").touch()
-    flags = GO_ON[name].replace("=out template", f"={tmp_path}/out {tmp_path}/template")
+    flags = LONG_RUNNING[name].replace("=out template", f"={tmp_path}/out {tmp_path}/template")
     command = [*KVCTL, *name.split(), *flags.split(), "--endpoints=127.0.0.1:1"]
     started = Process(name, "", command, tmp_path / "log")
     started.start()
     try:
-        started.wait_said("warning: the store cannot be reached: ")
+        started.wait_output("warning: the store cannot be reached: ")
         started.signal(signal.SIGINT)
         assert started.wait_exit() == 0
     finally:

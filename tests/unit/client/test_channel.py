@@ -34,12 +34,12 @@ from kvstore.errors import NoDataYet
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.transport.wire import frames as h2
 from kvstore.transport.wire.frames import frame
-from tests.support.programs import free_ports
 from tests.support.tcp_server import tcp_server
 from tests.unit.client.server import Peer, answering, answers, drop_packets, serving
 from tests.unit.client.wire import REQUEST, Recorder, setting
 from tests.unit.wire.fake_loop import FakeTransport
 from tests.unit.wire.peer import framed
+from tools.launcher.ports import free_ports
 
 
 def client_of(endpoint, **options):

@@ -10,10 +10,10 @@ from kvstore.client import Client, Unreachable
 from kvstore.client import sync as synchronous
 from kvstore.client.threads import background_loop
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.programs import free_ports
 from tests.support.tcp_server import tcp_server
-from tests.support.waiting import until
 from tests.unit.client.server import Peer, answering, answers, serving
+from tools.launcher.ports import free_ports
+from tools.launcher.waiting import until
 
 
 @pytest.fixture

@@ -14,9 +14,9 @@ import pytest
 from kvstore.client import Client, OutcomeUnknown
 from kvstore.client.transport import liveness
 from kvstore.client.transport.liveness import Liveness
-from tests.support.waiting import until
 from tests.unit.client.server import Peer, answers, serving
 from tests.unit.wire.fake_loop import FakeLoop
+from tools.launcher.waiting import until
 
 
 class Watched:

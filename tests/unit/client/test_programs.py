@@ -7,6 +7,7 @@ import pytest
 
 from kvstore.client import sync
 from tests.unit.client.server import answers, run_beside, serving
+from tools.launcher.programs import require_module
 
 FORKED = """
 import asyncio, ctypes, os, sys, threading
@@ -66,7 +67,7 @@ with Client(sys.argv[1]) as client:
 
 
 async def test_client_works_with_gevent():
-    pytest.importorskip("gevent", reason="`make venv` installs it")
+    require_module("gevent")
     async with serving(answers) as running:
         printed, errors = await run_beside(WITH_GREENLETS, running.endpoint.replace("127.0.0.1", "localhost"))
     assert (printed, errors) == ("5\n", "")

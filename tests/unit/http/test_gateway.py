@@ -13,8 +13,8 @@ from multidict import CIMultiDict
 from kvstore.member.http.pages import CONSOLE, Page, Route
 from kvstore.pb.etcdserverpb_pb2 import PutRequest, PutResponse, RangeResponse, WatchRequest, WatchResponse
 from kvstore.rpc import Status, StreamMethod, UnaryMethod
-from tests.support.waiting import until
 from tests.unit.http.harness import CONFIG, http_server
+from tools.launcher.waiting import until
 
 MESSAGE_BYTES_MAX = CONFIG["max_request_bytes"] + (512 << 10)
 RANGE, PUT, TXN, WATCH = (f"/etcdserverpb.{name}" for name in ("KV/Range", "KV/Put", "KV/Txn", "Watch/Watch"))

@@ -12,10 +12,10 @@ from kvstore.member.peers.transport import probe
 from kvstore.pb.internal_pb2 import PeerWelcome
 from raft.log import Entry
 from raft.messages import AppendEntries, Heartbeat
-from tests.support.fixtures.peers import Member, connected, fake_peer, heartbeat, hello, linked, running
-from tests.support.fixtures.snapshot_transfer import MESSAGE, Receiving, sender, snapshot
-from tests.support.programs import free_ports
+from tests.support.fixtures.peers import Member, fake_peer, heartbeat, hello, linked, running, until_connected
+from tests.support.fixtures.snapshot_transfer import MESSAGE, Receiver, sender, snapshot
 from tests.support.tcp_server import tcp_server
+from tools.launcher.ports import free_ports
 
 
 def unused_url():
@@ -38,7 +38,7 @@ async def test_wrong_url_of_one_member_does_not_break_the_link(kind):
             "a name without address": ["http://x.invalid:1"],
         }
         async with running(one, two, urls={(1, 2): urls.get(kind, [])}):
-            await connected(one, two)
+            await until_connected(one, two)
             one.gone.clear()  # before it dialed, it seemed so
             one.transport._links[2].redial()
             one.transport.send([heartbeat(1)])
@@ -94,7 +94,7 @@ async def test_link_recovers_if_one_member_can_dial(seed):
 async def test_order_is_kept_when_the_url_is_corrected(wrong):
     one, two = Member(1), Member(2)
     async with running(one, two, urls={(1, 2): [wrong or unused_url()]}):
-        await connected(one, two)
+        await until_connected(one, two)
         for context in range(1, 400):
             one.transport.send([heartbeat(context)])
             if context == 100:
@@ -221,11 +221,11 @@ async def test_redial_waits_after_a_dropped_connection():
 
 
 async def test_snapshot_to_a_member_that_cannot_be_dialed(tmp_path):
-    one, receiving, transfers = Member(1), Receiving(tmp_path / "two"), sender(tmp_path)
+    one, receiving, transfers = Member(1), Receiver(tmp_path / "two"), sender(tmp_path)
     two = receiving.member
     transfers.meter, receiving.transfers.meter = one.transport.meter, two.transport.meter
     async with running(one, two, urls={(1, 2): [unused_url()]}):
-        await connected(one, two)
+        await until_connected(one, two)
         path = snapshot(tmp_path, 3 << 20)
         greeting = one.transport.hello(2, "snapshot")
         greeting.level = 3
@@ -305,7 +305,7 @@ async def test_http_requests_on_the_peer_port():
         for first in (len(request), 2):
             received = asyncio.StreamReader()
             served = asyncio.StreamReaderProtocol(received, lambda _, answer: answer.close())
-            one.call(http=lambda served=served: served)
+            one.replace_callbacks(http=lambda served=served: served)
             _, writer = await asyncio.open_connection("127.0.0.1", one.sock.getsockname()[1])
             writer.write(request[:first])
             await asyncio.sleep(0.01)

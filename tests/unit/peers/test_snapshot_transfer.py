@@ -23,13 +23,13 @@ from kvstore.member.peers.snapshot_transfer import SnapshotFailed
 from kvstore.member.wal.disk import RealDisk
 from kvstore.pb.internal_pb2 import PeerWelcome
 from tests.support.fixtures.peers import fake_peer, hello, running
-from tests.support.fixtures.snapshot_transfer import HELLO, MESSAGE, Receiving, by_dialing, sender, snapshot
-from tests.support.waiting import until
+from tests.support.fixtures.snapshot_transfer import HELLO, MESSAGE, Receiver, connector, sender, snapshot
+from tools.launcher.waiting import until
 
 
 @pytest.fixture
 async def receiving(tmp_path):
-    member = Receiving(tmp_path / "receiving")
+    member = Receiver(tmp_path / "receiving")
     async with running(member.member):
         yield member
         await member.transfers.close()
@@ -38,7 +38,7 @@ async def receiving(tmp_path):
 @pytest.mark.parametrize("size", [0, 1, 256 << 10, (256 << 10) + 1, 30 << 20])
 async def test_transfer(receiving, tmp_path, size):
     path = snapshot(tmp_path, size)
-    await sender(tmp_path).send(by_dialing(receiving.url), HELLO, MESSAGE, str(path))
+    await sender(tmp_path).send(connector(receiving.url), HELLO, MESSAGE, str(path))
     ((from_id, message, found),) = receiving.arrived
     assert (from_id, message) == (1, MESSAGE)
     assert found == str(receiving.directory / f"{1000:016x}-{4:016x}.snapshot")
@@ -54,7 +54,7 @@ async def test_disk_error_of_the_receiver_is_reported_to_the_sender(receiving, t
     monkeypatch.setattr(receiving.transfers.disk, broken, fail)
     path = snapshot(tmp_path, 12 << 20)
     with pytest.raises(SnapshotFailed, match="No space left"):
-        await sender(tmp_path).send(by_dialing(receiving.url), HELLO, MESSAGE, str(path))
+        await sender(tmp_path).send(connector(receiving.url), HELLO, MESSAGE, str(path))
     assert not receiving.arrived
     assert not os.listdir(receiving.directory)
 
@@ -120,7 +120,7 @@ async def test_transfer_resumes_after_a_broken_connection(receiving, tmp_path, m
 
     async def connect(hello):
         await has_ended(receiving)
-        connections.append(await by_dialing(receiving.url)(hello))
+        connections.append(await connector(receiving.url)(hello))
         return connections[-1]
 
     def write_and_cut(handle, buffers, *, offset):
@@ -152,7 +152,7 @@ async def test_partial_file_is_not_used_for_another_snapshot(receiving, tmp_path
     (await send_part()).close()
     await has_ended(receiving)
     path = snapshot(tmp_path, len(DATA))
-    await sender(tmp_path).send(by_dialing(receiving.url), HELLO, MESSAGE, str(path))
+    await sender(tmp_path).send(connector(receiving.url), HELLO, MESSAGE, str(path))
     ((_, _, found),) = receiving.arrived
     assert Path(found).read_bytes() == path.read_bytes()
     writer = await send_part()
@@ -166,19 +166,19 @@ async def test_rate_limit(receiving, tmp_path):
     slow.bytes_per_s = 8 << 20
     loop = asyncio.get_running_loop()
     started = loop.time()
-    await slow.send(by_dialing(receiving.url), HELLO, MESSAGE, str(path))
+    await slow.send(connector(receiving.url), HELLO, MESSAGE, str(path))
     assert loop.time() - started >= (2 - 0.25) / 8  # all but the first chunk had to wait its turn
 
 
 async def test_one_snapshot_at_a_time_to_each_member(receiving, tmp_path):
     path, transfers = snapshot(tmp_path, 8 << 20), sender(tmp_path)
     async with asyncio.TaskGroup() as group:
-        first = group.create_task(transfers.send(by_dialing(receiving.url), HELLO, MESSAGE, str(path)))
+        first = group.create_task(transfers.send(connector(receiving.url), HELLO, MESSAGE, str(path)))
         await asyncio.sleep(0)
         with pytest.raises(SnapshotFailed, match="another snapshot is being sent to 2"):
-            await transfers.send(by_dialing(receiving.url), HELLO, MESSAGE, str(path))
+            await transfers.send(connector(receiving.url), HELLO, MESSAGE, str(path))
         await first
-    await transfers.send(by_dialing(receiving.url), HELLO, MESSAGE, str(path))
+    await transfers.send(connector(receiving.url), HELLO, MESSAGE, str(path))
     assert len(receiving.arrived) == 2
 
 
@@ -186,12 +186,12 @@ async def test_receiver_without_response_times_out(tmp_path):
     path = str(snapshot(tmp_path, 1000))
     async with fake_peer(PeerWelcome()) as deaf:
         with pytest.raises(SnapshotFailed, match="TimeoutError"):
-            await sender(tmp_path, 0.05).send(by_dialing(deaf.url), HELLO, MESSAGE, path)
+            await sender(tmp_path, 0.05).send(connector(deaf.url), HELLO, MESSAGE, path)
     with pytest.raises(SnapshotFailed, match="ConnectionRefusedError"):
-        await sender(tmp_path).send(by_dialing(deaf.url), HELLO, MESSAGE, path)
+        await sender(tmp_path).send(connector(deaf.url), HELLO, MESSAGE, path)
 
 
 async def test_refusal_is_reported(receiving, tmp_path):
     stranger, path = hello(channel="snapshot", cluster_id=10), str(snapshot(tmp_path, 10))
     with pytest.raises(SnapshotFailed, match="cluster-mismatch"):
-        await sender(tmp_path).send(by_dialing(receiving.url), stranger, MESSAGE, path)
+        await sender(tmp_path).send(connector(receiving.url), stranger, MESSAGE, path)

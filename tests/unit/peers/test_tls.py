@@ -12,9 +12,9 @@ from kvstore.transport.tls.acceptor import TlsAcceptor
 from kvstore.transport.tls.dialing import Dialing
 from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.tls.settings import TlsSettings
-from tests.support.certificates import SERVER_ONLY, Authority, Pair
-from tests.support.fixtures.peers import Member, connected, heartbeat, hello, linked, running
-from tests.support.fixtures.snapshot_transfer import HELLO, MESSAGE, Receiving, by_dialing, sender, snapshot
+from tests.support.fixtures.peers import Member, heartbeat, hello, linked, running, until_connected
+from tests.support.fixtures.snapshot_transfer import HELLO, MESSAGE, Receiver, connector, sender, snapshot
+from tools.launcher.certificates import SERVER_ONLY, Authority, KeyPair
 
 
 @pytest.fixture(scope="module")
@@ -115,7 +115,7 @@ async def test_no_messages_to_an_unproven_dialer_of_an_https_member(authority, p
         CertificateReloader(TlsSettings("peer", str(pair.cert), str(pair.key), checks_address=True))
     ).add_tls
     recorded = 0
-    one.call(data_id=lambda node_id: recorded, on_copy=lambda *copy: None)
+    one.replace_callbacks(data_id=lambda node_id: recorded, on_copy=lambda *copy: None)
     wants_copy = hello(2, 1, channel=COPY)
     async with running(one, two, urls={(1, 2): ["https://127.0.0.1:1"]}):
         await two.until(lambda: two.transport.connected(1))
@@ -147,7 +147,7 @@ async def test_separate_client_certificate(authority):
     one, two = peer(1, serving, authority, **fields), peer(2, serving, authority, **fields)
     bad = peer(3, serving, authority)
     async with running(one, two, bad, urls={(1, 2): ["https://127.0.0.1:1"]}):
-        await connected(one, two)  # one cannot dial: the certificate proves who the other is
+        await until_connected(one, two)  # one cannot dial: the certificate proves who the other is
         assert await probe(one.url, hello(3, 1), bad.transport.security) is None
 
 
@@ -158,7 +158,7 @@ async def test_self_signed_certificates(tmp_path):
         for name in ("one", "two")
     ]
     one, two = (
-        peer(number, Pair(Path(each.cert_file), Path(each.key_file), 0), None, self_signed=True)
+        peer(number, KeyPair(Path(each.cert_file), Path(each.key_file), 0), None, self_signed=True)
         for number, each in enumerate(settings, start=1)
     )
     async with linked(one, two):
@@ -170,12 +170,12 @@ async def test_snapshot_transfer(authority, pair, tmp_path):
     reloader = CertificateReloader(
         TlsSettings("peer", str(pair.cert), str(pair.key), trusted_ca_file=str(authority.cert))
     )
-    receiving = Receiving(tmp_path / "receiving")
+    receiving = Receiver(tmp_path / "receiving")
     receiving.transport._add_tls = TlsAcceptor(reloader).add_tls
     url = receiving.member.url = receiving.url.replace("http:", "https:")
     path = snapshot(tmp_path, 30 << 20)  # more than is held before it is written: reading pauses meanwhile
     async with running(receiving.member):
-        await sender(tmp_path).send(by_dialing(url, Dialing(reloader)), HELLO, MESSAGE, str(path))
+        await sender(tmp_path).send(connector(url, Dialing(reloader)), HELLO, MESSAGE, str(path))
         [(_, _, found)] = receiving.arrived
         assert Path(found).read_bytes() == path.read_bytes()
         await receiving.transfers.close()

@@ -82,7 +82,7 @@ async def test_refused_members(code):
 async def test_copy_for_a_member_that_has_not_published_its_data_id():
     """It was damaged right after its first start."""
     two, asked = Member(2), []
-    two.call(data_id=lambda node_id: 0, on_copy=lambda *copy: asked.append(copy[0]))
+    two.replace_callbacks(data_id=lambda node_id: 0, on_copy=lambda *copy: asked.append(copy[0]))
     async with running(two):
         two.transport.set_peer(1, ["http://127.0.0.1:1"])
         for from_id, code in ((1, ""), (3, "not-proven")):

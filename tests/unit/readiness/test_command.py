@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.services.readiness.shutdown import HANDLED, Shutdown, means_stop
-from tests.support.programs import Programs
+from tools.launcher.process import Programs
 
 ANNOUNCE = [
     sys.executable,

@@ -8,7 +8,7 @@ import pytest
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers, read_container
 from kvstore.shared.instance import Instance, State
-from tests.support.fixtures.docker import HOST, document, event, holding, labelled, published, states
+from tests.support.fixtures.docker import HOST, containers_with, document, event, labelled, published, states
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ from tests.support.fixtures.docker import HOST, document, event, holding, labell
     ],
 )
 def test_address_of_a_container(said, address):
-    assert states(holding(document(**said))) == {address: State.READY}
+    assert states(containers_with(document(**said))) == {address: State.READY}
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_address_of_a_container(said, address):
 )
 def test_invalid_container_is_reported_and_affects_no_other(said, text):
     good = document("b", ports=published("127.0.0.1"))
-    wanted, wrong = holding(document(**said), good).desired()
+    wanted, wrong = containers_with(document(**said), good).desired()
     assert [one.instance.address for one in wanted.values()] == ["127.0.0.1:8080"]
     assert text in wrong.pop("a")
     assert wrong == {}
@@ -54,13 +54,13 @@ def test_invalid_container_is_reported_and_affects_no_other(said, text):
 
 def test_labels_are_applied_to_the_instance():
     said = labelled(id="x", weight="7", zone="z1", tags="blue, fast,,", protocol="grpc", check="/ok")
-    (one,) = holding(document(**said)).desired()[0].values()
+    (one,) = containers_with(document(**said)).desired()[0].values()
     assert one.instance == Instance("web", "x", "172.18.0.2:80", "grpc", 7, "z1", ("blue", "fast"), name="a")
     assert one.check == "/ok"
 
 
 def test_misspelled_labels_are_reported():
-    containers = holding(document(**labelled(prot="80", qqqq="")), document("b"))
+    containers = containers_with(document(**labelled(prot="80", qqqq="")), document("b"))
     misspelled = "label kvstore.prot has no effect; did you mean kvstore.port?"
     assert containers.unknown_labels() == {"a": [misspelled, "label kvstore.qqqq has no effect"]}
 
@@ -77,7 +77,7 @@ def test_misspelled_labels_are_reported():
     ],
 )
 def test_container_state_determines_readiness(state, expected):
-    assert list(states(holding(document(state=state))).values()) == ([expected] if expected else [])
+    assert list(states(containers_with(document(state=state))).values()) == ([expected] if expected else [])
 
 
 ENDS = ("die", "stop", "pause", "destroy", *("died", "cleanup", "remove"))  # the last three are Podman's
@@ -100,14 +100,14 @@ FOREIGN = {"Type": "container", "Action": "start", "Actor": {"ID": "f" * 64, "At
     ],
 )
 def test_events_of_a_ready_container(events, state, is_inspected):
-    containers = holding(document(stop_signal="SIGWINCH"))
+    containers = containers_with(document(stop_signal="SIGWINCH"))
     *_, to_inspect = [containers.apply_event(one) for one in events]
     assert to_inspect == ("a" * 64 if is_inspected else "")
     assert list(states(containers).values()) == ([state] if state else [])
 
 
 def test_stopping_container_stays_withdrawn_until_its_next_start():
-    containers = holding(document())
+    containers = containers_with(document())
     containers.apply_event(event("kill", signal="15"))
     # A new list of containers still has it.
     containers.apply_description("a" * 64, document(), containers.version("a" * 64))
@@ -155,7 +155,7 @@ def test_container_is_inspected_when_the_other_one_s_network_changes():
 def test_older_container_keeps_a_shared_instance_name():
     same = labelled(id="x")
     newer = document("a", **same, created="2026-01-31T12:00:01Z", ports=published("127.0.0.1", port="1"))
-    containers = holding(newer, document("b", **same, ports=published("127.0.0.1", port="2")))
+    containers = containers_with(newer, document("b", **same, ports=published("127.0.0.1", port="2")))
     wanted, wrong = containers.desired()
     assert [one.instance.address for one in wanted.values()] == ["127.0.0.1:2"]
     assert wrong == {"a": "web/x is already container b; set another name with the label kvstore.id"}
@@ -164,7 +164,7 @@ def test_older_container_keeps_a_shared_instance_name():
 
 
 def test_containers_missing_in_a_list_are_removed():
-    containers = holding(document("a", **labelled(id="a")), document("b", **labelled(id="b")))
+    containers = containers_with(document("a", **labelled(id="a")), document("b", **labelled(id="b")))
     containers.remove_all_but(["b" * 64])
     assert [one.instance.id for one in containers.desired()[0].values()] == ["b"]
 

@@ -8,11 +8,12 @@ import pytest
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.engine import Engine
-from tests.support.certificates import Authority
 from tests.support.fixtures.docker_engine import SilentEngine
-from tests.support.routing.instances import accepts_and_closes, serving
+from tests.support.routing.instances import close_immediately
 from tests.support.tcp_server import tcp_server
-from tests.support.waiting import until
+from tools.launcher.certificates import Authority
+from tools.launcher.routing import http_server
+from tools.launcher.waiting import until
 
 
 @pytest.mark.parametrize(
@@ -26,7 +27,7 @@ async def test_the_engine_s_certificate_is_for_its_host(tmp_path, monkeypatch, c
     context.load_cert_chain(pair.cert, tmp_path / "key.pem")
     for name, value in variables.items():
         monkeypatch.setenv(name, value.format(tmp_path))
-    async with tcp_server(accepts_and_closes, context=context) as address:
+    async with tcp_server(close_immediately, context=context) as address:
         url = f"https://localhost:{address.rpartition(':')[2]}"
         following = asyncio.create_task(Engine(url, Containers(Site("10.0.0.5")), lambda: None).run())
         await until(lambda: "certificate is not valid for 'localhost'" in caplog.text)
@@ -37,7 +38,7 @@ async def test_the_engine_s_certificate_is_for_its_host(tmp_path, monkeypatch, c
 async def test_request_to_a_silent_engine_is_repeated(caplog):
     """One that is cut off does not end the connection, and its events would be missed for ever."""
     silent, containers = SilentEngine(), Containers(Site("10.0.0.5"))
-    async with serving(silent.answer) as address:
+    async with http_server(silent.handle) as address:
         engine = Engine(f"tcp://{address}", containers, lambda: None, silence_s=0.05)
         following = asyncio.create_task(engine.run())
         await until(lambda: silent.streams >= 3)

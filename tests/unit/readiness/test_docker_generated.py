@@ -9,7 +9,7 @@ from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.shared.instance import State
 from tests.support.depth import scaled
-from tests.support.fixtures.docker import document, event, holding, labelled, published, states
+from tests.support.fixtures.docker import containers_with, document, event, labelled, published, states
 
 HOSTS = {"alpha": "10.0.0.1", "beta": "10.0.0.2"}
 NETWORKS = [
@@ -152,7 +152,7 @@ def test_ready_instances_are_the_serving_containers(seed):
 
 
 def test_restart_while_the_engine_was_unreachable_ends_the_stop():
-    containers = holding(document())
+    containers = containers_with(document())
     containers.apply_event(event("kill", signal="15"))
     containers.remove_all_but(["a" * 64])
     restarted = document(state={"StartedAt": "2026-01-31T12:00:00Z"})
@@ -170,7 +170,7 @@ def test_restart_while_the_engine_was_unreachable_ends_the_stop():
     ],
 )
 def test_bridge_address_is_used_if_the_store_is_local(site, is_ready):
-    containers = holding(document())
+    containers = containers_with(document())
     containers.site = Site(**site)
     containers.site.set_networks(NETWORKS)
     (one,) = containers.desired()[0].values()
@@ -189,7 +189,7 @@ def test_bridge_address_is_used_if_the_store_is_local(site, is_ready):
 )
 def test_check_decides_until_the_healthcheck_has_a_result(health, check, ports, state):
     one = document(state={"Health": {"Status": health}}, ports=ports, **labelled(check=check))
-    assert list(states(holding(one)).values()) == [state]
+    assert list(states(containers_with(one)).values()) == [state]
 
 
 def test_long_names_give_distinct_valid_ids():

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from kvstore.services.readiness.docker.labels import service_of_route, unknown_label_lines
 from kvstore.shared.routes import NAME, parse_route
-from tests.support.fixtures.docker import document, event, holding
+from tests.support.fixtures.docker import containers_with, document, event
 
 TWO = {"route": "shop.example", "port": "80", "admin.v1.port": "81", "zone": "z1", "check": "/up"}
 
@@ -35,7 +35,7 @@ def services(containers):
     ],
 )
 def test_services_and_their_routes(labels, expected):
-    containers = holding(container(labels))
+    containers = containers_with(container(labels))
     assert {name: one.instance.routes for name, one in services(containers).items()} == expected
     assert containers.desired()[1] == {}
 
@@ -59,13 +59,13 @@ def test_different_routes_get_different_valid_names(routes):
 
 
 def test_named_service_inherits_only_the_labels_of_the_whole_container():
-    admin = services(holding(container(TWO)))["admin.v1"]
+    admin = services(containers_with(container(TWO)))["admin.v1"]
     assert (admin.instance.address, admin.instance.zone) == ("172.18.0.2:81", "z1")
     assert (admin.instance.routes, admin.check) == ((), "")
 
 
 def test_invalid_service_does_not_affect_the_others():
-    containers = holding(container({**TWO, "admin.v1.route": "a b"}))
+    containers = containers_with(container({**TWO, "admin.v1.route": "a b"}))
     assert list(services(containers)) == ["shop.example"]
     assert (
         "kvstore.admin.v1.route: 'a b' is not a route"
@@ -75,7 +75,7 @@ def test_invalid_service_does_not_affect_the_others():
 
 def test_events_apply_to_every_service():
     made = container(TWO)
-    containers = holding(made)
+    containers = containers_with(made)
     start, kill = event("start"), event("kill", signal="15")
     start["Actor"]["Attributes"] = made["Config"]["Labels"]
     kill["Actor"]["Attributes"] = {**made["Config"]["Labels"], "signal": "15"}
@@ -87,7 +87,7 @@ def test_events_apply_to_every_service():
 
 
 def test_services_inherited_from_an_image_with_another_command_are_checked():
-    made, containers = container({"route": "shop.example", "admin.port": "81"}), holding()
+    made, containers = container({"route": "shop.example", "admin.port": "81"}), containers_with()
     image = {"Config": {"Cmd": ["serve"], "Labels": {"kvstore.route": "shop.example"}}}
     containers.apply_description(made["Id"], made, 0, image=image)
     assert {name: one.check for name, one in services(containers).items()} == {

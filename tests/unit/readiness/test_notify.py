@@ -13,7 +13,7 @@ from kvstore.services.readiness.checks.health import CheckPolicy
 from kvstore.services.readiness.checks.notify import NotifyProbe, NotifyState
 from kvstore.services.readiness.service_manager import ServiceManager
 from kvstore.shared.instance import State
-from tests.support.waiting import until
+from tools.launcher.waiting import until
 
 
 def said(*messages, watchdog_s=0.0):

@@ -15,8 +15,8 @@ from kvstore.services.readiness.checks.network_probe import tls_reason
 from kvstore.services.readiness.checks.probe import Answer, InvalidCheck, Probe, public_text
 from kvstore.services.readiness.checks.probes import make_probe
 from kvstore.services.readiness.process import Children
-from tests.support.certificates import Authority
 from tests.support.tcp_server import tcp_server
+from tools.launcher.certificates import Authority
 
 ADDRESS = "127.0.0.1:1"
 OK = b"HTTP/1.1 200 OK\r\n\r\n"

@@ -14,7 +14,7 @@ from kvstore.relay.upstream import Upstream, repeat
 from kvstore.relay.watch_source import WatchSource
 from kvstore.rpc import Status
 from tests.support.fakes import FakeCall
-from tests.support.waiting import until
+from tools.launcher.waiting import until
 
 
 def fail(*_, **__):

@@ -15,7 +15,7 @@ from kvstore.relay.watch_source import WatchSource
 from kvstore.relay.watch_streams import WatchRelay
 from tests.support.fakes import FakeCall
 from tests.support.fixtures.relay_client import Client
-from tests.support.waiting import until
+from tools.launcher.waiting import until
 
 
 def event(key, revision, kind="PUT"):

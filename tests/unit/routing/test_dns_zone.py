@@ -17,7 +17,7 @@ from kvstore.services.routing.dns_server import DnsServer
 from kvstore.services.routing.dns_zone import Zone
 from kvstore.services.routing.host_names import with_resolved
 from kvstore.shared.instance import Instance, State
-from tests.support.waiting import until
+from tools.launcher.waiting import until
 
 SERVER = "192.0.2.53"
 

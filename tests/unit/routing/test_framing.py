@@ -12,8 +12,8 @@ from aiohttp import web
 
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.messages import InvalidMessage, Request
-from tests.support.routing.instances import head, named, proxying, saying
-from tests.support.waiting import until
+from tests.support.routing.instances import local_proxy, name_responder, raw_responder, read_head
+from tools.launcher.waiting import until
 
 GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 LAST = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
@@ -57,7 +57,7 @@ async def test_pipelined_requests_are_answered_in_order():
         LAST,
         GET,
     ]
-    async with proxying(echo) as local:
+    async with local_proxy(echo) as local:
         found = without_heads(await local.exchange(b"".join(requests)))
     assert found == b"[200]POST%b[200][200]POSTabc[200]POST%b[200]POSTd[200]GET" % (GET, large)
 
@@ -129,7 +129,7 @@ async def test_header_without_an_end_is_rejected_at_the_limit():
     ids=range(14),
 )
 async def test_invalid_request_ends_the_connection_after_earlier_responses(request_bytes):
-    async with proxying(named("a")) as local:
+    async with local_proxy(name_responder("a")) as local:
         found = without_heads(await local.exchange(GET + request_bytes + GET))
     assert re.fullmatch(rb"\[200\]a\[400\]kvstore: .*\n", found)
 
@@ -155,14 +155,14 @@ async def test_invalid_request_ends_the_connection_after_earlier_responses(reque
 )
 async def test_end_of_a_response_and_reuse_of_its_connection(method, response, expected, connection_count):
     serve, writers = scripted(response, OK)
-    async with proxying(serve) as local:
+    async with local_proxy(serve) as local:
         found = without_heads(await local.exchange(GET.replace(b"GET", method) + LAST))
     assert (found, len(writers)) == (expected + b"[200]ok", connection_count)
 
 
 async def test_data_on_an_idle_connection_closes_it():
     serve, writers = scripted(OK, OK)
-    async with proxying(serve) as local:
+    async with local_proxy(serve) as local:
         await local.exchange(LAST)
         writers[0].write(SURPLUS)
         await until(writers[0].is_closing, "the proxy closes the connection", 2)
@@ -171,7 +171,7 @@ async def test_data_on_an_idle_connection_closes_it():
 
 @pytest.mark.parametrize(("method", "expected"), [(b"GET", b"[200]ok[200]ok"), (b"POST", b"[200]ok[502]")])
 async def test_only_idempotent_requests_are_repeated_when_a_reused_connection_closes(method, expected):
-    async with proxying(scripted(OK, None, OK)[0]) as local:
+    async with local_proxy(scripted(OK, None, OK)[0]) as local:
         assert without_heads(await local.exchange(GET + LAST.replace(b"GET", method))).startswith(expected)
 
 
@@ -180,20 +180,20 @@ async def test_only_idempotent_requests_are_repeated_when_a_reused_connection_cl
     [OK[:-1], b"nonsense\r\n\r\n", OK.replace(b"OK\r\n", b"OK\r\nTransfer-Encoding: chunked\r\n")],
 )
 async def test_invalid_response_is_retried_at_another_instance(response):
-    async with proxying(saying(response), named("b")) as local:
+    async with local_proxy(raw_responder(response), name_responder("b")) as local:
         assert without_heads(await local.exchange(GET + LAST)) == b"[200]b[200]b"
         assert any(local.proxy.upstreams[0].faults.values())
 
 
 async def test_response_that_ends_with_its_connection_is_chunked():
-    async with proxying(saying(b"HTTP/1.0 200 OK\r\n\r\nok")) as local:
+    async with local_proxy(raw_responder(b"HTTP/1.0 200 OK\r\n\r\nok")) as local:
         assert without_heads(await local.exchange(GET + LAST)) == b"[200]2\r\nok\r\n0\r\n\r\n" * 2
 
 
 @pytest.mark.parametrize("response", [b"HTTP/1.1 200 OK\r\n\r\nok", CHUNKED + b"2\r\nok\r\n"])
 async def test_interrupted_response_gets_no_last_chunk(response):
     serve, writers = scripted(response)
-    async with proxying(serve) as local:
+    async with local_proxy(serve) as local:
         reader, writer = await local.connect()
         writer.write(GET + GET)
         await asyncio.wait_for(reader.readuntil(b"ok\r\n"), 10)
@@ -206,7 +206,7 @@ async def test_interrupted_response_gets_no_last_chunk(response):
 
 async def test_http_1_0_client():
     kept = b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
-    async with proxying(scripted(OK, OK, CHUNKED + b"2\r\nhi\r\n0\r\n\r\n")[0]) as local:
+    async with local_proxy(scripted(OK, OK, CHUNKED + b"2\r\nhi\r\n0\r\n\r\n")[0]) as local:
         assert without_heads(await local.exchange(b"GET / HTTP/1.0\r\n\r\n" * 2)) == b"[200]ok"
         found = await local.exchange(kept * 3)
     assert without_heads(found) == b"[200]ok[200]hi"
@@ -216,10 +216,10 @@ async def test_http_1_0_client():
 @pytest.mark.parametrize("framing", [b"Content-Length: 100000", b"Transfer-Encoding: chunked"])
 async def test_early_response_closes_both_connections(framing):
     serve, writers = scripted(OK.replace(b"200", b"413"), OK)
-    async with proxying(serve) as local:
+    async with local_proxy(serve) as local:
         reader, writer = await local.connect()
         writer.write(POST + framing + b"\r\n\r\n")
-        assert b"Connection: close" in await head(reader)
+        assert b"Connection: close" in await read_head(reader)
         writer.write(GET)  # a part of the body, not a request
         assert await asyncio.wait_for(reader.read(), 10) == b"ok"
         writer.close()
@@ -228,7 +228,7 @@ async def test_early_response_closes_both_connections(framing):
 
 
 async def test_error_response_to_head_has_no_body_and_an_unread_body_is_no_request():
-    async with proxying() as local:
+    async with local_proxy() as local:
         unread = POST + b"Content-Length: %d\r\n\r\n%b" % (len(GET), GET)
         found = without_heads(await local.exchange(GET.replace(b"GET", b"HEAD") + unread))
     assert found == b"[503][503]kvstore: no instance of web is ready\n"
@@ -238,10 +238,10 @@ async def test_websocket_frames_that_arrive_with_the_handshake_are_forwarded():
     upgrade = b"Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
 
     async def serve(reader, writer):
-        await head(reader)
+        await read_head(reader)
         writer.write(b"HTTP/1.1 101 Switching Protocols\r\n" + upgrade + b"\x81\x01a")
         writer.write(await reader.readexactly(3))
 
-    async with proxying(serve) as local:
+    async with local_proxy(serve) as local:
         found = await local.exchange(GET[:-2] + upgrade + b"\x81\x01b")
     assert without_heads(found) == b"[101]\x81\x01a\x81\x01b"

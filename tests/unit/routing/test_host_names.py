@@ -8,7 +8,7 @@ import pytest
 from kvstore.services.routing import host_names
 from kvstore.services.routing.host_names import ResolvedAddresses, numeric
 from kvstore.shared.instance import Instance
-from tests.support.waiting import until
+from tools.launcher.waiting import until
 
 
 class Proxy:

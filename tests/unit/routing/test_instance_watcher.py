@@ -14,7 +14,7 @@ from kvstore.services.routing import routed_reporter
 from kvstore.services.routing.instance_watcher import InstanceWatcher
 from kvstore.services.routing.routed_reporter import RoutedReporter
 from kvstore.shared.instance import Instance, State, encode
-from tests.support.waiting import until
+from tools.launcher.waiting import until
 
 LIMIT_S = 60.0
 

@@ -12,7 +12,7 @@ from kvstore.services.routing import caddy_lookups, host_names
 from kvstore.services.routing.caddy import CaddyUpdater, updated_upstreams
 from kvstore.services.routing.template import TemplateUpdater
 from kvstore.shared.instance import Instance, State
-from tests.support.waiting import until
+from tools.launcher.waiting import until
 
 
 def web(name, address):

@@ -7,8 +7,8 @@ import pytest
 
 from kvstore.member.settings.config import ConfigError, load
 from kvstore.shared.certs_layout import MEMBER_MARKER
-from tests.support.certificates import Authority
 from tests.support.programs import run_kvctl
+from tools.launcher.certificates import Authority
 
 DIRECTORY = "--certs-dir=certs/members/n1"
 

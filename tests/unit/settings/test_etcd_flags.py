@@ -38,26 +38,26 @@ def outcome(words, environment):
 @pytest.mark.parametrize("flag", ROWS)
 def test_other_values_have_an_effect_or_are_logged(flag):
     required = REQUIRED_FLAGS.get(flag.name, [])
-    words = [f"--{flag.name}={flag.another}", *required]
+    words = [f"--{flag.name}={flag.other_value}", *required]
     found = outcome(words, {})
-    if flag.here == "honoured":
+    if flag.handling == "honoured":
         assert found != outcome(required, {})
         return
     known = {**WITHOUT_EFFECT, **REFUSED}[ALIASES.get(flag.name, flag.name)]
     assert len(known.reason) > 10
-    if flag.here == "refused":
+    if flag.handling == "refused":
         assert found == f"--{flag.name}: {known.reason}"
     else:
         assert found == outcome([], {})
         said = [(notice.setting, notice.reason) for notice in load(words, {}).notices]
-        assert said == ([] if flag.here == "always so" else [(f"--{flag.name}", known.reason)])
+        assert said == ([] if flag.handling == "always so" else [(f"--{flag.name}", known.reason)])
 
 
 @pytest.mark.parametrize("flag", ROWS)
 def test_variable_equals_the_flag(flag):
     required = REQUIRED_FLAGS.get(flag.name, [])
-    by_flag = outcome([f"--{flag.name}={flag.another}", *required], {})
-    by_variable = outcome(required, {flag.variable: flag.another})
+    by_flag = outcome([f"--{flag.name}={flag.other_value}", *required], {})
+    by_variable = outcome(required, {flag.variable: flag.other_value})
     if isinstance(by_flag, str) and isinstance(by_variable, str):
         assert by_variable.replace(flag.variable, f"--{flag.name}") == by_flag
     else:
@@ -67,7 +67,7 @@ def test_variable_equals_the_flag(flag):
 OTHER_DEFAULTS = {"cors", "log-format", "max-concurrent-streams", "snapshot-count"}
 
 
-@pytest.mark.parametrize("flag", [each for each in etcd_flags() if each.default != each.another], ids=str)
+@pytest.mark.parametrize("flag", [each for each in etcd_flags() if each.default != each.other_value], ids=str)
 def test_etcds_default_is_the_default_here(flag):
     default = flag.default.replace("math.MaxUint32", "4294967295").replace("${name}", "default")
     found = load([f"--{flag.name}={default}"] if default else [], {})

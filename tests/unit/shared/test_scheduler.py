@@ -8,27 +8,27 @@ import pytest
 
 from kvstore import errors
 from kvstore.shared.scheduler import PAUSE_ITERATIONS, SLICE_S, Budget, Scheduler, blocking_scheduler
-from tests.support.fixtures.scheduler import Bench, ended
+from tests.support.fixtures.scheduler import SchedulerHarness, finished_jobs
 
 
 def test_short_jobs_run_immediately_until_the_slice_is_used_up():
-    bench = Bench()
+    bench = SchedulerHarness()
     for number in range(10):
         bench.start("a", str(number), 1, SLICE_S / 4)
-    assert ended(bench.done) == list("0123")
-    assert ended(bench.next_slice()) == list("4567")
-    assert ended(bench.next_slice()) == list("89")
+    assert finished_jobs(bench.done) == list("0123")
+    assert finished_jobs(bench.next_slice()) == list("4567")
+    assert finished_jobs(bench.next_slice()) == list("89")
     assert not bench.next_slice() and not bench.due
 
 
 def test_a_slice_ends_by_its_time_and_not_by_a_number_of_steps():
-    bench = Bench()
+    bench = SchedulerHarness()
     bench.start("a", "one", 12, SLICE_S / 4)
     assert bench.next_slice() == [("one", number) for number in range(5, 9)]
 
 
 def test_a_few_iterations_pass_between_slices_unless_they_are_long():
-    bench = Bench()
+    bench = SchedulerHarness()
     bench.start("a", "one", 9)
     assert bench.iterate() == [("one", 2)]
     assert [bench.iterate() for _ in range(PAUSE_ITERATIONS + 1)] == [[]] * PAUSE_ITERATIONS + [[("one", 3)]]
@@ -37,7 +37,7 @@ def test_a_few_iterations_pass_between_slices_unless_they_are_long():
 
 
 def test_clients_take_turns_however_many_jobs_they_have():
-    bench = Bench()
+    bench = SchedulerHarness()
     for number in range(20):
         bench.start("greedy", f"greedy {number}", 4)
     bench.start("modest", "modest", 4)
@@ -46,7 +46,7 @@ def test_clients_take_turns_however_many_jobs_they_have():
 
 
 def test_a_new_client_does_not_wait_for_long_jobs():
-    bench = Bench()
+    bench = SchedulerHarness()
     for client in "abcdef":
         bench.start(client, client, 50)
     bench.start("new", "short", 1)
@@ -54,7 +54,7 @@ def test_a_new_client_does_not_wait_for_long_jobs():
 
 
 def test_a_cancelled_job_is_closed_and_ends_once():
-    bench, is_cancelled, closed = Bench(), False, []
+    bench, is_cancelled, closed = SchedulerHarness(), False, []
 
     def job():
         try:
@@ -73,7 +73,7 @@ def test_a_cancelled_job_is_closed_and_ends_once():
     ("raised", "reported"), [(errors.NoLeader, errors.NoLeader), (KeyError, errors.Internal)]
 )
 def test_an_exception_ends_only_its_own_job(raised, reported):
-    bench, reports = Bench(), []
+    bench, reports = SchedulerHarness(), []
 
     def job():
         yield from bench.job("failing", 2)
@@ -86,7 +86,7 @@ def test_an_exception_ends_only_its_own_job(raised, reported):
 
 
 def test_for_each_handles_one_step_immediately_and_keeps_the_order():
-    bench, seen = Bench(Budget(items=3)), []
+    bench, seen = SchedulerHarness(Budget(items=3)), []
     bench.start("a", "uses up the slice", 1)
     bench.scheduler.for_each(list(range(10)), seen.append)
     assert seen == [0, 1, 2]
@@ -106,7 +106,7 @@ def test_free_empties_containers_one_step_at_a_time():
 
 
 def test_a_blocking_scheduler_finishes_each_job():
-    bench = Bench()
+    bench = SchedulerHarness()
     blocking_scheduler().start(bench.job("one", 3))
     assert len(bench.done) == 3
 

@@ -7,7 +7,7 @@ import pytest
 import uvloop
 
 from kvstore.transport.tls.settings import TlsSettings
-from tests.support.certificates import Authority, Pair
+from tools.launcher.certificates import Authority, KeyPair
 
 
 def pytest_asyncio_loop_factories(config, item):
@@ -52,4 +52,4 @@ def own(tmp_path, server):
     cert, key = tmp_path / "own.pem", tmp_path / "own.key"
     cert.write_bytes(server.cert.read_bytes())
     key.write_bytes(server.key.read_bytes())
-    return Pair(cert, key, server.serial)
+    return KeyPair(cert, key, server.serial)

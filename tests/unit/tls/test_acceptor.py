@@ -14,8 +14,8 @@ from dns import resolver
 
 from kvstore.transport.tls.acceptor import TlsAcceptor
 from kvstore.transport.tls.reloader import CertificateReloader
-from tests.support.certificates import trusting
-from tests.support.waiting import until
+from tools.launcher.certificates import client_context
+from tools.launcher.waiting import until
 
 BIG = bytes(range(256)) * 4096 * 16  # 16 MiB
 
@@ -108,7 +108,7 @@ async def serving(settings, *, optional=False, **bounds):
 
 
 def client(authority, pair=None):
-    context = trusting(authority.cert)
+    context = client_context(authority.cert)
     if pair is not None:
         context.load_cert_chain(pair.cert, pair.key)
     return context

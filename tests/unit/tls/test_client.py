@@ -17,7 +17,7 @@ from kvstore.shared import srv_records
 from kvstore.transport.tls.acceptor import TlsAcceptor
 from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.wire.server import serve
-from tests.support.certificates import Authority
+from tools.launcher.certificates import Authority
 
 
 def who(call, data):

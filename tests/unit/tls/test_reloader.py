@@ -12,8 +12,8 @@ from kvstore.transport.tls.contexts import load
 from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.tls.settings import TlsSettings
-from tests.support.certificates import Pair, trusting
-from tests.support.fixtures.tls_handshake import shake_hands
+from tests.support.fixtures.tls_handshake import handshake
+from tools.launcher.certificates import KeyPair, client_context
 
 
 def settings_of(pair, **more):
@@ -23,8 +23,8 @@ def settings_of(pair, **more):
 
 def serial_of(reloader, authority):
     """The serial number of the server's current certificate, by a handshake in memory."""
-    client = trusting(authority.cert)
-    shown = shake_hands(reloader.current().server, client, "localhost")
+    client = client_context(authority.cert)
+    shown = handshake(reloader.current().server, client, "localhost")
     return int(str(shown["serialNumber"]), 16)
 
 
@@ -90,7 +90,7 @@ def test_changed_symbolic_link_is_noticed(authority, tmp_path):
         os.rename(pair.key, folder / "tls.key")
     link = tmp_path / "data"
     link.symlink_to(tmp_path / "one")
-    reloader = CertificateReloader(settings_of(Pair(link / "tls.crt", link / "tls.key", 0)))
+    reloader = CertificateReloader(settings_of(KeyPair(link / "tls.crt", link / "tls.key", 0)))
     before = serial_of(reloader, authority)
     other = tmp_path / "other"
     other.symlink_to(tmp_path / "two")

@@ -16,8 +16,8 @@ from kvstore.client.tls import Tls
 from kvstore.transport.tls.contexts import load
 from kvstore.transport.tls.settings import TlsSettings
 from kvstore.transport.tls.verification import https_context, with_rules_of_go
-from tests.support.certificates import BOTH, SERVER_ONLY, Authority
-from tests.support.fixtures.tls_handshake import shake_hands
+from tests.support.fixtures.tls_handshake import handshake
+from tools.launcher.certificates import SERVER_AND_CLIENT, SERVER_ONLY, Authority
 
 ANY = (ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE,)
 CLIENT_ONLY = (ExtendedKeyUsageOID.CLIENT_AUTH,)
@@ -34,7 +34,7 @@ def test_a_common_name_is_no_host_name(authority, monkeypatch):
         ):
             server = load(TlsSettings("client", str(pair.cert), str(pair.key))).server
             with contextlib.nullcontext() if is_accepted else pytest.raises(ssl.SSLError, match="mismatch"):
-                shake_hands(server, client, "localhost")
+                handshake(server, client, "localhost")
 
 
 def test_http_clients_accept_with_each_python_what_go_accepts(authority):
@@ -44,8 +44,8 @@ def test_http_clients_accept_with_each_python_what_go_accepts(authority):
     strict = ssl.create_default_context(cafile=str(authority.cert))
     strict.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on
     with pytest.raises(ssl.SSLError, match="Missing Authority Key Identifier"):
-        shake_hands(server, strict, "localhost")
-    shake_hands(server, with_rules_of_go(strict), "localhost")
+        handshake(server, strict, "localhost")
+    handshake(server, with_rules_of_go(strict), "localhost")
 
 
 def test_no_other_module_makes_contexts_for_clients():
@@ -75,17 +75,22 @@ def test_two_cas_with_the_same_name(tmp_path, authority, server, alice):
     new_server, new_alice = new.issue("server", cn="server"), new.issue("alice", cn="alice")
     for one in (server, new_server):
         for other in (alice, new_alice):
-            shake_hands(server_context(one, bundle), client_context(other, bundle))
+            handshake(server_context(one, bundle), client_context(other, bundle))
     for ca, refused in ((authority.cert, new_alice), (new.cert, alice)):
         with pytest.raises(ssl.SSLCertVerificationError, match=r"local issuer|self-signed"):
-            shake_hands(server_context(server, ca), client_context(refused, bundle))
+            handshake(server_context(server, ca), client_context(refused, bundle))
 
 
 @pytest.mark.parametrize(
     ("uses", "signs", "as_client", "as_server"),
     [
-        (BOTH, True, True, True),
-        (BOTH, False, True, True),  # keyUsage=keyEncipherment,dataEncipherment: many recipes have it
+        (SERVER_AND_CLIENT, True, True, True),
+        (
+            SERVER_AND_CLIENT,
+            False,
+            True,
+            True,
+        ),  # keyUsage=keyEncipherment,dataEncipherment: many recipes have it
         (ANY, True, True, True),
         (ANY, False, True, True),
         (SERVER_ONLY, True, False, True),
@@ -100,10 +105,10 @@ def test_extended_key_usage_decides(tmp_path, server, alice, authority, uses, si
         (server_context(one, authority.cert), client_context(alice, authority.cert), as_server),
     ):
         if is_taken:
-            shake_hands(context, peer)
+            handshake(context, peer)
         else:
             with pytest.raises(ssl.SSLCertVerificationError, match="unsuitable certificate purpose"):
-                shake_hands(context, peer)
+                handshake(context, peer)
 
 
 THREADS = """

@@ -25,7 +25,7 @@ from kvstore.member.wal.format import (
 from kvstore.member.wal.log import Wal, WalCorrupt, WalError
 from raft.log import Entry, EntryKind, HardState
 from raft.types import SnapshotMeta
-from tests.support.depth import some
+from tests.support.depth import sample
 from tests.support.fixtures.raft_messages import confs, u64
 from tests.unit.wal.reference_run import (
     CONF,
@@ -141,7 +141,7 @@ def test_any_flipped_bit_is_detected_or_harmless():
     for name in disk.list(DIRECTORY):
         path = f"{DIRECTORY}/{name}"
         used = len(disk.contents(path).rstrip(b"\x00"))
-        for offset in some(range(disk.size(path)), 100):
+        for offset in sample(range(disk.size(path)), 100):
             damaged = disk.copy()
             damaged.flip(path, offset, random.Random(offset).randrange(8))
             try:

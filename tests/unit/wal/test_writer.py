@@ -18,8 +18,8 @@ from kvstore.member.wal.writer import (
     WalWriter,
 )
 from raft import Entry, HardState, Ready
-from tests.support.waiting import until
 from tests.unit.wal.reference_run import CONF, DIRECTORY, METADATA, new_log
+from tools.launcher.waiting import until
 
 
 def ready(number, hard_state, entries, sync=True):

@@ -7,9 +7,9 @@ import time
 import pytest
 
 from kvstore.client import Client, errors
-from tests.support.members import QUICK_ELECTIONS
-from tests.support.programs import free_ports
-from tests.support.waiting import until
+from tools.launcher.cluster import QUICK_ELECTIONS
+from tools.launcher.ports import free_ports
+from tools.launcher.waiting import until
 
 CLUSTER = {"size": 3, "flags": QUICK_ELECTIONS}
 pytestmark = pytest.mark.usefixtures("restored")

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvstore.client import Client, Compare, Op, PutResult, RangeResult, TxnResult, errors
-from tests.support.waiting import until
+from tools.launcher.waiting import until
 
 
 async def test_put_get_delete(client):

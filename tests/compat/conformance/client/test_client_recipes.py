@@ -9,8 +9,8 @@ import pytest
 from kvstore.client import Op
 from kvstore.client.errors import ClientError, LeaseLost, OutcomeUnknown
 from kvstore.client.rpc.methods import PUT, TXN
-from tests.support.recipes import waiting
-from tests.support.waiting import until
+from tests.support.recipes import until_queued
+from tools.launcher.waiting import until
 
 
 async def test_a_lock_is_held_by_one_in_the_order_of_asking(client):
@@ -29,7 +29,7 @@ async def test_a_lock_is_held_by_one_in_the_order_of_asking(client):
         tasks = []
         for number in range(4):
             tasks.append(asyncio.create_task(work(number)))
-            await waiting(client, "job/", number + 2)
+            await until_queued(client, "job/", number + 2)
         assert (await client.txn([lock.held], [Op.get("any")])).succeeded
     await asyncio.gather(*tasks)
     assert not (await client.txn([lock.held], [Op.get("any")])).succeeded, "held after its end"
@@ -53,7 +53,7 @@ async def test_a_lost_lease_is_told_and_fenced(client):
 async def test_a_lease_that_ends_in_the_queue_gets_no_lock(client):
     async with client.lock("job"):
         waiter = asyncio.create_task(client.lock("job", ttl_s=60).acquire())
-        await waiting(client, "job/", 2)
+        await until_queued(client, "job/", 2)
         *_, last = (await client.get("job/", prefix=True, sort_target="create", sort_order="ascend")).kvs
         await client.lease_revoke(last.lease)
     with pytest.raises(LeaseLost):
@@ -65,7 +65,7 @@ async def test_readers_share_and_a_writer_does_not(client):
         with pytest.raises(TimeoutError):
             await client.write_lock("rw").acquire(0)
         writer = asyncio.create_task(client.write_lock("rw").acquire())
-        await waiting(client, "rw/write/", 1)
+        await until_queued(client, "rw/write/", 1)
         with pytest.raises(TimeoutError):  # a reader that asks after a writer waits for it
             await client.read_lock("rw").acquire(0)
     await writer
@@ -87,7 +87,7 @@ async def test_an_election(client):
         leader = await client.leader("boss")
         assert leader is not None and (leader.value, leader.token) == (b"b", leadership.token)
         successor = asyncio.create_task(client.leadership("boss", "c").acquire())
-        await waiting(client, "boss/", 2)
+        await until_queued(client, "boss/", 2)
     assert await successor > leader.token
     assert await seen.get() == b"c"
     follower.cancel()
@@ -126,7 +126,7 @@ async def test_a_group_shows_who_is_there(client):
         assert await group.members() == {"w1": b"idle"}
         for lease in await client.leases():
             await client.lease_revoke(lease)
-        await waiting(client, "workers/", 1)  # it comes back by itself
+        await until_queued(client, "workers/", 1)  # it comes back by itself
     assert await group.members() == {}
 
 

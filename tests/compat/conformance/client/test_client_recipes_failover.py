@@ -38,7 +38,7 @@ async def kill_leaders(cluster, done):
             victim = cluster.members[leading]
             await asyncio.to_thread(victim.kill)
             await client.get("alive")
-            await asyncio.to_thread(victim.restore)
+            await asyncio.to_thread(victim.revive)
             await asyncio.to_thread(victim.wait_ready)
     done.set()
 

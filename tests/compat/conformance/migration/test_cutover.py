@@ -14,11 +14,13 @@ from kvstore.backup.live_successor import verify_successor
 from kvstore.backup.migration_stores import MigrationFailed, MigrationStore
 from kvstore.client import Client, Tls
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.calls import Calls
-from tests.support.certificates import Authority
-from tests.support.etcd.migration import LIMIT_S, assert_same_revisions, restored
-from tests.support.members import QUICK_ELECTIONS, running_cluster
-from tests.support.programs import clean_environment, free_ports, run_kvctl
+from tests.support.etcd.migration import TIMEOUT_S, assert_same_revisions, migration_pair
+from tests.support.programs import run_kvctl
+from tools.launcher.calls import Calls
+from tools.launcher.certificates import Authority
+from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import clean_environment
 
 STOPPED_KVCTL = """
 import asyncio, os, pkgutil, sys
@@ -75,7 +77,7 @@ def behavior(pair, key):
 
 @pytest.mark.parametrize(("state", "number", "outcome", "disarm"), list(transitions()))
 def test_abort_and_retry(tmp_path, state, number, outcome, disarm):
-    with restored("kvstore", "etcd", tmp_path, brief_s=500) as pair:
+    with migration_pair("kvstore", "etcd", tmp_path, short_ttl_s=500) as pair:
         ours, etcd = pair.members
         (ours.data_dir / "successor").write_text(etcd.endpoint)
         words = [f"--from=http://{ours.endpoint}", f"--endpoints={etcd.endpoint}", f"--state={pair.state}"]
@@ -92,14 +94,14 @@ def test_abort_and_retry(tmp_path, state, number, outcome, disarm):
             ],
             capture_output=True,
             env=clean_environment(),
-            timeout=LIMIT_S,
+            timeout=TIMEOUT_S,
         )
         assert stopped.returncode == (130 if number == signal.SIGINT else -number), stopped.stderr
         assert behavior(pair, b"after the abort") == outcome
         if disarm:
             assert run_kvctl([f"--endpoints={ours.endpoint}", "alarm", "disarm"])[0] == 0
             assert behavior(pair, b"after the rollback") == "writable"
-        before = pair.source.everything()
+        before = pair.source.range_all()
         status, out, errors = pair.run("--cutover")
         if outcome == "forwarding":
             assert status and "the cutover is complete" in errors
@@ -107,7 +109,7 @@ def test_abort_and_retry(tmp_path, state, number, outcome, disarm):
             assert (status, errors) == (0, ""), out
             assert "now forwards all clients" in out
             assert "no password" not in out, "the snapshot had all users"
-        after = pair.target.everything()
+        after = pair.target.range_all()
         assert (after.header.revision, after.kvs) == (before.header.revision, before.kvs)
         assert behavior(pair, b"after the retry") == "forwarding"
         assert_same_revisions(pair)
@@ -115,7 +117,7 @@ def test_abort_and_retry(tmp_path, state, number, outcome, disarm):
 
 def test_etcd_rejects_an_old_token_without_waiting(tmp_path):
     """The token ends with an index that etcd's new log has not reached."""
-    with restored("kvstore", "etcd", tmp_path, brief_s=500) as pair:
+    with migration_pair("kvstore", "etcd", tmp_path, short_ttl_s=500) as pair:
         ours, etcd = pair.members
         for calls in (pair.source, pair.target):
             calls("Auth/AuthEnable", pb.AuthEnableRequest())
@@ -177,7 +179,7 @@ def test_a_member_relays_only_to_its_successor(clusters):
     (member.data_dir / "successor").write_text(target.endpoints[0])
     relay = member.calls.method("stream_stream", "/kvstore.Cluster/Successor", BytesValue)
     with pytest.raises(grpc.RpcError, match="is not listed"):
-        list(relay(iter([BytesValue(value=source.endpoints[1].encode())]), timeout=LIMIT_S))
+        list(relay(iter([BytesValue(value=source.endpoints[1].encode())]), timeout=TIMEOUT_S))
 
 
 def test_only_a_cutover_raises_its_alarm(clusters):
@@ -200,7 +202,7 @@ async def test_a_member_that_is_down_is_reported(clusters, caplog):
         assert await verified(source, target.endpoints[0], target.endpoints * 3)
         assert "member m3 does not respond" in caplog.text
     finally:
-        source.restore()
+        source.revive()
 
 
 async def test_a_successor_with_tls_is_verified_with_the_certificate_of_kvctl(clusters, tmp_path):

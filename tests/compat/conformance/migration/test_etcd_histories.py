@@ -9,10 +9,11 @@ import grpc
 import pytest
 
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.etcd.histories import PASSWORDS, TRANSIENT, USERS, History, retried
+from tests.support.etcd.histories import PASSWORDS, TRANSIENT, USERS, History, retry_while_unavailable
 from tests.support.etcd.snapshots import contents
-from tests.support.members import SERVERS, Cluster
-from tests.support.waiting import wait_for
+from tests.support.servers import SERVERS
+from tools.launcher.cluster import Cluster
+from tools.launcher.waiting import wait_for
 
 ETCD = next((server for server in SERVERS if server.endswith("etcd")), "etcd")
 FIRST_SEED = int(os.environ.get("SEED") or 1)
@@ -49,16 +50,20 @@ def observe(calls, compacted):
 def test_kvstore_ends_up_with_what_etcd_had(seed, tmp_path):
     history = History(seed, tmp_path, ETCD)
     try:
-        history.begin()
+        history.start()
         history.run(history.random.randint(3, 7))
         for _ in range(seed % 3):  # 0: etcd is stopped before kvstore starts; 2: aborted attempts are retried
             history.follow()
             history.run(history.random.randint(1, 3))
-        expected = retried(history.voters[0], lambda calls: observe(calls, history.compacted))
+        expected = retry_while_unavailable(history.voters[0], lambda calls: observe(calls, history.compacted))
         members = history.take_over()
         for member in members[: len(history.voters)]:
-            assert retried(member, lambda calls: observe(calls, history.compacted)) == expected
-        written = retried(members[0], lambda calls: calls.put(b"new", b"in kvstore")).header.revision
+            assert (
+                retry_while_unavailable(member, lambda calls: observe(calls, history.compacted)) == expected
+            )
+        written = retry_while_unavailable(
+            members[0], lambda calls: calls.put(b"new", b"in kvstore")
+        ).header.revision
         assert written > expected["revision"]
         history.request("Auth/AuthDisable", pb.AuthDisableRequest(), member=members[0])
         for member in members:
@@ -68,4 +73,4 @@ def test_kvstore_ends_up_with_what_etcd_had(seed, tmp_path):
         problem.add_note(f"{' '.join(history.flags)}: {', '.join(history.steps)}")
         raise
     finally:
-        history.end()
+        history.close()

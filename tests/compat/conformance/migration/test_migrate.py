@@ -10,18 +10,19 @@ import pytest
 from kvstore.backup.migration_stores import Change, MigrationStore
 from kvstore.client import Client
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.etcd.migration import LIMIT_S, Pair, assert_same_revisions, restored
-from tests.support.etcd.snapshots import contents, done, populate
-from tests.support.members import running_cluster
-from tests.support.programs import program_path, run_kvctl
-from tests.support.waiting import wait_for
+from tests.support.etcd.migration import TIMEOUT_S, MigrationPair, assert_same_revisions, migration_pair
+from tests.support.etcd.snapshots import contents, output_of, populate
+from tests.support.programs import run_kvctl
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import program_path
+from tools.launcher.waiting import wait_for
 
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory):
     with running_cluster("etcd") as old, running_cluster("kvstore") as new:
         populate(old.members[0].calls)
-        yield Pair(old.members[0], new.members[0], tmp_path_factory.mktemp("migrate"))
+        yield MigrationPair(old.members[0], new.members[0], tmp_path_factory.mktemp("migrate"))
 
 
 def test_migration_copies_and_follows_until_stopped(pair):
@@ -44,16 +45,14 @@ def test_migration_copies_and_follows_until_stopped(pair):
     pair.source("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=78))
     puts = [pb.RequestOp(request_put=pb.PutRequest(key=b"many%d" % i)) for i in range(128)]
     pair.source("KV/Txn", pb.TxnRequest(success=puts))
-    wait_for(lambda: b"short" not in [kv.key for kv in pair.source.everything().kvs], "etcd ends the lease")
+    wait_for(lambda: b"short" not in [kv.key for kv in pair.source.range_all().kvs], "etcd ends the lease")
     wait_for(lambda: json.loads(pair.state.read_text())["copied"], "what was there is copied")
     process.send_signal(signal.SIGTERM)
-    out, errors = process.communicate(timeout=LIMIT_S)
+    out, errors = process.communicate(timeout=TIMEOUT_S)
     assert (process.returncode, errors) == (0, ""), out
     assert out.endswith("Equal: keys, values and leases.\n")
     assert "2 roles, 2 users: reader, root" in out
-    users = [
-        contents(calls, calls.everything().header.revision).users for calls in (pair.source, pair.target)
-    ]
+    users = [contents(calls, calls.range_all().header.revision).users for calls in (pair.source, pair.target)]
     assert users[0] == users[1]
     assert not pair.state.exists()
     pair.assert_equal()
@@ -99,8 +98,8 @@ def test_source_and_target_are_one_cluster_each(pair, sources, targets, reason):
 def test_migration_resumes_or_restarts_after_a_compaction(pair):
     """A state file says what was done; one of other clusters is refused."""
     pair.run("--force")
-    ids = [f"{calls.everything().header.cluster_id:x}" for calls in (pair.source, pair.target)]
-    revision = pair.source.everything().header.revision
+    ids = [f"{calls.range_all().header.cluster_id:x}" for calls in (pair.source, pair.target)]
+    revision = pair.source.range_all().header.revision
     entry = {"source": ids[0], "target": ids[1], "revision": revision, "next_key": "", "copied": True}
     pair.state.write_text(json.dumps(entry))
     pair.source.put(b"since", b"then")
@@ -110,7 +109,7 @@ def test_migration_resumes_or_restarts_after_a_compaction(pair):
     pair.state.write_text(json.dumps(entry))
     pair.source.put(b"since", b"that")
     pair.source.delete(b"k1")
-    pair.source.compact(pair.source.everything().header.revision)
+    pair.source.compact(pair.source.range_all().header.revision)
     status, out, errors = pair.run()
     assert (status, errors) == (0, ""), out
     pair.assert_equal()
@@ -146,7 +145,7 @@ async def test_a_revision_is_written_once_and_in_its_place(tmp_path):
 @pytest.mark.parametrize(("old", "new"), [("kvstore", "etcd"), ("etcd", "kvstore")])
 def test_revisions_go_on_in_a_target_restored_from_a_snapshot(old, new, tmp_path):
     """The way back to etcd, with everything that was written since: watches and versions stay valid."""
-    with restored(old, new, tmp_path) as pair:  # whose lease ends meanwhile
+    with migration_pair(old, new, tmp_path) as pair:  # whose lease ends meanwhile
         process = pair.start("--follow")
         wait_for(
             lambda: "revision numbers are preserved" in process.stdout.readline(), "the target is recognised"
@@ -159,7 +158,7 @@ def test_revisions_go_on_in_a_target_restored_from_a_snapshot(old, new, tmp_path
         pair.source.put(b"last")
         wait_for(lambda: pair.target.range(b"last").kvs, "what came last")
         process.send_signal(signal.SIGTERM)
-        out, errors = process.communicate(timeout=LIMIT_S)
+        out, errors = process.communicate(timeout=TIMEOUT_S)
         assert (process.returncode, errors) == (0, ""), out
         assert_same_revisions(pair)
         pair.target.put(b"foreign")
@@ -170,17 +169,17 @@ def test_revisions_go_on_in_a_target_restored_from_a_snapshot(old, new, tmp_path
 
 def test_a_cutover_has_every_write_that_the_source_took(tmp_path):
     """Programs go on writing until the source refuses them."""
-    with restored("kvstore", "etcd", tmp_path, brief_s=500) as pair:
+    with migration_pair("kvstore", "etcd", tmp_path, short_ttl_s=500) as pair:
         process, taken = pair.start("--cutover"), 0
         with pytest.raises(grpc.RpcError, match="read-only"):
             while True:
                 pair.source.put(b"counter", b"%d" % (taken + 1))
                 taken += 1
-        out, errors = process.communicate(timeout=LIMIT_S)
+        out, errors = process.communicate(timeout=TIMEOUT_S)
         assert (process.returncode, errors) == (0, ""), out
         assert pair.target.range(b"counter").kvs[0].value == b"%d" % taken
         assert_same_revisions(pair)
-        done((program_path("etcdctl"),), f"--endpoints={pair.members[0].endpoint}", "alarm", "disarm")
+        output_of((program_path("etcdctl"),), f"--endpoints={pair.members[0].endpoint}", "alarm", "disarm")
         pair.source.put(b"counter", b"again")
         # With a successor, its members lead their clients there, also after a restart.
         ours, etcd = pair.members
@@ -206,7 +205,7 @@ def test_an_etcd_is_not_cut_over(pair):
 
 def test_a_key_that_is_too_large_is_named_and_can_be_deleted(pair, tmp_path):
     with running_cluster(flags=["--max-request-bytes=1000000"]) as small:
-        to_small = Pair(pair.members[0], small.members[0], tmp_path)
+        to_small = MigrationPair(pair.members[0], small.members[0], tmp_path)
         pair.source.put(b"dashboards/main", b"x" * 1_400_000)
         status, _, errors = to_small.run()
         assert status and "'dashboards/main' with a value of 1,400,000 bytes" in errors

@@ -12,10 +12,10 @@ from kvstore.cli.main import main as kvctl
 from kvstore.etcd_db.reader import Bucket, Database
 from kvstore.etcd_db.status import hash_of
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.etcd.snapshots import Contents, assert_passwords, contents, done, populate, restore
-from tests.support.members import new_member, running_cluster
-from tests.support.programs import KVCTL, program_path
-from tests.support.waiting import wait_for
+from tests.support.etcd.snapshots import Contents, assert_passwords, contents, output_of, populate, restore
+from tools.launcher.cluster import new_member, running_cluster
+from tools.launcher.programs import KVCTL, program_path
+from tools.launcher.waiting import wait_for
 
 CHUNK_BYTES = 32 << 10
 
@@ -42,14 +42,14 @@ def saved(request, tmp_path_factory):
         endpoint, calls = cluster.endpoints[0], cluster.members[0].calls
         populate(calls)
         if request.param == "kvstore":  # which is a bucket that etcd passes over
-            done(KVCTL, f"--endpoints={endpoint}", "quota", "set", "k", "--keys", "1000")
+            output_of(KVCTL, f"--endpoints={endpoint}", "quota", "set", "k", "--keys", "1000")
         compacted = 44
         before = contents(calls, compacted)
         hash_ = hash_by(calls)
         chunks = list(calls.method("unary_stream", "Maintenance/Snapshot")(pb.SnapshotRequest(), timeout=30))
         # Each side's program saves the other's server too.
         program = KVCTL if request.param == "etcd" else (program_path("etcdctl"),)
-        shown = done(program, f"--endpoints={endpoint}", "snapshot", "save", str(path))
+        shown = output_of(program, f"--endpoints={endpoint}", "snapshot", "save", str(path))
         assert shown == f"Snapshot saved at {path}\n"
     data = b"".join(chunk.blob for chunk in chunks[:-1])
     assert chunks[-1].blob == hashlib.sha256(data).digest()
@@ -65,7 +65,7 @@ def saved(request, tmp_path_factory):
 def test_snapshot_status_equals_etcdutls(saved, form, capfdbinary):
     """etcdutl runs bbolt's own check of every page before it prints anything."""
     words = ["snapshot", "status", str(saved.path), "-w", form]
-    theirs = done((program_path("etcdutl"),), *words)
+    theirs = output_of((program_path("etcdutl"),), *words)
     assert kvctl(words) == 0
     assert capfdbinary.readouterr().out.decode() == theirs
     if form == "json":
@@ -99,7 +99,7 @@ def test_restored_snapshot_serves_the_same_data(saved, server, tmp_path):
         calls = cluster.members[0].calls
         assert contents(calls, saved.compact_revision) == saved.contents
         calls.put(b"after", b"it")
-        assert calls.everything().header.revision == saved.contents.revision + 1
+        assert calls.range_all().header.revision == saved.contents.revision + 1
         assert_passwords(calls)
 
 
@@ -128,16 +128,16 @@ def test_restored_cluster_accepts_a_new_member(saved, tmp_path):
         revision = saved.contents.revision + 1_000_000_000
         expected = [kv[:2] for kv in saved.contents.newest]
         for calls in members:
-            found = calls.everything()
+            found = calls.range_all()
             assert [(kv.key, kv.value) for kv in found.kvs] == expected
             assert (found.header.revision, found.header.cluster_id) == (revision, joined.cluster_id)
         # It covers who the members are: once all have heard that the fourth is there, they agree.
         wait_for(lambda: len({hash_by(calls) for calls in members}) == 1, "equal members hash equally")
         with pytest.raises(grpc.RpcError, match="compacted"):
-            members[1].everything(saved.contents.revision)
+            members[1].range_all(saved.contents.revision)
         create = pb.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=saved.contents.revision)
         watch = members[2].stream("Watch/Watch", pb.WatchRequest(create_request=create))
-        assert next(watch.replies).created
-        ended = next(watch.replies)
+        assert next(watch.responses).created
+        ended = next(watch.responses)
         assert (ended.canceled, ended.compact_revision) == (True, revision)
-        watch.end()
+        watch.close()

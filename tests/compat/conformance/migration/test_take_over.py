@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.etcd.cutover import Load
+from tests.support.etcd.cutover import CounterLoad
 from tests.support.etcd.snapshots import assert_passwords, contents, populate
-from tests.support.members import running_cluster
-from tests.support.programs import program_path
-from tests.support.successors import end_etcd, following, started_by
-from tests.support.waiting import wait_for
+from tests.support.successors import kill_etcd, running_successors, with_server
+from tools.launcher.cluster import running_cluster
+from tools.launcher.programs import program_path
+from tools.launcher.waiting import wait_for
 
 COMPACTED = 44  # by populate()
 
@@ -49,7 +49,7 @@ def killed():
 
 
 def test_member_takes_over_etcds_data_and_etcd_can_return(killed):
-    etcd, kvstore = killed, started_by("kvstore", killed)
+    etcd, kvstore = killed, with_server("kvstore", killed)
     folder = etcd.flag("data-dir")
     before, calls = files(folder), etcd.calls
     kvstore.start()
@@ -65,14 +65,14 @@ def test_member_takes_over_etcds_data_and_etcd_can_return(killed):
         calls.put(b"new", b"in kvstore")
         assert_passwords(calls)
     finally:
-        kvstore.end()
+        kvstore.close()
     etcd.serve()
     assert contents(calls, COMPACTED) == taken, "etcd does not serve what kvstore took over"
     etcd.kill()
 
     kvstore.start()  # etcd has only run meanwhile
     kvstore.wait_ready()
-    kvstore.end()
+    kvstore.close()
     etcd.serve()
     for _ in range(2):  # a single etcd 3.5.1 acknowledges its latest write before it is on disk
         calls.put(b"new", b"in etcd")
@@ -86,15 +86,15 @@ def test_member_takes_over_etcds_data_and_etcd_can_return(killed):
     kvstore.start()
     try:
         kvstore.wait_ready()
-        assert [kv.value for kv in calls.everything().kvs if kv.key == b"new"] == [b"in etcd"]
+        assert [kv.value for kv in calls.range_all().kvs if kv.key == b"new"] == [b"in etcd"]
     finally:
-        kvstore.end()
+        kvstore.close()
 
 
 def test_a_rehearsal_changes_nothing():
     with running_cluster("etcd") as cluster:
         (etcd,) = cluster.members
-        kvstore = started_by("kvstore", etcd)
+        kvstore = with_server("kvstore", etcd)
         populate(etcd.calls)
         save = [program_path("etcdctl"), "--endpoints", etcd.endpoint, "snapshot", "save"]
         subprocess.run([*save, f"{etcd.data_dir}/snapshot.db"], check=True, capture_output=True)
@@ -111,7 +111,7 @@ def test_a_rehearsal_changes_nothing():
         kvstore.start("--dry-run")
         assert kvstore.wait_exit() == 1
         assert "has already taken over from this etcd" in kvstore.log_tail()
-        kvstore.end()
+        kvstore.close()
 
 
 def test_a_cluster_moves_while_it_serves():
@@ -119,9 +119,9 @@ def test_a_cluster_moves_while_it_serves():
     with running_cluster("etcd", size=3) as cluster:
         populate(cluster.members[0].calls)
         write_without_storing(cluster.members[0].calls)
-        with following(cluster) as moved:
+        with running_successors(cluster) as moved:
             with contextlib.ExitStack() as stack:
-                load = Load(cluster.endpoints, stack)
+                load = CounterLoad(cluster.endpoints, stack)
                 first, last = moved.members[0], moved.members[2]
                 last.kill()  # it goes on where it was
                 last.start()
@@ -130,9 +130,9 @@ def test_a_cluster_moves_while_it_serves():
                 first.kill()  # the operator has changed their mind: etcd goes on, and kvstore follows again
                 cluster.members[0].start()
                 cluster.members[0].wait_ready()
-                load.goes_on()
+                load.wait_for_writes()
                 first.start()
-                end_etcd(cluster, load.goes_on)
+                kill_etcd(cluster, load.wait_for_writes)
                 load.check()
             moved.wait_ready()
             assert len(moved.hashes()) == 1

@@ -14,12 +14,12 @@ from random import Random
 import pytest
 
 from tests.support.depth import scaled
-from tests.support.etcd.cutover import ETCD, ETCDCTL, Load, cutover, restored
-from tests.support.etcd.snapshots import done
-from tests.support.guarantees import checking
-from tests.support.members import running_cluster
-from tests.support.programs import Process
-from tests.support.successors import end_etcd, following, leader_last
+from tests.support.etcd.cutover import ETCD, ETCDCTL, CounterLoad, cutover_command, restore_into_etcd
+from tests.support.etcd.snapshots import output_of
+from tests.support.guarantees import checking_guarantees
+from tests.support.successors import kill_etcd, leader_last, running_successors
+from tools.launcher.cluster import running_cluster
+from tools.launcher.process import Process
 
 MEGABYTES = int(os.environ.get("MEGABYTES") or 0)
 MIGRATE_S = 2.0 + 0.09 * MEGABYTES  # about as long as it takes
@@ -44,10 +44,10 @@ def succeed(cluster, ours, load, random):
             kvstore.start()
         moment -= 1
         if len(cluster.running) != 1:  # it serves nobody
-            load.goes_on()
+            load.wait_for_writes()
 
     next_moment()
-    end_etcd(cluster, next_moment)
+    kill_etcd(cluster, next_moment)
     if dies == "machine":
         kvstore.start()
     ours.wait_ready()
@@ -56,9 +56,9 @@ def succeed(cluster, ours, load, random):
 
 def migrated(cluster, folder, stack, random):
     """Returns members of etcd to which kvstore's lead, and what has died."""
-    back = restored(cluster, folder / "0", stack)
-    kvctl = Process("kvctl", "", cutover(cluster, back, folder), folder / "migrate.log")
-    stack.callback(kvctl.end)
+    back = restore_into_etcd(cluster, folder / "0", stack)
+    kvctl = Process("kvctl", "", cutover_command(cluster, back, folder), folder / "migrate.log")
+    stack.callback(kvctl.close)
     kvctl.start()
     with contextlib.suppress(subprocess.TimeoutExpired):
         kvctl.wait_exit(random.uniform(0, MIGRATE_S))
@@ -74,8 +74,8 @@ def migrated(cluster, folder, stack, random):
         if "the cutover is complete" in kvctl.log_tail(300):
             return back, dies
         if "new snapshot" in kvctl.log_tail(300):  # a lease of two seconds does not outlive kvctl by much
-            back = restored(cluster, folder / f"{number}", stack)
-            kvctl.command = cutover(cluster, back, folder)
+            back = restore_into_etcd(cluster, folder / f"{number}", stack)
+            kvctl.command = cutover_command(cluster, back, folder)
         kvctl.start()
     raise AssertionError(f"{dies} has died: {kvctl.log_tail()}")
 
@@ -87,9 +87,9 @@ def settle(cluster, ours):
         if member is cluster.leader():
             successor = next(one for one in cluster.members if one is not member)
             at = f"--endpoints={member.endpoint}"
-            done(ETCDCTL, at, "move-leader", f"{successor.status().header.member_id:x}")
-        member.end()
-        places[member.name].end()
+            output_of(ETCDCTL, at, "move-leader", f"{successor.status().header.member_id:x}")
+        member.close()
+        places[member.name].close()
         member.endpoint = places[member.name].endpoint
         for flag in ("listen-client-urls", "advertise-client-urls"):
             member.set_flag(flag, f"http://{member.endpoint}")
@@ -105,25 +105,25 @@ def test_there_and_back(number, tmp_path):
             (b"ballast/%d" % n, random.randbytes(10_000)) for n in range(MEGABYTES * 100)
         )
         # Snapshots that etcd 3.5.0 to 3.5.2 save while clients write may lack a write.
-        ours = stack.enter_context(following(cluster))
-        load = Load(cluster.endpoints, stack)
+        ours = stack.enter_context(running_successors(cluster))
+        load = CounterLoad(cluster.endpoints, stack)
         flags = f"--for={CHECK_S:.0f}s", "--rate=100"
         # The default etcd, 3.5.1, answers progress requests incorrectly (tests/system/chaos/known_bugs.py).
-        with checking(cluster.endpoints, *flags, requests_progress=ETCD != "etcd") as found:
-            load.take_pause()
+        with checking_guarantees(cluster.endpoints, *flags, requests_progress=ETCD != "etcd") as found:
+            load.take_longest_pause()
             told["to kvstore"] = succeed(cluster, ours, load, random)
-            told["pause to kvstore"] = load.take_pause()
+            told["pause to kvstore"] = load.take_longest_pause()
             back, told["to etcd"] = migrated(ours, tmp_path, stack, random)
-            load.goes_on()
+            load.wait_for_writes()
             for member in (*back.members, *ours.members):
                 if not member.is_running:
                     member.start()
             back.wait_ready()
-            told["pause to etcd"] = load.take_pause()
+            told["pause to etcd"] = load.take_longest_pause()
             settle(back, ours)
-            load.goes_on()
-            told["pause to the usual addresses"] = load.take_pause()
-        assert found.status == 0, found.said
+            load.wait_for_writes()
+            told["pause to the usual addresses"] = load.take_longest_pause()
+        assert found.status == 0, found.output
         load.check()
         assert len(back.hashes()) == 1
     print(json.dumps(told))

@@ -12,12 +12,14 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Tls
-from tests.support.certificates import Authority
-from tests.support.etcd.cutover import Load
-from tests.support.machines import Host, address, can_isolate, isolate, make_bridge
-from tests.support.pages import ROOT, blocks
-from tests.support.programs import Process, program_path
-from tests.support.waiting import wait_for
+from tests.support.etcd.cutover import CounterLoad
+from tests.support.pages import ROOT
+from tools.code_blocks import blocks
+from tools.launcher.certificates import Authority
+from tools.launcher.hosts import Host, address, isolate, make_bridge, require_namespaces
+from tools.launcher.process import Process
+from tools.launcher.programs import program_path
+from tools.launcher.waiting import wait_for
 
 HEADING = "## Example with three hosts and certificates"
 PASTED = "=== pasted ==="
@@ -51,7 +53,7 @@ class Machine:
         command = [*self._host.enter, "env", *words, program_path("etcd")]
         self.etcd = Process("etcd", self.url, command, self.home / "etcd.log")
         self.etcd.start()
-        stack.callback(self.etcd.end)
+        stack.callback(self.etcd.close)
         mount = f"mount --bind {self.home}/default /etc/default && exec bash"
         (self.home / "pid").write_text(str(self.etcd.process.pid))
         (self.home / "systemctl").write_text(SYSTEMCTL)
@@ -124,32 +126,34 @@ def change(folder):
             machine.paste(replace(settings, text="export ETCDCTL_USER=root:secret"))
             machine.paste(follow)
         for machine in machines:
-            machine.wait_said("level with etcd")
-        load = Load([machine.url for machine in machines], stack, tls=tls, user="program", password="word")
+            machine.wait_output("level with etcd")
+        load = CounterLoad(
+            [machine.url for machine in machines], stack, tls=tls, user="program", password="word"
+        )
         first = next(machine for machine in machines if machine.paste(status).split(", ")[4] == "false")
-        load.goes_on()
-        load.take_pause()
+        load.wait_for_writes()
+        load.take_longest_pause()
         first.paste(end)
-        load.goes_on()
+        load.wait_for_writes()
         at_once([lambda one=machine: one.paste(end) for machine in machines if machine is not first])
-        load.goes_on()
-        print("to kvstore:", load.take_pause(), "s")
+        load.wait_for_writes()
+        print("to kvstore:", load.take_longest_pause(), "s")
         machines[0].paste(save)
         for machine in machines[1:]:
             shutil.copy(machines[0].home / "back.db", machine.home)
-        load.take_pause()
+        load.take_longest_pause()
         (told, *_) = at_once(
             [lambda: machines[0].paste(restore) + machines[0].paste(cut_over)]
             + [lambda one=machine: one.paste(restore) for machine in machines[1:]]
         )
         assert "Equal" in told
-        load.goes_on()
-        print("to etcd:", load.take_pause(), "s")
+        load.wait_for_writes()
+        print("to etcd:", load.take_longest_pause(), "s")
         for machine in machines:
             machine.paste(settle)
-            machine.wait_said(READY, 3)
-            load.goes_on()
-        print("etcd at the usual addresses:", load.take_pause(), "s")
+            machine.wait_output(READY, 3)
+            load.wait_for_writes()
+        print("etcd at the usual addresses:", load.take_longest_pause(), "s")
         load.check()
 
 
@@ -162,8 +166,7 @@ def at_once(steps):
 @pytest.mark.deep
 @pytest.mark.timeout(600)
 def test_commands_for_three_machines(tmp_path):
-    if not can_isolate():
-        pytest.skip("needs root, for network namespaces")
+    require_namespaces()
     command = [sys.executable, "-m", "tests.compat.conformance.migration.test_three_machines", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]

@@ -27,12 +27,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.compat.programs import LIMIT_S, told, wait_until
-from tests.support.certificates import Authority, trusting
-from tests.support.etcd.cutover import cutover, restored
-from tests.support.members import running_cluster
-from tests.support.programs import Process, command_line, free_ports, run_kvctl
-from tests.support.successors import end_etcd, following
-from tests.support.waiting import wait_for
+from tests.support.etcd.cutover import cutover_command, restore_into_etcd
+from tests.support.programs import argument_parser, run_kvctl
+from tests.support.successors import kill_etcd, running_successors
+from tools.launcher.certificates import Authority, client_context
+from tools.launcher.cluster import running_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Process
+from tools.launcher.waiting import wait_for
 
 COMPACTION_S, EVENT_TTL_S = 5, 5
 CLIENTS = 8
@@ -88,7 +90,7 @@ class Api:
 
     def __init__(self, port, authority, user):
         self._port = port
-        self._trust = trusting(authority)
+        self._trust = client_context(authority)
         self._trust.load_cert_chain(user.cert, user.key)
         self._thread = threading.local()
 
@@ -406,20 +408,20 @@ class Story:
             assert name in names, "the watch has ended"
 
         check_watch("zzz-before")  # which opens it
-        successors = self._successors.enter_context(following(self.cluster))
+        successors = self._successors.enter_context(running_successors(self.cluster))
 
         def succeed():
-            end_etcd(self.cluster, lambda: time.sleep(1))
+            kill_etcd(self.cluster, lambda: time.sleep(1))
             successors.wait_ready()
 
         def go_back():
-            subprocess.run(cutover(successors, self.cluster, folder), check=True)
+            subprocess.run(cutover_command(successors, self.cluster, folder), check=True)
 
         said = []
         folder = successors.members[0].data_dir.parent / "back"
         for change, name in ((succeed, "zzz-kvstore"), (go_back, "zzz-etcd")):
             if change is go_back:
-                self.cluster = restored(successors, folder, self._successors, self.store.secure)
+                self.cluster = restore_into_etcd(successors, folder, self._successors, self.store.secure)
             said.append(self.heartbeats_during(change))
             check_watch(name)
         assert self.server.process.is_running
@@ -467,7 +469,7 @@ class Story:
         return f"{sum(count for count, _ in counted)} heartbeats, longest pause {longest:.1f} s"
 
     def all_killed(self):
-        before = self.everything()
+        before = self.range_all()
         for member in self.cluster.members:
             member.kill()
         wait_until(lambda: not self.api.is_ready("/healthz/etcd"), "the API server misses its store")
@@ -475,7 +477,7 @@ class Story:
             member.start()
         self.cluster.wait_ready()
         seconds = wait_until(lambda: self.api.is_ready("/healthz/etcd"), "the API server has its store back")
-        assert self.everything() == before
+        assert self.range_all() == before
         self.api("POST", self.things, named("zzz-after", **self.kind))
         wait_until(lambda: self._is_watched("zzz-after"), "a watch tells of changes again")
         return f"healthy {seconds:.1f} s after the members"
@@ -502,7 +504,7 @@ class Story:
 
 
 def main():
-    parser = command_line(__doc__)
+    parser = argument_parser(__doc__)
     parser.add_argument("program", help="path of a kube-apiserver or apiextensions-apiserver")
     parser.add_argument(
         "--server", default="kvstore", help="kvstore, etcd, succession, or the path of another etcd"
@@ -530,7 +532,7 @@ def main():
                 print(f"== the end of kube-apiserver's log\n{server.process.log_tail()}", file=sys.stderr)
                 raise
             finally:
-                server.process.end()
+                server.process.close()
     return 0
 
 

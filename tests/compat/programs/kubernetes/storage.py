@@ -10,7 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.programs import clean_environment, command_line, program_path
+from tests.support.programs import argument_parser
+from tools.launcher.programs import clean_environment, program_path
 
 LIMIT = "20m"
 
@@ -34,7 +35,7 @@ def run(program, server, tests):
 
 
 def main():
-    parser = command_line(__doc__)
+    parser = argument_parser(__doc__)
     parser.add_argument("folder", metavar="FOLDER", type=Path)
     parser.add_argument("--server", default="kvstore")
     parser.add_argument("--tests", metavar="PATTERN", default="", help="only those whose names match")

@@ -19,9 +19,9 @@ from kvstore.member.state.storage.backend import DATABASE
 from kvstore.pb.etcdserverpb_pb2 import HashResponse, SnapshotResponse
 from kvstore.rpc import Status
 from tests.support.fakes import FakeCall
-from tests.support.waiting import until
 from tests.unit.api.harness import Serving
 from tests.unit.state.harness import MAP_BYTES, Replica
+from tools.launcher.waiting import until
 
 
 class Call(FakeCall):

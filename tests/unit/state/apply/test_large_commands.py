@@ -9,7 +9,7 @@ from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, LeaseExpire
 from kvstore.pb.mvccpb_pb2 import Event
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from kvstore.shared.scheduler import Budget
-from tests.support.fixtures.change_log import ANN, BOB, Log, everywhere
+from tests.support.fixtures.change_log import ANN, BOB, Log, durable_changes
 from tests.unit.state.harness import (
     RecordingSink,
     Replica,
@@ -232,7 +232,7 @@ def test_an_entry_that_fills_several_memtables_is_logged_whole(tmp_path):
     log.apply(*[(ANN, Kind.PUT, pb.PutRequest(key=key)) for key in keys])
     log.apply((BOB, Kind.DELETE_RANGE, pb.DeleteRangeRequest(key=b"k", range_end=b"l")))
     assert len(log.machine.storage.write_buffer.memtables) > 2
-    assert everywhere(log) == [
+    assert durable_changes(log) == [
         *[(revision, key, "", "ann") for revision, key in enumerate(keys, 2)],
         *[(19, key, "-", "bob") for key in keys],
     ]

@@ -12,7 +12,7 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import Authors, ChangedKeys, LeaseExpire
 from kvstore.shared.author import author, by_itself, expired
 from tests.support.depth import scaled
-from tests.support.fixtures.change_log import ANN, BOB, Log, everywhere
+from tests.support.fixtures.change_log import ANN, BOB, Log, durable_changes
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def test_every_change_has_its_author(log):
     log.apply((ANN, *put(b"a")), (ANN, *put(b"b")), (BOB, *put(b"a")))
     log.apply((BOB, *delete(b"a", b"c")))
     log.put(b"c")
-    assert everywhere(log) == [
+    assert durable_changes(log) == [
         *((2, b"a", "", "ann"), (3, b"b", "", "ann"), (4, b"a", "", "bob")),
         *((5, b"a", "-", "bob"), (5, b"b", "-", "bob")),
         (6, b"c", "", "ann"),
@@ -54,7 +54,7 @@ def test_one_client_goes_on(log):
     log.put(b"z", named=False)
     log.put(b"z")
     assert len(log.machine.storage.write_buffer.filling.authors) == 5
-    names = [who for *_, who in everywhere(log)]
+    names = [who for *_, who in durable_changes(log)]
     assert names == ["ann", "ann", "ann", "ann", "bob", "ann", "bob", "", "ann"]
 
 
@@ -71,7 +71,7 @@ def test_commands_without_a_revision_move_no_names(log):
         (BOB, *put(b"x")),
         (ANN, *put(b"y")),
     )
-    assert everywhere(log)[2:] == [
+    assert durable_changes(log)[2:] == [
         *((4, b"7", "-", ""), (5, b"8", "-", "")),
         *((6, b"x", "", "bob"), (7, b"y", "", "ann")),
     ]
@@ -87,7 +87,7 @@ def test_names_outlive_a_compaction(log):
     while log.machine.turn():
         log.machine.flush()
     assert log.machine.physical_compact_revision == 6
-    assert everywhere(log)[3] == (5, b"a", "-", "bob")
+    assert durable_changes(log)[3] == (5, b"a", "-", "bob")
 
 
 def test_pieces_are_bounded(log, monkeypatch):
@@ -97,7 +97,7 @@ def test_pieces_are_bounded(log, monkeypatch):
     log.apply(*((ANN, *put(key)) for key in keys))
     log.put(b"long" * 100)
     log.apply((BOB, *delete(b"k", b"l")))  # a revision in several pieces
-    found = everywhere(log)
+    found = durable_changes(log)
     assert [key for _, key, deleted, _ in found if not deleted] == [*keys, b"long" * 100]
     assert [each for each in found if each[2]] == [(28, key, "-", "bob") for key in keys]
 
@@ -117,7 +117,7 @@ def test_changes_beyond_the_limits_are_removed(tmp_path):
 def test_excluded_keys_are_not_stored(tmp_path):
     log = Log(str(tmp_path), excluded=(b"secret/",))
     log.apply((ANN, *put(b"a")), (BOB, *put(b"secret/key")), (BOB, *put(b"b")))
-    assert everywhere(log) == [(2, b"a", "", "ann"), (4, b"b", "", "bob")]
+    assert durable_changes(log) == [(2, b"a", "", "ann"), (4, b"b", "", "bob")]
     stored = b"".join(value for _, value in log.machine.storage.reader.table(change_log.CHANGES))
     assert b"secret" not in stored
 
@@ -139,7 +139,7 @@ def test_generated_changes_have_their_own_author_and_time(tmp_path, monkeypatch,
         if generator.random() < 0.1:
             log.machine.flush()
     logged = [each for each in made if not each[1].startswith(b"x")]
-    assert everywhere(log) == [(revision, key, "", name) for revision, key, name, _ in logged]
+    assert durable_changes(log) == [(revision, key, "", name) for revision, key, name, _ in logged]
     for revision, key, name, at_ms in made:
         found_ms, found = log.machine.storage.change_log.author_of(key, revision, 0)
         expected = (0, "") if key.startswith(b"x") else (at_ms, name)

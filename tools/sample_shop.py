@@ -1,13 +1,16 @@
-"""A store that looks like a real one: the services, settings and users of a shop, and an hour of figures.
+"""Realistic sample data for the web console: the services, settings and users of a shop, and an hour of metrics.
 
-python -m tests.support.shop MEMBER_FLAGS… runs a member whose charts show made-up figures, because nobody waits an hour
-for a picture. Everything else is the member as it is.
+`python -m tools.sample_shop FLAGS...` runs a member whose charts show generated metrics, so that a screenshot needs no
+hour of load. The member is otherwise unchanged.
 """
+
+from __future__ import annotations
 
 import json
 import math
 import sys
 import time
+from collections.abc import Iterator, Mapping
 from random import Random
 
 from kvstore.member.console.history import INTERVAL_S, KEPT, History
@@ -37,8 +40,8 @@ USERS = {"ada": ("deploy",), "ci": ("deploy",), "search": ("search",), "storefro
 ZONES = ("eu-1a", "eu-1b", "eu-1c")
 
 
-def instances(random, services=None):
-    """Key and value of each, some of them not ready."""
+def instances(random: Random, services: Mapping[str, int] | None = None) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the key and value of each instance. Some instances are not ready."""
     now_ms = time.time_ns() // 1_000_000
     for at, (service, count) in enumerate((services or SERVICES).items()):
         version = f"v{random.randrange(1, 9)}.{random.randrange(20)}.{random.randrange(5)}"
@@ -69,19 +72,21 @@ def instances(random, services=None):
             yield instance.key, encode(instance)
 
 
-def shares():
+def shares() -> Iterator[tuple[bytes, bytes]]:
+    """Yields the key and value of a traffic split."""
     yield share_key("search"), encode_share(Share("v9.0.0", 10), time.time_ns() // 1_000_000)
 
 
-def drains(random):
+def drains(random: Random) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the keys and values that drain two instances."""
     now_ms = time.time_ns() // 1_000_000
     for service, number in (("catalog", 3), ("storefront", 9)):
         key = f"/kvstore/services/{service}/10.{list(SERVICES).index(service) + 1}.0.{number + 10}:8080"
         yield drain_key(key.encode()), drain_value(now_ms - random.randrange(60_000, 900_000))
 
 
-def settings():
-    """The keys of an example shop, apart from its services."""
+def settings() -> Iterator[tuple[bytes, bytes]]:
+    """Yields the shop's own keys and values."""
     documents = {
         "config/checkout/currency": "EUR",
         "config/checkout/payment-methods": ["card", "transfer", "invoice"],
@@ -98,35 +103,35 @@ def settings():
         yield f"/shop/{key}".encode(), (value if isinstance(value, str) else json.dumps(value)).encode()
 
 
-def figures(random, at):
-    """Made up: as in a quiet hour with a rush in it. at: Unix time in seconds."""
+def sample_metrics(random: Random, at: float) -> tuple[float, ...]:
+    """Returns the metrics at a Unix time in seconds. Each hour is quiet, apart from one peak."""
     hour = at % 3600 / 3600
-    rush = math.exp(-(((hour - 0.35) / 0.09) ** 2))
-    wave = 1 + 0.12 * math.sin(hour * 6 * math.pi) + 0.9 * rush
-    call_ms = 0.62 * (1 + 0.5 * rush) * random.uniform(0.92, 1.1)
-    sync_ms = 0.48 * (1 + 0.3 * rush) * random.lognormvariate(0, 0.06)
+    peak = math.exp(-(((hour - 0.35) / 0.09) ** 2))
+    wave = 1 + 0.12 * math.sin(hour * 6 * math.pi) + 0.9 * peak
+    call_ms = 0.62 * (1 + 0.5 * peak) * random.uniform(0.92, 1.1)
+    sync_ms = 0.48 * (1 + 0.3 * peak) * random.lognormvariate(0, 0.06)
     writes, reads = 130 * wave * random.uniform(0.93, 1.07), 900 * wave * random.uniform(0.95, 1.05)
     return writes, reads, call_ms, call_ms * 3.1, sync_ms, sync_ms * 2.6
 
 
-def main():
+def main() -> int:
     from kvstore.__main__ import main as run_member
 
     random = Random(" ".join(sys.argv))
-    level = random.uniform(0.8, 1.2)
-    made, add = History.__init__, History.add
+    read_factor = random.uniform(0.8, 1.2)
+    initialize, add = History.__init__, History.add
 
-    def made_up(self, at, revision, measured=()):
-        writes, reads, *others = figures(random, at)
-        add(self, at, revision, (writes, reads * level, *others))
+    def add_sample(self: History, at: int, revision: int, measured: object = ()) -> None:
+        writes, reads, *others = sample_metrics(random, at)
+        add(self, at, revision, (writes, reads * read_factor, *others))
 
-    def filled(self):
-        made(self)
+    def initialize_with_samples(self: History) -> None:
+        initialize(self)
         now = int(time.time())
         for step in range(KEPT, 0, -1):
-            made_up(self, now - int(step * INTERVAL_S), 1)
+            add_sample(self, now - int(step * INTERVAL_S), 1)
 
-    History.__init__, History.add = filled, made_up
+    History.__init__, History.add = initialize_with_samples, add_sample  # type: ignore[assignment,method-assign]
     return run_member()
 
 

@@ -1,12 +1,17 @@
-"""Each proxy with its `kvctl route`, configured as its page under docs/ says, but on free ports. A new kind of proxy
-needs a class here, in PROXIES: test_proxies.py tests what all have in common."""
+"""Runs each supported proxy and its `kvctl route` with the configuration from the manual, on free ports.
+
+A new proxy needs a class here and an entry in PROXIES. tests/integration/routing/test_proxies.py then tests it.
+"""
+
+from __future__ import annotations
 
 import json
 import signal
 import subprocess
-import sys
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 
@@ -15,131 +20,140 @@ from kvstore.services.readiness.traefik_schema import Route, server_keys, shared
 from kvstore.services.routing.haproxy.plan import PLACEHOLDER
 from kvstore.services.routing.haproxy.runtime_api import ask
 from kvstore.services.routing.proxy_updater import ProxyError
-from tests.support.pages import ROOT, blocks
-from tests.support.programs import free_ports, need
-from tests.support.waiting import until
+from kvstore.shared.instance import Instance
+from tools.code_blocks import blocks
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Program
+from tools.launcher.programs import require_program
+from tools.launcher.routing import Environment
+from tools.launcher.waiting import until
 
-BIN = Path(sys.executable).parent
+ROOT = Path(__file__).parents[2]
 
 
-def caddyfile_template():
+def caddyfile_template() -> str:
     """Returns deploy/https/Caddyfile.j2, adapted as the tutorial says if the installed Caddy is Debian 12's."""
     text = (ROOT / "deploy/https/Caddyfile.j2").read_text()
-    is_old = subprocess.check_output([need("caddy"), "version"], text=True).startswith("2.6.2")
+    is_old = subprocess.check_output([require_program("caddy"), "version"], text=True).startswith("2.6.2")
     return text.replace("request_buffers 64KiB", "buffer_requests") if is_old else text
 
 
 class Proxy:
-    """start() starts the proxy, and route() its router. env: the service that it is for, and programs."""
+    """A proxy for the service of an Environment. start() starts the proxy, and route() starts its router."""
 
     name = ""
     reload_ends_websockets = False
     buffers_uploads = False  # the proxy chooses an instance only when it has the whole request body
-    retries = True  # at another instance, when one has died
-    announcing = ()  # further options of `kvctl announce`
+    retries = True  # the proxy retries a request at another instance if the first one has died
+    announce_options: Sequence[str] = ()  # additional options for `kvctl announce`
 
-    def __init__(self, env, folder):
+    def __init__(self, env: Environment, folder: Path) -> None:
         self.env, self.folder = env, folder
         (self.port,) = free_ports(1)
         self.url = f"http://127.0.0.1:{self.port}/"
-        self.router = None
-        self._options = ()  # of the router
+        self.router: Program | None = None
+        self._router_options: Sequence[str] = ()
 
-    async def start(self):
-        """Returns the program."""
+    async def start(self) -> Program | None:
+        """Starts the proxy, and returns its program. Returns None if the router is the proxy."""
+        return None
 
-    def words(self):
-        """The words after `kvctl route`."""
+    def route_arguments(self) -> list[str]:
+        """Returns the arguments that follow `kvctl route`."""
         raise NotImplementedError
 
-    async def route(self, *options):
-        """Returns the router, which goes on beside one that was started before."""
-        self._options = options
+    async def route(self, *options: str) -> Program:
+        """Starts a router, and returns it. A router that was started earlier keeps running."""
+        self._router_options = options
         service = [] if any("--service" in each for each in options) else [f"--service={self.env.service}"]
-        words = [*self.words(), *service, *options]
+        words = [*self.route_arguments(), *service, *options]
         self.router = await self.env.kvctl(f"route {self.name}", "route", *words)
         return self.router
 
-    async def restart_router(self):
+    async def restart_router(self) -> None:
+        assert self.router is not None
         await self.router.kill()
-        await self.route(*self._options)
+        await self.route(*self._router_options)
 
-    async def reload(self):
-        """Has the proxy read its own configuration again."""
+    async def reload(self) -> None:
+        """Makes the proxy reload its own configuration."""
 
-    def has_settled(self):
-        """Whether all of it has the configuration that answers show."""
+    def has_settled(self) -> bool:
+        """Returns whether all workers of the proxy use the newest configuration."""
         return True
 
-    def keys(self, instance):
-        """Additional keys that announce an instance."""
+    def keys(self, instance: Instance) -> Mapping[str, str]:
+        """Returns the additional keys that announce an instance to this proxy."""
         return {}
 
 
 class Builtin(Proxy):
-    """It has no configuration: a reload replaces it."""
+    """The built-in proxy. It has no configuration file, so a reload replaces the process."""
 
     name = "builtin"
 
-    def words(self):
+    def route_arguments(self) -> list[str]:
         return ["builtin", f"--listen=127.0.0.1:{self.port}", "--stop-timeout=60s"]
 
-    async def route(self, *options):
+    async def route(self, *options: str) -> Program:
         router = await super().route(*options)
         await router.wait_line("listening on")
         return router
 
-    async def reload(self):
-        before = self.router
+    async def reload(self) -> None:
+        previous = self.router
+        assert previous is not None
         await self.route("--take-over")
-        before.signal(signal.SIGTERM)
+        previous.signal(signal.SIGTERM)
 
-    async def restart_router(self):
-        """It is the proxy."""
+    async def restart_router(self) -> None:
+        """Does nothing, because the router is the proxy."""
 
 
 class Haproxy(Proxy):
-    """With deploy/haproxy.cfg."""
+    """HAProxy with deploy/haproxy.cfg."""
 
     name = "haproxy"
 
-    def __init__(self, env, folder, *, servers="", minute="60s", mode="-db"):
-        """servers: an additional line for its backend. minute: replaces the timeouts of 60 s. mode: -W for a master
-        that can be reloaded."""
+    def __init__(
+        self, env: Environment, folder: Path, *, servers: str = "", timeout: str = "60s", mode: str = "-db"
+    ) -> None:
+        """`servers` is an additional line for the backend, and `timeout` replaces the timeouts of 60 s. The `mode` -W
+        starts a master process, which supports reloads."""
         super().__init__(env, folder)
         self.socket = str(folder / f"h{self.port}.sock")
         self.mode = mode
         text = (ROOT / "deploy" / "haproxy.cfg").read_text().replace("/run/haproxy/admin.sock", self.socket)
         example_servers = "# server-template kv 1-20 0.0.0.0:0 check inter 1s disabled"
         assert example_servers in text
-        text = text.replace(example_servers, servers).replace(" 60s", f" {minute}")
+        text = text.replace(example_servers, servers).replace(" 60s", f" {timeout}")
         self.config = folder / f"haproxy-{self.port}.cfg"
         self.config.write_text(text.replace("127.0.0.1:8080", f"127.0.0.1:{self.port}"))
-        self._program = need("haproxy")
+        self._program = require_program("haproxy")
 
-    async def start(self):
+    async def start(self) -> Program:
         command = [self._program, self.mode, "-f", str(self.config)]
         self.running = await self.env.programs.start("haproxy", command)
-        await until(self._answers, "HAProxy's socket answers")
+        await until(self._is_responding, "a response on HAProxy's socket")
         return self.running
 
-    async def _answers(self):
+    async def _is_responding(self) -> bool:
         try:
             await ask(self.socket, ["show info"])
         except ProxyError:
             return False
         return True
 
-    def words(self):
+    def route_arguments(self) -> list[str]:
         return ["haproxy", f"--socket={self.socket}", "--backend=web", "--server-options=check inter 1s"]
 
-    async def reload(self):
+    async def reload(self) -> None:
         seen = len(self.running.lines)
         self.running.signal(signal.SIGUSR2)
         await self.running.wait_line("Loading success", start=seen)
 
-    async def servers(self):
-        """The names of all but `kv:none`."""
+    async def servers(self) -> list[str]:
+        """Returns the names of the backend's servers, without the placeholder."""
         (text,) = await ask(self.socket, ["show servers state web"])
         return sorted({line.split()[3] for line in text.splitlines()[2:]} - {PLACEHOLDER})
 
@@ -149,49 +163,48 @@ class ControlPlane(Proxy):
 
     name = "xds"
 
-    def __init__(self, env, folder):
+    def __init__(self, env: Environment, folder: Path) -> None:
         super().__init__(env, folder)
         self.server = f"127.0.0.1:{self.port}"
 
-    def words(self):
+    def route_arguments(self) -> list[str]:
         return ["xds", f"--listen={self.server}"]
 
-    async def route(self, *options):
+    async def route(self, *options: str) -> Program:
         router = await super().route(*options)
         await router.wait_line("listening on")
         return router
 
-    async def bootstrap(self, client, *flags):
+    async def bootstrap(self, client: str, *flags: str) -> Path:
         """Returns the path of a new bootstrap file."""
         path = self.folder / f"{client}-{self.port}.json"
         servers = [] if any("--server" in each for each in flags) else [f"--server={self.server}"]
         printing = await self.env.kvctl("bootstrap", "route", "xds-bootstrap", client, *servers, *flags)
-        assert await printing.ended() == 0, printing.tail()
+        assert await printing.wait_exit() == 0, printing.tail()
         path.write_text("\n".join(printing.lines))
         return path
 
 
 class Envoy(ControlPlane):
-    """With the bootstrap file that kvctl prints."""
+    """Envoy with the bootstrap file that kvctl prints."""
 
     name = "envoy"
 
-    def __init__(self, env, folder):
+    def __init__(self, env: Environment, folder: Path) -> None:
         super().__init__(env, folder)
-        self._program = need(str(BIN / "envoy"))
-        door, admin, self._base_id = free_ports(3)
-        self.address, self._admin = f"127.0.0.1:{door}", f"127.0.0.1:{admin}"
+        self._program = require_program("envoy")
+        port, admin, self._base_id = free_ports(3)
+        self.address, self._admin = f"127.0.0.1:{port}", f"127.0.0.1:{admin}"
         self.url = f"http://{self.address}/"
         self._starts = 0
 
-    async def route(self, *options):
+    async def route(self, *options: str) -> Program:
         if not any("--envoy-listener" in each for each in options):
             options = (f"--envoy-listener={self.env.service}={self.address}", *options)
         return await super().route(*options)
 
-    async def start(self, *flags, listener=None):
-        """Each further start replaces the one before, which finishes its requests. listener: an additional static
-        listener."""
+    async def start(self, *flags: str, listener: object = None) -> Program:
+        """Starts Envoy, with an additional static `listener` if given. A second call performs a hot restart."""
         path = await self.bootstrap("envoy", f"--admin={self._admin}", *flags)
         if listener is not None:
             content = json.loads(path.read_text())
@@ -202,34 +215,35 @@ class Envoy(ControlPlane):
         self._starts += 1
         return await self.env.programs.start("envoy", [self._program, *words])
 
-    async def reload(self):
+    async def reload(self) -> None:
         await self.start()
 
-        async def has_begun():
+        async def has_restarted() -> bool:
             return f'"restart_epoch": {self._starts - 1}' in await self.admin_page("/server_info")
 
-        await until(has_begun, "the next Envoy has taken over")
+        await until(has_restarted, "the new Envoy to take over")
 
-    async def admin_page(self, path):
+    async def admin_page(self, path: str) -> str:
+        """Returns a page of the admin interface, or an empty string if Envoy does not respond."""
         try:
             async with (
                 aiohttp.ClientSession() as session,
-                session.get(f"http://{self._admin}{path}") as answer,
+                session.get(f"http://{self._admin}{path}") as response,
             ):
-                return await answer.text()
+                return await response.text()
         except (aiohttp.ClientError, OSError):
             return ""
 
 
 class Caddy(Proxy):
-    """With deploy/caddy.json: it asks for its upstreams by DNS."""
+    """Caddy with deploy/caddy.json, which looks up the upstreams in DNS."""
 
     name = "caddy"
-    reload_ends_websockets = True  # only from 2.7 on Caddy can wait
+    reload_ends_websockets = True  # Caddy can delay closing them only since 2.7
 
-    def __init__(self, env, folder):
+    def __init__(self, env: Environment, folder: Path) -> None:
         super().__init__(env, folder)
-        self._program = need("caddy")
+        self._program = require_program("caddy")
         admin, dns = free_ports(2)
         self.admin = f"http://127.0.0.1:{admin}"
         text = (ROOT / "deploy" / "caddy.json").read_text()
@@ -238,15 +252,15 @@ class Caddy(Proxy):
         self.handler["dynamic_upstreams"]["name"] = f"_{env.service}._tcp.kv.internal"
 
     @property
-    def handler(self):
+    def handler(self) -> Any:
         return self.config["apps"]["http"]["servers"]["web"]["routes"][0]["handle"][0]
 
-    def use_a_list(self):
+    def use_static_upstreams(self) -> None:
         """Replaces the DNS lookups by a list of upstreams, which kvctl updates."""
         del self.handler["dynamic_upstreams"], self.handler["transport"]
         self.handler["load_balancing"] = {"selection_policy": {"policy": "round_robin"}, "retries": 2}
 
-    async def start(self):
+    async def start(self) -> Program:
         file = self.folder / "caddy.json"
         file.write_text(json.dumps(self.config))
         environment = {"HOME": str(self.folder), "XDG_DATA_HOME": str(self.folder)}
@@ -255,33 +269,34 @@ class Caddy(Proxy):
         await running.wait_line("serving initial configuration")
         return running
 
-    def words(self):
+    def route_arguments(self) -> list[str]:
         return ["caddy", f"--admin={self.admin}", "--id=web-upstreams"]
 
-    async def restart_router(self):
+    async def restart_router(self) -> None:
         """Starts the second kvctl first, because Caddy waits only 5 s for a DNS answer."""
-        before = self.router
+        previous = self.router
+        assert previous is not None
         second = await self.route()
         await second.wait_line("lookups cannot be answered")
-        await before.kill()
+        await previous.kill()
 
-    async def reload(self):
-        """Caddy keeps a configuration that has not changed."""
+    async def reload(self) -> None:
+        """Changes an irrelevant setting, because Caddy does not reload an unchanged configuration."""
         self.config["admin"]["config"] = {"persist": False, "load_delay": "1ns"}
         async with (
             aiohttp.ClientSession() as session,
-            session.post(f"{self.admin}/load", json=self.config) as answer,
+            session.post(f"{self.admin}/load", json=self.config) as response,
         ):
-            assert answer.status == 200, await answer.text()
+            assert response.status == 200, await response.text()
 
 
 class Nginx(Proxy):
-    """With the configuration of docs/how-to/route-nginx.md."""
+    """nginx with the configuration from docs/how-to/route-nginx.md."""
 
     name = "nginx"
     buffers_uploads = True
 
-    def __init__(self, env, folder):
+    def __init__(self, env: Environment, folder: Path) -> None:
         super().__init__(env, folder)
         self.output, self.template = folder / "web.conf", folder / "web.conf.j2"
         page = {
@@ -290,49 +305,48 @@ class Nginx(Proxy):
         self.template.write_text(page["web.conf.j2"])
         text = page["nginx.conf"].replace("/etc/nginx/kvstore", str(folder)).replace(":8080", f":{self.port}")
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-        places = " ".join(f"{kind}_temp_path {folder};" for kind in kinds)
-        text = text.replace("http {", f"http {{ access_log off; {places}")
+        temp_paths = " ".join(f"{kind}_temp_path {folder};" for kind in kinds)
+        text = text.replace("http {", f"http {{ access_log off; {temp_paths}")
         (folder / "nginx.conf").write_text(
             f"daemon off; pid {folder}/nginx.pid; error_log {folder}/error.log;\n{text}"
         )
-        self.command = f"{need('nginx')} -c {folder}/nginx.conf -e {folder}/error.log"
+        self.command = f"{require_program('nginx')} -c {folder}/nginx.conf -e {folder}/error.log"
 
-    async def start(self):
-        """Not before the router has written the file."""
-        await until(self.output.exists, "kvctl has written the file")
+    async def start(self) -> Program:
+        """Waits until the router has written the file, and then starts nginx."""
+        await until(self.output.exists, "kvctl to write the file")
         self.running = await self.env.programs.start("nginx", self.command.split())
         return self.running
 
-    def words(self):
+    def route_arguments(self) -> list[str]:
         words = ["template", str(self.template), f"--output={self.output}", f"--check={self.command} -t"]
         return [*words, f"--reload={self.command} -s reload"]
 
-    async def reload(self):
+    async def reload(self) -> None:
         self.running.signal(signal.SIGHUP)
 
-    def has_settled(self):
-        """Workers of earlier configurations take requests until they notice that they are to end."""
+    def has_settled(self) -> bool:
+        """Workers with an earlier configuration accept requests until they handle the signal to exit."""
         pid = self.running.pid
         workers = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         return len(workers) == 1
 
 
 class Traefik(Proxy):
-    """With an entry point `web` and the etcd provider, as in docs/how-to/route-traefik.md. It reads the store
-    itself."""
+    """Traefik with the etcd provider, which reads the store directly, as in docs/how-to/route-traefik.md."""
 
     name = "traefik"
     retries = False
-    announcing = ("--traefik=PathPrefix(`/`)",)
+    announce_options = ("--traefik=PathPrefix(`/`)",)
 
-    def __init__(self, env, folder):
+    def __init__(self, env: Environment, folder: Path) -> None:
         super().__init__(env, folder)
-        self._program = need(str(BIN / "traefik") if (BIN / "traefik").exists() else "traefik")
+        self._program = require_program("traefik")
         (self._other_port,) = free_ports(1)
         self.other_url = f"http://127.0.0.1:{self._other_port}/"
 
-    async def start(self):
-        """Removes what other tests have announced."""
+    async def start(self) -> Program:
+        """Deletes the keys of earlier tests, and starts Traefik."""
         async with Client(self.env.endpoint) as client:
             await client.delete("traefik", prefix=True)
             for key, value in {
@@ -351,17 +365,17 @@ class Traefik(Proxy):
         ]
         return await self.env.programs.start("traefik", [self._program, *words])
 
-    async def route(self, *options):
-        """There is no router."""
+    async def route(self, *options: str) -> Any:
+        """Does nothing, because Traefik needs no router."""
 
-    async def restart_router(self):
-        """There is none."""
+    async def restart_router(self) -> None:
+        """Does nothing, because Traefik needs no router."""
 
-    def keys(self, instance):
+    def keys(self, instance: Instance) -> Mapping[str, str]:
         return server_keys(instance)
 
 
-PROXIES = {
+PROXIES: dict[str, Callable[[Environment, Path], Proxy]] = {
     "builtin": Builtin,
     # Fewer prepared servers than there are instances, so kvctl must add some.
     "haproxy": partial(
@@ -374,8 +388,8 @@ PROXIES = {
 }
 
 
-async def running(kind, env, folder):
-    """kind: a key of PROXIES. Returns the proxy with its router."""
+async def start_proxy(kind: str, env: Environment, folder: Path) -> Proxy:
+    """Starts one of PROXIES and its router."""
     proxy = PROXIES[kind](env, folder)
     await proxy.route()
     await proxy.start()

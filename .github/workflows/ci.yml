@@ -1,0 +1,21 @@
+# Runs .ci/run for every pull request and push to main. release.yml calls this workflow before it publishes.
+name: ci
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+permissions:
+  contents: read
+jobs:
+  ci:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    container:
+      image: debian:12
+      options: --privileged --init # some tests create network namespaces, and some leave orphans to be reaped
+    steps:
+      - run: apt-get update -q && apt-get install -q -y ca-certificates git # for the checkout
+      - uses: actions/checkout@v6
+      - run: git config --global --add safe.directory "$PWD"
+      - run: bash .ci/run

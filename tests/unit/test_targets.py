@@ -1,0 +1,77 @@
+"""Every test belongs to a make target, and no target passes because a requirement is missing."""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tools.launcher.programs import PIP_PROGRAMS, debian_packages
+
+ROOT = Path(__file__).parents[2]
+NEEDS_NSPAWN = """
+from tools.launcher.programs import require_program
+
+def test_boot(monkeypatch):
+    monkeypatch.setattr("shutil.which", lambda *arguments, **options: None)
+    require_program("systemd-nspawn")
+"""
+
+
+def paths_run_in_full():
+    """Returns the paths that `make verify` passes to pytest on the source, without deselecting any test."""
+    commands = subprocess.check_output(["make", "--dry-run", "verify"], cwd=ROOT, text=True)
+    paths = set()
+    for line in commands.replace("\\\n", " ").splitlines():
+        words = shlex.split(line.partition(" -m pytest ")[2], comments=True)
+        if not any(re.match("-[mk]|--ignore|--deselect", word) for word in words):
+            paths |= {path for word in words if word.startswith("tests") for path in ROOT.glob(word)}
+    return paths
+
+
+def test_every_test_file_belongs_to_a_verify_target():
+    """Any file may get a `deep` test, which `make test` does not run, so this covers all of them."""
+    covered = paths_run_in_full()
+    files = (ROOT / "tests").rglob("test_*.py")
+    assert [str(path.relative_to(ROOT)) for path in files if covered.isdisjoint({path, *path.parents})] == []
+
+
+def test_every_required_program_has_a_package():
+    sources = [path for top in ("tests", "benchmarks", "tools") for path in (ROOT / top).rglob("*.py")]
+    required = {
+        name for path in sources for name in re.findall(r'require_program\("(.+?)"', path.read_text())
+    }
+    assert required - {*debian_packages(), *PIP_PROGRAMS} == {"micromamba"}  # Debian does not have it
+
+
+def test_verify_targets_require_all_programs():
+    probe = "verify-probe: ; @echo $$REQUIRE_ALL"
+    environment = {"PATH": os.environ["PATH"]}
+    output = subprocess.check_output(["make", "--eval", probe, "verify-probe"], cwd=ROOT, env=environment)
+    assert output == b"1\n"
+
+
+@pytest.mark.parametrize(
+    ("variables", "outcome"),
+    [({}, "1 skipped"), ({"CI": "true"}, "1 failed"), ({"REQUIRE_ALL": "1"}, "1 failed")],
+)
+def test_a_missing_program_names_its_package(tmp_path, variables, outcome):
+    (tmp_path / "test_boot.py").write_text(NEEDS_NSPAWN)
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-rs",
+        "-p",
+        "tests.conftest",
+        "-p",
+        "no:cacheprovider",
+        tmp_path,
+    ]
+    environment = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **variables}
+    result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+    assert outcome in result.stdout
+    assert "apt-get install systemd-container" in result.stdout
