@@ -136,9 +136,9 @@ quick: $(LIGHT)  ## run the unit tests that need only Python (under a minute)
 	DEPTH=$(or $(DEPTH),0.25) $(PYTEST) tests/unit --ignore tests/unit/benchmarks -m "not deep" -n $$(nproc) --dist worksteal \
 		-W error::pytest.PytestUnraisableExceptionWarning
 
-test: $(STAMP)   ## run the unit, conformance, cluster and proxy tests and a short simulation (5 minutes)
+test: $(STAMP)   ## run the unit, conformance, cluster and proxy tests and a short simulation; EXCEPT=wheel omits what test-wheel runs
 	PYTHONHASHSEED=1 $(RUN) -m tests.verification simulation --seeds $(or $(SEEDS),300)
-	TEST_SERVERS=kvstore $(PYTEST) tests -m "not deep" $(ALL_CORES)
+	TEST_SERVERS=kvstore $(PYTEST) tests -m "not deep$(EXCEPT:%= and not %)" $(ALL_CORES)
 
 check: $(LIGHT)  ## check format, lint and types without changing files
 	$(BIN)/ruff format --check .
@@ -160,8 +160,8 @@ test-install: $(INSTALLED)/.built ## check that `pip install .` and `pip install
 	$(RUN) -m tests.system.installed
 
 test-wheel: $(STAMP) $(INSTALLED)/.built ## run the conformance, cluster, backup, kvctl and routing tests on the compiled wheel; TESTS=… selects others
-	TEST_SERVERS=kvstore $(RUN) -m tests.system.with_wheel $(INSTALLED)/dist/*.whl pytest -m "not deep" $(ALL_CORES) \
-		$(or $(TESTS),tests/compat/conformance tests/compat/stored $(addprefix tests/integration/,backup cluster kvctl routing))
+	TEST_SERVERS=kvstore $(RUN) -m tests.system.with_wheel $(INSTALLED)/dist/*.whl pytest $(ALL_CORES) \
+		$(or $(TESTS),tests/compat tests/integration -m "wheel and not deep")
 
 fix: $(STAMP)    ## apply formatting and safe lint fixes
 	$(BIN)/ruff format .

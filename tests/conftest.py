@@ -64,18 +64,46 @@ SOURCE_ONLY = {
         "unit/state/test_records.py",
         "unit/wal/test_writer.py",
     ),
+    "its members shorten their logs by patching compiled code": (
+        "integration/backup/test_archive.py::test_an_outage_is_logged_once_and_caught_up_by_the_next_leader",
+        "integration/backup/test_damage.py::test_a_missing_truncated_or_stale_database_is_replaced",
+        "integration/backup/test_damage.py::test_a_snapshot_is_not_sent_again_while_it_is_checked",
+        "integration/backup/test_damage.py::test_another_copy_is_taken_if_the_first_is_damaged",
+        "integration/backup/test_damage.py::test_damaged_database_is_replaced_by_a_copy_from_another_member",
+        "integration/backup/test_damage.py::test_member_that_differs_takes_a_copy",
+        "integration/cluster/test_event_loop.py::test_snapshots_do_not_block_event_loops",
+        "integration/cluster/test_quota.py::test_members_agree_after_a_crash_and_a_snapshot",
+        "integration/cluster/test_upgrade.py::test_older_member_refuses_a_cluster_with_unknown_state",
+    ),
 }
-"""The files and directories whose tests are skipped on the compiled build, by reason."""
+"""The directories, files and test functions that are skipped on the compiled build, by reason."""
+
+ON_WHEEL = (
+    "compat/conformance",
+    "compat/stored",
+    "integration/backup",
+    "integration/cluster",
+    "integration/kvctl",
+    "integration/routing",
+)
+"""The directories that `make test-wheel` runs."""
 
 
+def is_listed(item, names):
+    """Returns whether one of the names is the test's function, its file, or a directory that contains it."""
+    listed = {Path(__file__).parent / name for name in names}
+    return bool(listed & {Path(f"{item.path}::{item.originalname}"), item.path, *item.path.parents})
+
+
+@pytest.hookimpl(tryfirst=True)  # -m selects by the markers that this hook adds
 def pytest_collection_modifyitems(items):
-    if not COMPILED:
-        return
-    for reason, names in SOURCE_ONLY.items():
-        paths = {Path(__file__).parent / name for name in names}
-        for item in items:
-            if paths & {item.path, *item.path.parents}:
-                item.add_marker(pytest.mark.skip(reason=f"cannot run on the compiled build: {reason}"))
+    for item in items:
+        reasons = [reason for reason, names in SOURCE_ONLY.items() if is_listed(item, names)]
+        if COMPILED and reasons:
+            item.add_marker(pytest.mark.skip(reason=f"cannot run on the compiled build: {reasons[0]}"))
+        # On the source, a test that the wheel skips has no marker, so that `make test EXCEPT=wheel` runs it.
+        if is_listed(item, ON_WHEEL) and (COMPILED or not reasons):
+            item.add_marker("wheel")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -100,12 +100,6 @@ class Calls:
     def members(self) -> Any:
         return self("Cluster/MemberList", pb.MemberListRequest()).members
 
-    def log_in(self, user: str, password: str) -> Metadata:
-        """Returns the metadata that authenticates further requests as the user."""
-        return (
-            ("token", self("Auth/Authenticate", pb.AuthenticateRequest(name=user, password=password)).token),
-        )
-
 
 class Stream:
     """A bidirectional stream that stays open until close(). `responses` is grpcio's iterator."""

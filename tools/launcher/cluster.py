@@ -204,21 +204,21 @@ class Cluster:
 
         return wait_for(find, "a leader")
 
-    def wait_equal(self, login: tuple[str, str] | None = None) -> None:
+    def wait_equal(self) -> None:
         """Waits until every running member has applied every write that any of them has proposed so far.
 
         Equal indexes alone prove nothing, because a proposal may still be on its way to the leader. So a marker is
         written through each member, where it queues behind the earlier proposals, and then all members must reach the
-        last marker. `login` is a user name and a password, for a cluster with authentication.
+        last marker. Authentication must be disabled.
         """
         self.wait_ready()
-        metadata = {member: member.calls.log_in(*login) if login else () for member in self.running}
-        marker_index = max(_write_marker(member, metadata[member]) for member in metadata)
+        members = self.running
+        marker_index = max(_write_marker(member) for member in members)
         positions: dict[str, tuple[int, int] | None] = {}
 
         def are_equal() -> bool:
-            for member in metadata:
-                status = member.status(metadata[member])
+            for member in members:
+                status = member.status()
                 positions[member.name] = status and (status.raftAppliedIndex, status.header.revision)
             first, *others = positions.values()
             return first is not None and first[0] >= marker_index and all(other == first for other in others)
@@ -238,13 +238,13 @@ class Cluster:
         return {(response.hash, response.compact_revision) for response in responses}
 
 
-def _write_marker(member: Member, metadata: Metadata) -> int:
+def _write_marker(member: Member) -> int:
     """Commits a log entry through a member, and returns an index at or after that entry."""
-    index_before = member.calls.status(metadata).raftAppliedIndex
-    member.calls("KV/DeleteRange", BARRIER, metadata=metadata)
+    index_before = member.calls.status().raftAppliedIndex
+    member.calls("KV/DeleteRange", BARRIER)
 
     def index_after_marker() -> int | None:
-        index: int = member.calls.status(metadata).raftAppliedIndex
+        index: int = member.calls.status().raftAppliedIndex
         return index if index > index_before else None
 
     return wait_for(index_after_marker, f"{member.name} to apply the marker")

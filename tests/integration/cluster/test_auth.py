@@ -81,7 +81,7 @@ async def test_members_stay_equal_when_authentication_is_enabled_under_load():
             stop.set()  # a cancelled put could still commit after stored() has stopped the first member
             await asyncio.gather(*writing)
         assert seen == {(who, True) for who in ("nobody", "u", "root")} | {("nobody", False), ("u", False)}
-        cluster.wait_equal(login=("root", "p"))
+        cluster.wait_equal()
         first, *others = stored(cluster)
         assert others == [first, first]
         assert len(first[0]) == 1 + 2 + ROUNDS + 1  # state, users, a role

@@ -39,5 +39,4 @@ async def test_long_requests_are_spread_over_iterations_of_the_event_loop(tmp_pa
         calls = {call.name: call.work for call in fairness_calls.CALLS}
         fractions = {row: await longest_fraction(calls[row]) for row in ROWS}
         connection.close()
-    print(fractions)
     assert all(0 < fraction < 0.5 for fraction in fractions.values()), fractions

@@ -36,7 +36,7 @@ class GrpcClient:
     def failures(self):
         return [line for line in self.program.lines if line.startswith("! ")]
 
-    async def answered_by(self, *names, count=12):
+    async def until_served_by(self, *names, count=12):
         """Waits until the last answers came from exactly these instances."""
         start = len(self.program.lines)
 

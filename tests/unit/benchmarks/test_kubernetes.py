@@ -31,7 +31,7 @@ def test_the_mix_matches_the_recording(seed):
 
 
 async def test_a_member_passes_and_wrong_results_fail(tmp_path, monkeypatch):
-    async with control_plane(program_path(), tmp_path) as (_, replay):
+    async with control_plane(program_path("kvstore"), tmp_path) as (_, replay):
         await replay.run(generate(1, 400))
         assert replay.event_count > 150
         key = next(iter(replay._stored))

@@ -100,7 +100,7 @@ def test_what_goes_on_says_why_and_ends_quietly(name, tmp_path):
         started.signal(signal.SIGINT)
         assert started.wait_exit() == 0
     finally:
-        started.end()
+        started.close()
     assert "Traceback" not in started.log_tail()
 
 

@@ -46,7 +46,7 @@ async def test_nohup_applies_to_the_command(programs):
     await announcer.wait_line("ready after")
     announcer.signal(signal.SIGHUP)
     announcer.signal(signal.SIGTERM)
-    assert await announcer.ended() == 128 + signal.SIGTERM  # and not SIGHUP's
+    assert await announcer.wait_exit() == 128 + signal.SIGTERM  # and not SIGHUP's
 
 
 NOTIFIER = """

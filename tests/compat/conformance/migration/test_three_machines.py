@@ -126,7 +126,7 @@ def change(folder):
             machine.paste(replace(settings, text="export ETCDCTL_USER=root:secret"))
             machine.paste(follow)
         for machine in machines:
-            machine.wait_output("level with etcd")
+            machine.wait_said("level with etcd")
         load = CounterLoad(
             [machine.url for machine in machines], stack, tls=tls, user="program", password="word"
         )
@@ -151,7 +151,7 @@ def change(folder):
         print("to etcd:", load.take_longest_pause(), "s")
         for machine in machines:
             machine.paste(settle)
-            machine.wait_output(READY, 3)
+            machine.wait_said(READY, 3)
             load.wait_for_writes()
         print("etcd at the usual addresses:", load.take_longest_pause(), "s")
         load.check()

@@ -469,7 +469,7 @@ class Story:
         return f"{sum(count for count, _ in counted)} heartbeats, longest pause {longest:.1f} s"
 
     def all_killed(self):
-        before = self.range_all()
+        before = self.everything()
         for member in self.cluster.members:
             member.kill()
         wait_until(lambda: not self.api.is_ready("/healthz/etcd"), "the API server misses its store")
@@ -477,7 +477,7 @@ class Story:
             member.start()
         self.cluster.wait_ready()
         seconds = wait_until(lambda: self.api.is_ready("/healthz/etcd"), "the API server has its store back")
-        assert self.range_all() == before
+        assert self.everything() == before
         self.api("POST", self.things, named("zzz-after", **self.kind))
         wait_until(lambda: self._is_watched("zzz-after"), "a watch tells of changes again")
         return f"healthy {seconds:.1f} s after the members"
