@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from google.protobuf.message import Message
 
-from benchmarks.harness.bench import client_of
+from benchmarks.harness.bench import client_of, scheme_of
 from benchmarks.harness.load import Shape, run_h2load, write_request
 from benchmarks.harness.unary import PUT, RANGE, TXN
 from benchmarks.reports.figures import Figure
@@ -45,7 +45,7 @@ async def measure(bench, group, rows, turns):
     bodies = [write_request(bench.folder, row.request) for row in rows]
     values = [{server: [] for server in bench.clusters} for _ in rows]
     for server in bench.alternate(turns):
-        endpoint = f"{bench.clusters[server].scheme}://{bench.leaders[server].endpoint}"
+        endpoint = f"{scheme_of(bench.clusters[server])}://{bench.leaders[server].endpoint}"
         for row, request, found in zip(rows, bodies, values, strict=True):
             result = await run_h2load(endpoint + row.method, row.shape, request, log=row.is_latency)
             found[server].append(result.p50_ms if row.is_latency else result.per_s)
