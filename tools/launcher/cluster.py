@@ -16,7 +16,7 @@ from typing import Any
 import grpc
 
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tools.launcher.calls import Calls, Metadata
+from tools.launcher.calls import Calls
 from tools.launcher.ports import free_ports, port_of
 from tools.launcher.process import Process, Program, Programs
 from tools.launcher.programs import program_path
@@ -105,10 +105,10 @@ class Member(Process):
         if calls := vars(self).pop("calls", None):
             calls.close()
 
-    def status(self, metadata: Metadata = ()) -> Any:
+    def status(self) -> Any:
         """Returns the member's StatusResponse, or None if the request fails."""
         with contextlib.suppress(grpc.RpcError):
-            return self.calls.status(metadata)
+            return self.calls.status()
         return None
 
     def is_voter(self) -> bool:

@@ -125,7 +125,7 @@ class Search:
             self.longest_s = max(self.longest_s, time.monotonic() - started)
         else:
             print(f"{kind} {number}, after {end.__name__}(): {outcome}\n{said[-2000:]}", flush=True)
-            victim.close()  # and a new one lets the search go on
+            victim.close()  # replace the member, so that the search can continue
             self._replace(victim, other, last)
             assert self._start(victim, last) == "right", "a new member does not get everything"
 

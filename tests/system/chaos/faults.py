@@ -112,13 +112,13 @@ async def vanished(scene):
     """Peers and clients get no FIN and no RST: their connections stay open."""
     with scene.reserved() as machine:
         others = [each for each in scene.deployment.machines if each is not machine]
-        everybody = [CLIENT_ADDRESS, *(each.address for each in others)]
-        machine.block(*everybody)
+        addresses = [CLIENT_ADDRESS, *(each.address for each in others)]
+        machine.block(*addresses)
         machine.shell("iptables -I OUTPUT ! -o lo -j DROP")
         machine.kill()
         yield f"{machine.name} vanishes"
         machine.shell("iptables -D OUTPUT ! -o lo -j DROP")
-        machine.unblock(*everybody)
+        machine.unblock(*addresses)
         machine.start()
 
 

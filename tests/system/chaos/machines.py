@@ -1,4 +1,4 @@
-"""Machines that each run one member: a network of its own (tests/support/machines.py), a disk of its own (an image in
+"""Machines that each run one member: a network of its own (tools/launcher/hosts.py), a disk of its own (an image in
 memory, with a real file system on it), and TLS everywhere."""
 
 import contextlib

@@ -138,7 +138,7 @@ class Network:
 
 @contextlib.contextmanager
 def network(system, hosts):
-    """The calling thread joins the network, at CLIENTS of tests/support/machines.py, with the programs that it
+    """The calling thread joins the network, at CLIENT_ADDRESS of tools/launcher/hosts.py, with the programs that it
     starts."""
     before = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
     if _libc.unshare(NEW_NETWORK):
