@@ -1,5 +1,8 @@
-"""python proto/generate.py FOLDER: writes the modules of kvstore/pb below the folder. protoc has them refuse any older
-version of protobuf than its own; nothing in them needs more than the lowest that pyproject.toml allows."""
+"""Usage: python proto/generate.py DIRECTORY. Writes the modules of kvstore/pb below the directory.
+
+Each module keeps only the serialized descriptor from protoc's output, and builds its classes with
+kvstore/shared/proto_pool.py. The modules therefore depend neither on protoc's version nor on the default pool.
+"""
 
 from __future__ import annotations
 
@@ -8,26 +11,28 @@ import subprocess
 import sys
 from pathlib import Path
 
-LOWEST = (6, 31, 0)
-_OWN = re.compile(r"(Domain\.PUBLIC,\n)    \d+,\n    \d+,\n    \d+,\n")
-_NAMED = re.compile(r"(# Protobuf Python Version: ).*")
+_DEPENDENCY = re.compile(r"^from kvstore\.pb import .*\n", re.MULTILINE)
+_DESCRIPTOR = re.compile(r"AddSerializedFile\((.*)\)$", re.MULTILINE)
 
 
-def main(folder: Path) -> None:
+def module_text(proto: str, generated: str) -> str:
+    """Returns the module for a proto file, given the module that protoc generated for it."""
+    (descriptor,) = _DESCRIPTOR.findall(generated)
+    return (
+        f'"""Generated from {proto} by `make proto`. Do not edit."""\n\n'
+        f"{''.join(_DEPENDENCY.findall(generated))}"
+        "from kvstore.shared.proto_pool import define as _define\n\n"
+        f"_define({descriptor}, globals())\n"
+    )
+
+
+def main(directory: Path) -> None:
     protos = [str(path.relative_to("proto")) for path in sorted(Path("proto").rglob("*.proto"))]
-    command = [
-        sys.executable,
-        "-m",
-        "grpc_tools.protoc",
-        "-Iproto",
-        f"--python_out={folder}",
-        f"--pyi_out={folder}",
-    ]
-    subprocess.run([*command, *protos], check=True)
+    outputs = [f"--python_out={directory}", f"--pyi_out={directory}"]
+    subprocess.run([sys.executable, "-m", "grpc_tools.protoc", "-Iproto", *outputs, *protos], check=True)
     for proto in protos:
-        made = folder / proto.replace(".proto", "_pb2.py")
-        text = _OWN.sub(r"\1" + "".join(f"    {number},\n" for number in LOWEST), made.read_text())
-        made.write_text(_NAMED.sub(rf"\g<1>{'.'.join(map(str, LOWEST))}", text))
+        module = directory / proto.replace(".proto", "_pb2.py")
+        module.write_text(module_text(proto, module.read_text()))
 
 
 if __name__ == "__main__":

@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, chain
 
-from google.protobuf import descriptor_pool
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.utils import floatToGoString
 
@@ -20,6 +19,7 @@ from kvstore.member.metrics.sources import Reading
 from kvstore.pb.etcdserverpb_pb2 import AlarmType
 from kvstore.shared.instance import State
 from kvstore.shared.meters import DISK_SECONDS, REQUEST_SECONDS, Histogram, doubling
+from kvstore.shared.proto_pool import POOL
 from kvstore.transport.wire.call_metrics import HANDLING_SECONDS, CallCounts
 from kvstore.version import CLUSTER_VERSION, ETCD_VERSION
 
@@ -241,7 +241,7 @@ class _Method:
 def _kind_of(service: str, method: str) -> str:
     """Returns the grpc_type of a streaming method from its proto definition, or bidi_stream if it has none."""
     try:
-        descriptor = descriptor_pool.Default().FindServiceByName(service).methods_by_name[method]
+        descriptor = POOL.FindServiceByName(service).methods_by_name[method]
     except KeyError:
         return "bidi_stream"
     if descriptor.client_streaming:

@@ -9,13 +9,13 @@ from __future__ import annotations
 import contextlib
 from functools import cached_property, partial
 
-from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import FileDescriptor
 
 from kvstore.member.api.server_stream import ServerStream
 from kvstore.pb import reflection_v1alpha_pb2
 from kvstore.pb.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
+from kvstore.shared.proto_pool import POOL
 
 V1 = "grpc.reflection.v1.ServerReflection"
 V1ALPHA = f"{reflection_v1alpha_pb2.DESCRIPTOR.package}.ServerReflection"
@@ -27,7 +27,7 @@ class ReflectionService:
 
     def __init__(self, methods: Methods) -> None:
         served = {path[1:].rpartition("/")[0] for path in methods}
-        self._pool = descriptor_pool.Default()
+        self._pool = POOL
         self.services = sorted(filter(self._has_proto, served | {V1, V1ALPHA}))
 
     def _has_proto(self, service: str) -> bool:
