@@ -71,12 +71,20 @@ SECTIONS = [
         ["get", "put", "delete", "txn", "compact"],
         [public.Compare, public.Op],
     ),
-    Section("Watches and views", "", ["view", "watch"], [sync.View, sync.Watch]),
+    Section(
+        "Watches and views",
+        "",
+        ["view", "watch"],
+        [sync.View, recipes.ViewSnapshot, recipes.Decoded, sync.Watch],
+    ),
     Section(
         "Locks and elections",
         "If a holder cannot reach the store for `ttl_s` seconds, other clients can take over. "
         "`timeout_s` is how long to wait for other holders; None waits indefinitely.",
-        [*("lock", "read_lock", "write_lock", "semaphore"), *("leadership", "leader", "observe_leader")],
+        [
+            *("lock", "read_lock", "write_lock", "semaphore", "exclusive"),
+            *("leadership", "run_as_leader", "leader", "observe_leader"),
+        ],
         [sync.Leased, sync.Leadership, recipes.Leader],
     ),
     Section(

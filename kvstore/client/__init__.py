@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from kvstore.client.errors import QuotaNotFound as QuotaNotFound
     from kvstore.client.errors import RequestTimeout as RequestTimeout
     from kvstore.client.errors import RequestTooLarge as RequestTooLarge
+    from kvstore.client.errors import StoreReplaced as StoreReplaced
     from kvstore.client.errors import TooManyOperations as TooManyOperations
     from kvstore.client.errors import TooManyRequests as TooManyRequests
     from kvstore.client.errors import Unauthenticated as Unauthenticated
@@ -67,6 +68,7 @@ if TYPE_CHECKING:
     from kvstore.client.recipes import Barrier as Barrier
     from kvstore.client.recipes import Change as Change
     from kvstore.client.recipes import Counter as Counter
+    from kvstore.client.recipes import Decoded as Decoded
     from kvstore.client.recipes import DoubleBarrier as DoubleBarrier
     from kvstore.client.recipes import Group as Group
     from kvstore.client.recipes import GroupMember as GroupMember
@@ -79,6 +81,7 @@ if TYPE_CHECKING:
     from kvstore.client.recipes import ReadLock as ReadLock
     from kvstore.client.recipes import Semaphore as Semaphore
     from kvstore.client.recipes import View as View
+    from kvstore.client.recipes import ViewSnapshot as ViewSnapshot
     from kvstore.client.recipes import WriteLock as WriteLock
     from kvstore.client.results import DeleteResult as DeleteResult
     from kvstore.client.results import Entry as Entry
@@ -106,16 +109,16 @@ _PLACES = {
         "ConnectionLost Corrupt DuplicateKey EmptyKey FutureRevision InstanceTaken InvalidAuthToken "
         "InvalidRequest KeyNotFound LeaderChanged LeaseExists LeaseLost LeaseNotFound LeaseTtlTooLarge "
         "MemberNotFound NoLeader NoSpace NotLeader NotProposed NoUserName OutcomeUnknown PermissionDenied "
-        "QuotaExceeded QuotaNotFound RequestTimeout RequestTooLarge TooManyOperations TooManyRequests "
-        "Unauthenticated Unimplemented Unreachable WatchCanceled"
+        "QuotaExceeded QuotaNotFound RequestTimeout RequestTooLarge StoreReplaced TooManyOperations "
+        "TooManyRequests Unauthenticated Unimplemented Unreachable WatchCanceled"
     ),
     "interceptors": "Interceptor OutgoingCall",
     "lease": "LeaseSession",
     "maintenance": "Alarm",
     "quota": "Quota",
     "recipes": (
-        "Barrier Change Counter DoubleBarrier Group GroupMember Leader Leadership Leased Lock "
-        "PriorityQueue Queue ReadLock Semaphore View WriteLock"
+        "Barrier Change Counter Decoded DoubleBarrier Group GroupMember Leader Leadership Leased Lock "
+        "PriorityQueue Queue ReadLock Semaphore View ViewSnapshot WriteLock"
     ),
     "results": (
         "DeleteResult Entry Event Header KeyValue Lease LeaseStatus Member MemberStatus PutResult "

@@ -6,6 +6,7 @@ kvctl and the Python client share these rules. Settings are mappings from the na
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -120,6 +121,8 @@ def load(path: str) -> ConfigFile:
 def read_yaml(content: bytes) -> tuple[str, dict[str, dict[str, str]]]:
     """Returns the name of the current context and all contexts. Values such as 010 and no stay text. Raises
     ValueError with a line number, but without the line, which may contain a password."""
+    if importlib.util.find_spec("yaml") is None:
+        raise ValueError("reading a file that was edited by hand needs PyYAML: install kvctl-client[yaml]")
     import yaml
 
     from kvstore.shared.yaml_loader import TextLoader

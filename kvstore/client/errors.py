@@ -158,6 +158,11 @@ class Compacted(ClientError, code=Status.OUT_OF_RANGE, text="mvcc: required revi
         self.header = header or _no_header()
 
 
+class StoreReplaced(Compacted):
+    """The store was restored from a backup or replaced by another one, so its history no longer continues from what the
+    watch has delivered. As after a compaction, read the keys again. `compact_revision` is the store's revision."""
+
+
 class FutureRevision(
     ClientError, code=Status.OUT_OF_RANGE, text="mvcc: required revision is a future revision"
 ):
@@ -173,7 +178,7 @@ class LeaseNotFound(ClientError, code=Status.NOT_FOUND, text="requested lease no
 
 
 class LeaseLost(ClientError, code=Status.FAILED_PRECONDITION):
-    """The lease of a lock, a leadership or a similar object expired, because the store was unreachable for too long."""
+    """A lock, a leadership or a similar object was lost, because its lease expired or its key was deleted."""
 
 
 class LeaseExists(ClientError, code=Status.FAILED_PRECONDITION, text="lease already exists"):

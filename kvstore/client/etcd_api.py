@@ -86,7 +86,7 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
 
     @method_made_from(put_request)
     async def put(self, request: pb.PutRequest) -> PutResult:
-        """Writes one key. `lease` is the ID of a lease: the key is deleted when that lease expires or is revoked. The
+        """Writes one key. `lease` is a lease or its ID: the key is deleted when that lease expires or is revoked. The
         default, 0, detaches the key from its current lease. `prev_kv=True` also returns the previous value.
         `ignore_value` and `ignore_lease` keep the current value or lease, and raise `KeyNotFound` if the key does not
         exist."""
@@ -158,7 +158,7 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         )
         return Watch(self.caller, WatchState(request))
 
-    async def lease_grant(self, ttl_s: int, lease_id: int = 0) -> Lease:
+    async def lease_grant(self, ttl_s: float, lease_id: int = 0) -> Lease:
         """Creates a lease that is not renewed automatically. For automatic renewal, use `lease()`. If `lease_id` is 0,
         the server chooses the ID."""
         return await leases.grant(self.caller, ttl_s, lease_id)
@@ -181,14 +181,14 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         response = await leases.keep_alive_once(self.caller, lease_id)
         return Lease(response.ID, response.TTL)
 
-    def lease(self, ttl_s: int, lease_id: int = 0) -> LeaseSession:
+    def lease(self, ttl_s: float, lease_id: int = 0) -> LeaseSession:
         """Returns a lease that lasts for the duration of a block. The lease is renewed three times per `ttl_s`. When
         the block exits, the lease is revoked, which deletes its keys.
 
             async with client.lease(10) as lease:
                 await client.put("workers/1", "ready", lease=lease.id)
 
-        If `lease_id` is 0, the server chooses the ID."""
+        `ttl_s` is rounded up to whole seconds. If `lease_id` is 0, the server chooses the ID."""
         return LeaseSession(self.caller, ttl_s, lease_id)
 
     async def members(self) -> list[Member]:

@@ -13,7 +13,6 @@ import contextlib
 import logging
 import math
 import time
-from typing import Self
 
 from kvstore.client import results
 from kvstore.client.arguments import message
@@ -22,6 +21,8 @@ from kvstore.client.errors import ClientClosed, ClientError, LeaseNotFound, Requ
 from kvstore.client.rpc.caller import Caller, summary
 from kvstore.client.rpc.methods import LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE
 from kvstore.client.rpc.repeat import until_known
+from kvstore.client.threads.cancellation import spawn, stop, take
+from kvstore.client.threads.resource import Resource
 from kvstore.client.transport.stream import Stream
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Status
@@ -37,8 +38,10 @@ def _now() -> float:
     return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 
-async def grant(caller: Caller, ttl_s: int, lease_id: int = 0) -> results.Lease:
-    response = await caller.write(LEASE_GRANT, message(pb.LeaseGrantRequest, TTL=ttl_s, ID=lease_id))
+async def grant(caller: Caller, ttl_s: float, lease_id: int = 0) -> results.Lease:
+    """Creates a lease. The protocol counts in whole seconds, so `ttl_s` is rounded up."""
+    request = message(pb.LeaseGrantRequest, TTL=math.ceil(ttl_s), ID=lease_id)
+    response = await caller.write(LEASE_GRANT, request)
     return results.Lease(response.ID, response.TTL)
 
 
@@ -117,17 +120,17 @@ class Renewals:
             raise
 
 
-class LeaseSession:
+class LeaseSession(Resource):
     """A lease for use in `async with client.lease(10) as lease`. It is granted on entry, renewed three times per TTL,
     and revoked on exit. If the lease is lost before then, `is_lost` becomes true, but no exception is raised in the
-    block."""
+    block. Blocks that share this object share one lease."""
 
-    def __init__(self, caller: Caller, ttl_s: int, lease_id: int = 0) -> None:
+    def __init__(self, caller: Caller, ttl_s: float, lease_id: int = 0) -> None:
         self._caller = caller
         self._asked = (ttl_s, lease_id)
         self._task: asyncio.Task[None] | None = None
         self.id = lease_id
-        self.ttl_s = ttl_s
+        self.ttl_s = math.ceil(ttl_s)
         self.lost = asyncio.Event()
         """An event that is set when the lease is lost."""
         self._ends_at = math.inf
@@ -137,34 +140,39 @@ class LeaseSession:
         """Whether the lease expired or was revoked before the block exited."""
         return self.lost.is_set() or _now() >= self._ends_at
 
-    async def __aenter__(self) -> Self:
+    async def _open(self) -> None:
+        self._caller = self._caller.in_this_process()
         sent_at = _now()
-        if self._asked[1]:
-            granted = await grant(self._caller, *self._asked)
-        else:  # Retrying is safe: a duplicate lease has no keys and expires.
-            granted = await until_known(lambda: grant(self._caller, *self._asked))
+        granted = await take(self._grant(), self._revoke)
+        if self._task is not None:  # The object is reused, and the event describes the previous lease.
+            self.lost = asyncio.Event()
         self.id, self.ttl_s = granted.id, granted.ttl_s
         self._ends_at = sent_at + self.ttl_s
-        self._task = asyncio.create_task(self._keep_alive(sent_at), name=f"lease {self.id:x}")
-        return self
+        self._task = spawn(self._keep_alive(sent_at), f"lease {self.id:x}")
 
-    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait((self._task,))
+    async def _close(self) -> None:
+        assert self._task is not None, "the lease was granted"
+        await stop(self._task)
         if self.is_lost:
             self.lost.set()
             return
         self._ends_at = math.inf  # A deliberate revocation is not a loss.
-        if self._caller.closed:
-            return
+        await self._revoke(results.Lease(self.id, self.ttl_s))
+
+    async def _grant(self) -> results.Lease:
+        if self._asked[1]:
+            return await grant(self._caller, *self._asked)
+        # Retrying is safe: a duplicate lease has no keys and expires.
+        return await until_known(lambda: grant(self._caller, *self._asked))
+
+    async def _revoke(self, lease: results.Lease) -> None:
         # Revoking is idempotent, so it is sent like a read, which is retried on other endpoints. An error means that
         # the lease is already gone, or that no member is reachable, in which case the lease expires.
         with contextlib.suppress(ClientError):
             await self._caller.read(
                 LEASE_REVOKE,
-                message(pb.LeaseRevokeRequest, ID=self.id),
-                timeout_s=min(REVOKE_TIMEOUT_S, self.ttl_s),
+                message(pb.LeaseRevokeRequest, ID=lease.id),
+                timeout_s=min(REVOKE_TIMEOUT_S, lease.ttl_s),
             )
 
     async def _keep_alive(self, sent_at: float) -> None:

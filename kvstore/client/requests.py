@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, Protocol
 
 from kvstore.client.arguments import to_bytes
 from kvstore.pb import etcdserverpb_pb2 as pb
@@ -20,6 +20,13 @@ _SORT_TARGETS = {
     "mod": pb.RangeRequest.MOD,
     "value": pb.RangeRequest.VALUE,
 }
+
+
+class HasId(Protocol):
+    """A lease object, which can be passed as `lease=` instead of its ID."""
+
+    @property
+    def id(self) -> int: ...
 
 
 def prefix_end(prefix: bytes) -> bytes:
@@ -82,7 +89,7 @@ def put_request(
     key: Key,
     value: str | bytes = b"",
     *,
-    lease: int = 0,
+    lease: int | HasId = 0,
     prev_kv: bool = False,
     ignore_value: bool = False,
     ignore_lease: bool = False,
@@ -90,7 +97,7 @@ def put_request(
     return pb.PutRequest(
         key=to_bytes(key),
         value=to_bytes(value),
-        lease=lease,
+        lease=getattr(lease, "id", lease),  # type: ignore[arg-type]
         prev_kv=prev_kv,
         ignore_value=ignore_value,
         ignore_lease=ignore_lease,

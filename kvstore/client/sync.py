@@ -9,14 +9,19 @@ The methods are those of the asynchronous client. A client may be used by any nu
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Self, cast
+import asyncio
+import functools
+from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
+from typing import ParamSpec, Self, TypeVar, cast, overload
 
 from kvstore import client as aio
 from kvstore.client.arguments import constructed_from
+from kvstore.client.recipes import singleton
 from kvstore.client.requests import Key
 from kvstore.client.results import Entry, KeyValue, WatchBatch
-from kvstore.client.threads.background_loop import call, run
+from kvstore.client.rpc.caller import Caller
+from kvstore.client.rpc.update import Update
+from kvstore.client.threads.background_loop import call, iterate, run, submit
 from kvstore.client.threads.blocking import (
     Blocking,
     BlockingContext,
@@ -26,6 +31,10 @@ from kvstore.client.threads.blocking import (
     made,
     shown,
 )
+from kvstore.client.threads.turns import Turn
+
+T = TypeVar("T")
+Given = ParamSpec("Given")
 
 
 class LeaseSession(BlockingContext[aio.LeaseSession], of=aio.LeaseSession):
@@ -39,38 +48,44 @@ class LeaseSession(BlockingContext[aio.LeaseSession], of=aio.LeaseSession):
         """The TTL that the server granted."""
         return self._of.ttl_s
 
-    is_lost = shown(aio.LeaseSession.is_lost)
+    is_lost: bool = shown(aio.LeaseSession.is_lost)
 
 
 class Watch(BlockingContext[aio.Watch], of=aio.Watch):
-    next_revision = shown(aio.Watch.next_revision)
-    header = shown(aio.Watch.header)
-    is_connected = shown(aio.Watch.is_connected)
+    next_revision: int = shown(aio.Watch.next_revision)
+    header: aio.Header = shown(aio.Watch.header)
+    is_connected: bool = shown(aio.Watch.is_connected)
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> WatchBatch:
         try:
-            return run(self._of.__anext__())
+            return run(self._of.__anext__(), self._of._put_back)
         except StopAsyncIteration:
             raise StopIteration from None
 
-    next = awaited(aio.Watch.next)
+    def next(self, timeout_s: float | None = None) -> WatchBatch:
+        return run(self._of.next(timeout_s), self._of._put_back)
+
     created = awaited(aio.Watch.created)
     request_progress = awaited(aio.Watch.request_progress)
     cancel = awaited(aio.Watch.cancel)
 
 
 class Leased(BlockingContext[aio.Leased], of=aio.Leased):
-    acquire = awaited(aio.Leased.acquire)
+    def acquire(self, timeout_s: float | None = None) -> int:
+        return run(self._of.acquire(timeout_s), self._undo_enter)
+
     release = awaited(aio.Leased.release)
 
-    key = shown(aio.Leased.key)
-    token = shown(aio.Leased.token)
-    is_lost = shown(aio.Leased.is_lost)
-    held = shown(aio.Leased.held)
+    key: bytes = shown(aio.Leased.key)
+    token: int = shown(aio.Leased.token)
+    is_lost: bool = shown(aio.Leased.is_lost)
+    held: aio.Compare = shown(aio.Leased.held)
+    is_held: bool = shown(aio.Leased.is_held)
     wait_lost = awaited(aio.Leased.wait_lost)
+    sleep = awaited(aio.Leased.sleep)
 
 
 class Lock(Leased, of=aio.Lock): ...
@@ -100,8 +115,10 @@ class DoubleBarrier(BlockingContext[aio.DoubleBarrier], of=aio.DoubleBarrier): .
 
 class Queue(Blocking[aio.Queue], of=aio.Queue):
     put = awaited(aio.Queue.put)
-    get = awaited(aio.Queue.get)
     size = awaited(aio.Queue.size)
+
+    def get(self, timeout_s: float | None = None) -> bytes:
+        return run(self._of._take(timeout_s), self._of._put_back).value
 
 
 class PriorityQueue(Queue, of=aio.PriorityQueue):
@@ -114,21 +131,69 @@ class Counter(Blocking[aio.Counter], of=aio.Counter):
 
 
 class View(BlockingContext[aio.View], Mapping[str, bytes], of=aio.View):
+    _is_kept_open = (
+        False  # whether open() has entered a block, which ends when this object is garbage-collected
+    )
+
+    def open(self) -> Self:
+        async def open_once() -> None:
+            async with Turn(id(self)):
+                if not self._is_kept_open:
+                    await self._of.open()
+                    self._is_kept_open = True
+
+        run(open_once())
+        return self
+
+    def __del__(self) -> None:
+        if self._is_kept_open:
+            submit(functools.partial(self._of.__aexit__, None, None, None))
+
+    def _opened(self) -> aio.View:
+        """Returns the asynchronous view, and opens it if it is read outside a block."""
+        if self._of._task is None:
+            self.open()
+        return self._of
+
     def __getitem__(self, key: str) -> bytes:
-        return self._of[key]
+        return self.snapshot()[key]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._of)
+        return iter(self.snapshot())
 
     def __len__(self) -> int:
-        return len(self._of)
+        return len(self.snapshot())
 
-    revision = shown(aio.View.revision)
+    def keys(self) -> KeysView[str]:
+        return self.snapshot().keys()
+
+    def items(self) -> ItemsView[str, bytes]:
+        return self.snapshot().items()
+
+    def values(self) -> ValuesView[bytes]:
+        return self.snapshot().values()
+
+    @property
+    def revision(self) -> int:
+        return self._opened().revision
 
     def entry(self, key: str) -> KeyValue | None:
-        return self._of.entry(key)
+        return self.snapshot().entry(key)
 
-    changes = iterated(aio.View.changes)
+    def snapshot(self) -> aio.ViewSnapshot:
+        return self._opened().snapshot()
+
+    @overload
+    def decoded(self, decoder: type[T]) -> aio.Decoded[T]: ...
+
+    @overload
+    def decoded(self, decoder: Callable[[aio.ViewSnapshot], T]) -> aio.Decoded[T]: ...
+
+    def decoded(self, decoder: Callable[..., T]) -> aio.Decoded[T]:
+        return self._of._decoded(decoder, self.snapshot)
+
+    def changes(self) -> Iterator[list[aio.Change]]:
+        return iterate(self._opened().changes(), self)
 
 
 class GroupMember(BlockingContext[aio.GroupMember], of=aio.GroupMember):
@@ -146,13 +211,63 @@ class Client(BlockingContext[aio.Client], of=aio.Client):
     def __init__(self, of: aio.Client) -> None:
         super().__init__(of)
 
-    caller = shown(aio.Client.caller)
-    endpoints = shown(aio.Client.endpoints)
+    caller: Caller = shown(aio.Client.caller)
+    endpoints: list[str] = shown(aio.Client.endpoints)
 
     def scan(self, prefix: Key = "", *, page_size: int = 1000, keys_only: bool = False) -> Iterator[Entry]:
         # Fetch whole pages, because switching threads for each key would take longer than reading it.
         for page in self.pages(prefix, page_size=page_size, keys_only=keys_only):
             yield from page
+
+    # The next three methods call the application's code, which must run in the calling thread.
+
+    def update(self, key: Key, change: Callable[[bytes | None], str | bytes | None]) -> bytes | None:
+        update = Update(self._of, key)
+        try:
+            run(update.read())
+            while not run(update.write(change(update.value))):
+                pass
+        except BaseException:
+            submit(update.abandon)
+            raise
+        return update.value
+
+    def run_as_leader(
+        self, name: Key, function: Callable[[Leadership], T], *, value: str | bytes = b"", ttl_s: float = 10
+    ) -> T:
+        singleton.require_plain_function(function)
+        leadership = self.leadership(name, value, ttl_s=ttl_s)
+        campaigns = singleton.Campaigns(leadership._of)
+        while True:
+            try:
+                with leadership:
+                    campaigns.elected()
+                    return function(leadership)
+            except aio.ClientError as error:
+                run(asyncio.sleep(campaigns.pause_s(error)))
+
+    def exclusive(
+        self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = 0
+    ) -> Callable[[Callable[Given, T]], Callable[Given, T | None]]:
+        def decorate(function: Callable[Given, T]) -> Callable[Given, T | None]:
+            singleton.require_plain_function(function)
+
+            @functools.wraps(function)
+            def guarded(*arguments: Given.args, **named: Given.kwargs) -> T | None:
+                lock, has_started = self.lock(name, ttl_s=ttl_s, timeout_s=timeout_s), False
+                try:
+                    with lock:
+                        has_started = True
+                        return function(*arguments, **named)
+                except TimeoutError:
+                    if has_started:
+                        raise
+                singleton.log_skipped(lock._of)
+                return None
+
+            return guarded
+
+        return decorate
 
     lock = made(aio.Client.lock, Lock)
     read_lock = made(aio.Client.read_lock, ReadLock)
@@ -177,7 +292,6 @@ class Client(BlockingContext[aio.Client], of=aio.Client):
     pop = cast(LookupWithDefault, awaited(aio.Client.pop))
     create = awaited(aio.Client.create)
     compare_and_swap = awaited(aio.Client.compare_and_swap)
-    update = awaited(aio.Client.update)
     close = awaited(aio.Client.close)
     get = awaited(aio.Client.get)
     put = awaited(aio.Client.put)

@@ -6,11 +6,12 @@ import json
 from collections.abc import AsyncIterator, Callable
 from typing import Any, overload
 
-from kvstore.client.arguments import to_bytes, to_text
+from kvstore.client.arguments import to_text
 from kvstore.client.compare import Compare, Op
 from kvstore.client.etcd_api import EtcdClient
-from kvstore.client.requests import EVERYTHING, Key, key_range
-from kvstore.client.results import DeleteResult, Entry, PutResult, RangeResult, entry
+from kvstore.client.requests import EVERYTHING, HasId, Key, key_range
+from kvstore.client.results import DeleteResult, Entry, PutResult, entry
+from kvstore.client.rpc.update import Update
 
 PAGE_BYTES = 4 << 20
 """If a page's values exceed this many bytes, pages() halves the page size."""
@@ -41,7 +42,7 @@ class ValueClient(EtcdClient):
         kvs = (await self.get(key)).kvs
         return json.loads(kvs[0].value) if kvs else default
 
-    async def put_json(self, key: Key, value: Any, *, lease: int = 0) -> PutResult:
+    async def put_json(self, key: Key, value: Any, *, lease: int | HasId = 0) -> PutResult:
         """Writes `value` as JSON in UTF-8. Raises `TypeError` if it cannot be serialized."""
         return await self.put(key, json.dumps(value, ensure_ascii=False), lease=lease)
 
@@ -91,12 +92,12 @@ class ValueClient(EtcdClient):
         deleted: DeleteResult = await self.delete(key, prev_kv=True)
         return deleted.prev_kvs[0].value if deleted.prev_kvs else default
 
-    async def create(self, key: Key, value: str | bytes = b"", *, lease: int = 0) -> bool:
+    async def create(self, key: Key, value: str | bytes = b"", *, lease: int | HasId = 0) -> bool:
         """Writes the key only if it does not exist. Returns whether it was written."""
         return await self.compare_and_swap(key, None, value, lease=lease)
 
     async def compare_and_swap(
-        self, key: Key, old: str | bytes | None, new: str | bytes | None, *, lease: int = 0
+        self, key: Key, old: str | bytes | None, new: str | bytes | None, *, lease: int | HasId = 0
     ) -> bool:
         """Writes `new` only if the current value equals `old`, and returns whether it did. None stands for a missing
         key: `old=None` creates the key, and `new=None` deletes it."""
@@ -111,20 +112,12 @@ class ValueClient(EtcdClient):
 
         The function `change` receives the current value, or None if the key does not exist. It returns the new value,
         or None to delete the key. If another client writes the key concurrently, `change` is called again. The key
-        keeps its lease."""
-        kvs = (await self.get(key)).kvs
-        while True:
-            kv = kvs[0] if kvs else None
-            new = change(None if kv is None else kv.value)
-            if new is None and kv is None:
-                return None
-            condition = Compare.mod_revision(key) == (0 if kv is None else kv.mod_revision)
-            operation = (
-                Op.delete(key) if new is None else Op.put(key, new, lease=0 if kv is None else kv.lease)
-            )
-            result = await self.txn([condition], [operation], [Op.get(key)])
-            if result.succeeded:
-                return None if new is None else to_bytes(new)
-            current = result.responses[0]
-            assert isinstance(current, RangeResult), "the other branch reads"
-            kvs = current.kvs
+        keeps its lease. Concurrent updates of one key through one client take turns, so they do not conflict."""
+        update = Update(self, key)
+        try:
+            await update.read()
+            while not await update.write(change(update.value)):
+                pass
+        finally:
+            update.end()
+        return update.value

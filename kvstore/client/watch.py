@@ -10,16 +10,19 @@ import asyncio
 import logging
 import math
 from collections import deque
+from collections.abc import Callable
 from typing import Self
 
 from kvstore.client.arguments import to_text
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosed, ClientError, InvalidAuthToken, WatchCanceled
-from kvstore.client.results import Header, WatchBatch
+from kvstore.client.results import Header, WatchBatch, header
 from kvstore.client.rpc.caller import PAUSE_FIRST_S, PAUSE_LONGEST_S, Caller, summary
-from kvstore.client.rpc.methods import WATCH
+from kvstore.client.rpc.methods import RANGE, WATCH
+from kvstore.client.rpc.reconnect import reconnecting
+from kvstore.client.threads.turns import Turn
 from kvstore.client.transport.stream import Stream
-from kvstore.client.watch_state import WatchState
+from kvstore.client.watch_state import WatchState, replacement
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.shared.backoff import Backoff, delay_s
 
@@ -28,12 +31,23 @@ PERMISSION_DENIED = "etcdserver: permission denied"
 WatchStream = Stream[pb.WatchRequest, pb.WatchResponse]
 
 
-class Watch:
-    """An iterator of `WatchBatch` objects, for one reader at a time.
+class Resumed(Exception):
+    """Ends a watch that has reconnected, so that its reader reads the keys again."""
 
-    The watch reconnects automatically. While no member can serve it, it keeps retrying, and logs a warning after the
-    client's `timeout_s`. `Compacted` and other permanent errors are raised. The iteration stops when `cancel()` is
-    called or the client is closed. A watch that is garbage-collected is canceled."""
+
+def end_on_resume() -> None:
+    """Raises Resumed. As `Watch.on_resumed`, this function protects a reader from a store that was replaced during the
+    outage and has already passed the old revision, which the watch itself cannot detect."""
+    raise Resumed
+
+
+class Watch:
+    """An iterator of `WatchBatch` objects. If several readers share the watch, each batch goes to one of them.
+
+    The watch reconnects automatically, also in a forked process. While no member can serve it, it keeps retrying, and
+    logs a warning after the client's `timeout_s`. `Compacted`, `StoreReplaced` and other permanent errors are raised.
+    The iteration stops when `cancel()` is called or the client is closed. A watch that is garbage-collected is
+    canceled."""
 
     def __init__(self, caller: Caller, state: WatchState) -> None:
         self._caller = caller
@@ -46,7 +60,10 @@ class Watch:
         self._token = ""  # the token that the current stream sent
         self._fruitless_count = 0  # streams lost in a row before the server had confirmed the watch
         self._complains_at = 0.0  # when to log a warning; 0 while connected, infinity once logged
-        self._lock = asyncio.Lock()
+        self._was_interrupted = (
+            False  # whether a stream or a connection attempt failed since the last confirmation
+        )
+        self.on_resumed: Callable[[], None] = lambda: None  # called when a member serves the watch again
 
     @property
     def next_revision(self) -> int:
@@ -70,8 +87,13 @@ class Watch:
         while not self._batches:
             if self._canceled:
                 raise StopAsyncIteration
-            await self._pump()
+            await self._pump(lambda: bool(self._batches))
         return self._batches.popleft()
+
+    async def _put_back(self, batch: WatchBatch) -> None:
+        """Makes `batch` the next batch, because its reader was interrupted."""
+        if not self._canceled:
+            self._batches.appendleft(batch)
 
     async def next(self, timeout_s: float | None = None) -> WatchBatch:
         """Returns the next batch. Raises `TimeoutError` if none arrives within `timeout_s`, in which case no event is
@@ -88,13 +110,14 @@ class Watch:
         while not self._state.created_revision:
             if self._canceled:
                 raise ClientClosed("the watch was cancelled")
-            await self._pump()
+            await self._pump(lambda: self._state.created_revision > 0)
         return self._state.created_revision
 
     async def request_progress(self) -> None:
         """Requests a batch that reports the current revision. The server ignores the request while the watch has
         undelivered events."""
         await self.created()
+        self._notice_fork()
         if self._stream is not None:
             await self._stream.write(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
 
@@ -102,6 +125,7 @@ class Watch:
         """Cancels the watch and discards unread batches."""
         self._canceled = True
         self._batches.clear()
+        self._notice_fork()
         await self._drop_stream()
 
     async def __aenter__(self) -> Self:
@@ -114,40 +138,77 @@ class Watch:
         if self._stream is not None:
             self._caller.drop(self._stream)
 
-    async def _pump(self) -> None:
-        """Reads one response, or replaces the stream. Canceling this coroutine loses no events."""
+    def _notice_fork(self) -> None:
+        """Leaves the stream to the parent process if this process was forked."""
+        caller = self._caller.in_this_process()
+        if caller is not self._caller:
+            self._caller, self._stream, self._was_interrupted = caller, None, True
+
+    async def _pump(self, is_satisfied: Callable[[], bool]) -> None:
+        """Reads one response or replaces the stream, unless another reader has meanwhile made `is_satisfied` true.
+        Canceling this coroutine loses no events."""
+        self._notice_fork()
         self._caller.enter_loop()
-        async with self._lock:
-            if self._batches or self._canceled:
+        async with Turn(self):
+            if is_satisfied() or self._canceled:
                 return
             if self._failure is not None:
                 raise self._failure
             try:
-                if self._stream is None:
-                    await self._pause()
-                    self._stream = await self._open()
-                step = self._state.feed(await self._stream.read(self._answer_limit_s()))
-                if step.failure is not None:
-                    raise step.failure
-                self._fruitless_count, self._tried_token = 0, ""
-                if self._complains_at == math.inf:
-                    log.info("a member serves the watch of %r again", to_text(self._state.request.key))
-                self._complains_at = 0.0
-                self._batches.extend(step.batches)
+                await self._read()
             except ClientError as error:
-                stream = self._stream
-                await self._drop_stream()
-                if self._canceled or self._caller.closed:
-                    self._canceled = True
-                elif stream is not None and await self._renewed(stream, error):
-                    self._fruitless_count += 1
-                elif error.elsewhere and stream is not None:
-                    self._caller.note(stream.endpoint, error)
-                    self._fruitless_count += 1
-                    self._complain(error)
-                else:
-                    self._failure = error
-                    raise
+                await self._recover(error)
+                return
+            if self._was_interrupted and self._state.is_created:
+                self._was_interrupted = False
+                self.on_resumed()
+
+    async def _read(self) -> None:
+        if self._stream is None:
+            await self._pause()
+            self._stream = await self._open()
+        response = await self._stream.read(self._answer_limit_s())
+        if response.created and not response.canceled and self._state.created_revision:
+            await self._check_store(header(response.header))
+        step = self._state.feed(response)
+        if step.failure is not None:
+            raise step.failure
+        self._fruitless_count, self._tried_token = 0, ""
+        if self._complains_at == math.inf:
+            log.info("a member serves the watch of %r again", to_text(self._state.request.key))
+        self._complains_at = 0.0
+        self._batches.extend(step.batches)
+
+    async def _check_store(self, confirmation: Header) -> None:
+        """Raises StoreReplaced if the watch has reconnected to another store than the one that it started on."""
+        known = self._state.seen_revision, self._state.header.cluster_id
+        if replacement(*known, confirmation) is None:
+            return
+        try:  # The member may merely lag behind, which a linearizable read rules out.
+            response = await self._caller.read(
+                RANGE, pb.RangeRequest(key=self._state.request.key, count_only=True)
+            )
+        except asyncio.CancelledError:
+            await self._drop_stream()  # The confirmation is consumed, so the next read needs a new stream.
+            raise
+        if (error := replacement(*known, header(response.header))) is not None:
+            raise error
+
+    async def _recover(self, error: ClientError) -> None:
+        """Drops the stream, so that the next read opens a new one. Raises the error if it is permanent."""
+        stream, self._was_interrupted = self._stream, True
+        await self._drop_stream()
+        if self._canceled or self._caller.closed:
+            self._canceled = True
+        elif stream is not None and await self._renewed(stream, error):
+            self._fruitless_count += 1
+        elif error.elsewhere and stream is not None:
+            self._caller.note(stream.endpoint, error)
+            self._fruitless_count += 1
+            self._complain(error)
+        else:
+            self._failure = error
+            raise error
 
     async def _renewed(self, stream: WatchStream, error: ClientError) -> bool:
         """Returns whether the error was caused by the token and a new token is available. etcd before 3.6 reports an
@@ -183,37 +244,31 @@ class Watch:
         """Opens a stream to the first endpoint that accepts it, and sends the create request. Retries indefinitely
         unless `wait_for_endpoints` is false."""
         caller, backoff = self._caller, Backoff(PAUSE_FIRST_S, PAUSE_LONGEST_S)
-        while True:
-            failures: dict[Endpoint, ClientError] = {}
-            waiting = caller.order()
-            while waiting:
-                endpoint = await caller.take(waiting)
-                stream: WatchStream | None = None
-                try:
-                    await caller.connect(endpoint, caller.settings.dial_timeout_s)
-                    self._token = caller.token
-                    stream = caller.open_stream(endpoint, WATCH)
-                    self._caller.streams.add(stream)
-                    await stream.write(self._state.create_request())
-                except BaseException as error:
-                    if stream is not None:
-                        stream.cancel()
-                        self._caller.streams.discard(stream)
-                    if not isinstance(error, ClientError) or not error.elsewhere:
-                        raise
-                    caller.note(endpoint, error)
-                    failures[endpoint] = error
-                else:
-                    if not self._canceled:
-                        return stream
-                    await stream.close()
-                    self._caller.streams.discard(stream)
+
+        async def create(endpoint: Endpoint) -> WatchStream:
+            self._token = caller.token
+            stream = caller.open_stream(endpoint, WATCH)
+            caller.streams.add(stream)
+            try:
+                await stream.write(self._state.create_request())
+                if self._canceled:
+                    raise ClientClosed("the watch was cancelled")
+            except BaseException:
+                stream.cancel()
+                caller.streams.discard(stream)
+                raise
+            return stream
+
+        async def pause(failures: dict[Endpoint, ClientError]) -> None:
             if self._canceled:
                 raise ClientClosed("the watch was cancelled")
             if caller.given_up(failures):
                 raise summary(failures)
+            self._was_interrupted = True
             self._complain(summary(failures))
             await asyncio.sleep(backoff.next_s())
+
+        return await reconnecting(caller, create, pause, is_final=lambda error: not error.elsewhere)
 
     def _complain(self, reason: ClientError) -> None:
         """Logs a warning once the watch has been disconnected for `timeout_s`, because the address may be wrong."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from kvstore.client.errors import ClientError, Compacted, NoLeader, WatchCanceled, from_reason
+from kvstore.client.errors import ClientError, Compacted, NoLeader, StoreReplaced, WatchCanceled, from_reason
 from kvstore.client.results import Event, Header, WatchBatch, event, header
 from kvstore.pb import etcdserverpb_pb2 as pb
 
@@ -45,6 +45,8 @@ class WatchState:
     """The header of the first response that confirmed the watch."""
     is_created: bool = field(init=False, default=False)
     """Whether the current stream has confirmed the watch."""
+    seen_revision: int = field(init=False, default=0)
+    """A revision that the store is known to have reached. Unlike next_revision, it is never in the future."""
     _held: list[Event] = field(init=False, default_factory=list)
     """Events of one revision whose other fragments are still to come."""
 
@@ -68,7 +70,7 @@ class WatchState:
         if response.created:
             self.is_created = True
             if not self.created_revision:
-                self.created_revision = response.header.revision
+                self.created_revision = self.seen_revision = response.header.revision
                 self.header = header(response.header)
             if not self.next_revision:
                 self.next_revision = response.header.revision + 1
@@ -91,7 +93,7 @@ class WatchState:
             return ()
         # While a watch is catching up, the header's revision is ahead of the events, so resume after the last event.
         revision = events[-1].kv.mod_revision
-        self.next_revision = revision + 1
+        self.next_revision, self.seen_revision = revision + 1, max(self.seen_revision, revision)
         return (WatchBatch(revision, events, header=head),)
 
     def _progress(self, head: Header) -> Sequence[WatchBatch]:
@@ -99,8 +101,22 @@ class WatchState:
         member, and is ignored."""
         if head.revision < self.next_revision - 1 or not self.is_created:
             return ()
-        self.next_revision = head.revision + 1
+        self.next_revision, self.seen_revision = head.revision + 1, max(self.seen_revision, head.revision)
         return (WatchBatch(head.revision, [], is_progress=True, header=head),)
+
+
+def replacement(seen_revision: int, cluster_id: int, current: Header) -> StoreReplaced | None:
+    """Returns an error if `current` cannot come from the store with this cluster ID that had reached `seen_revision`.
+    The result is reliable only for the header of a linearizable read, because a member may lag behind."""
+    if current.revision < seen_revision:
+        reason = f"the store went back from revision {seen_revision} to {current.revision}"
+    elif cluster_id and current.cluster_id and current.cluster_id != cluster_id:
+        reason = f"the store's cluster ID changed from {cluster_id:x} to {current.cluster_id:x}"
+    else:
+        return None
+    return StoreReplaced(
+        f"{reason}: it was restored or replaced", compact_revision=current.revision, header=current
+    )
 
 
 def _cancellation(response: pb.WatchResponse) -> ClientError:

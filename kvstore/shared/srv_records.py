@@ -28,7 +28,12 @@ def lookup(
     domain: str, name: str = "", role: Literal["client", "server"] = "client"
 ) -> tuple[list[str], list[str]]:
     """Returns the URLs in order of priority, and an error message for each failed lookup. This function blocks."""
-    from dns import exception, resolver
+    try:
+        from dns import exception, resolver
+    except ModuleNotFoundError:
+        raise ModuleNotFoundError(
+            "looking up SRV records needs dnspython: install kvctl-client[dns]"
+        ) from None
 
     urls: list[str] = []
     problems: list[str] = []

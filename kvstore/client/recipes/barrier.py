@@ -9,7 +9,7 @@ from typing import Self
 from kvstore.client.arguments import to_bytes
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import ClientError, LeaseLost
-from kvstore.client.lease import LeaseSession
+from kvstore.client.recipes.holds import Hold, Holds
 from kvstore.client.recipes.own_keys import wait_event, write_own
 from kvstore.client.results import KeyValue
 from kvstore.client.rpc.repeat import until_known
@@ -44,42 +44,50 @@ class Barrier:
 
 class DoubleBarrier:
     """A barrier at both ends of a block. Entering the `async with` block waits until `count` processes have arrived,
-    and exiting waits until all of them have left. A process that crashes leaves when its lease expires. It is
+    and exiting waits until all of them have left. A process that crashes leaves when its lease expires. Each thread or
+    task that enters a shared object counts as one process. It is
     compatible with Go's `recipe.DoubleBarrier` of the same name."""
 
-    def __init__(self, client: ValueClient, name: str | bytes, count: int, *, ttl_s: int = 10) -> None:
+    def __init__(self, client: ValueClient, name: str | bytes, count: int, *, ttl_s: float = 10) -> None:
         self._client = client
         self._prefix = to_bytes(name) + b"/waiters/"
         self._ready = to_bytes(name) + b"/ready"
         self._count = count
-        self._session: LeaseSession = client.lease(ttl_s)
-        self._key = b""
+        self._ttl_s = ttl_s
+        self._holds = Holds()
 
     async def __aenter__(self) -> Self:
-        await self._session.__aenter__()
+        hold = Hold(self._client.lease(self._ttl_s))
+        await hold.session.__aenter__()
         try:
-            await self._enter()
+            await hold.wait_for(self._enter(hold))
         except BaseException:
-            await self._session.__aexit__(None, None, None)
+            await hold.session.__aexit__(None, None, None)
             raise
+        hold.is_granted = True
+        self._holds.add(hold)
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        hold = self._holds.current(must_exist=True)
+        if hold is None:
+            return
+        self._holds.remove(hold)
         try:
-            if error is None:
-                await self._leave()
+            if error is None and not hold.is_inherited:
+                await self._leave(hold)
         finally:
-            await self._session.__aexit__(None, None, None)
+            await hold.session.__aexit__(None, None, None)
 
-    async def _enter(self) -> None:
-        self._key = key_of(self._prefix, self._session.id)
+    async def _enter(self, hold: Hold) -> None:
+        hold.key = key_of(self._prefix, hold.session.id)
         read_waiters = Op.get(self._prefix, prefix=True, keys_only=True)
-        entered, found = await write_own(self._client, self._key, b"", self._session.id, read_waiters)
+        entered, found = await write_own(self._client, hold.key, b"", hold.session.id, read_waiters)
         arrived = len(self._waiters(found.kvs))
         if arrived > self._count:
             raise ClientError(f"{arrived} processes entered a barrier for {self._count}")
         if arrived == self._count:
-            is_here = Compare.version(self._key) > 0
+            is_here = Compare.version(hold.key) > 0
             await until_known(lambda: self._client.txn([is_here], [Op.put(self._ready)]))
             return
         async with self._client.watch(self._ready, start_revision=entered + 1, no_delete=True) as watch:
@@ -87,12 +95,12 @@ class DoubleBarrier:
                 if batch.events:
                     return
 
-    async def _leave(self) -> None:
+    async def _leave(self, hold: Hold) -> None:
         """Waits until all processes have left. The process that arrived first leaves last and deletes the "ready" key.
         That process watches the key of the newest waiter, and all other processes watch the key of the oldest
         waiter."""
         while True:
-            if self._session.is_lost:
+            if hold.session.is_lost:
                 raise LeaseLost("the lease expired inside the barrier, so the other processes did not wait")
             found = await self._client.get(
                 self._prefix, prefix=True, sort_target="create", sort_order="ascend", keys_only=True
@@ -100,17 +108,17 @@ class DoubleBarrier:
             keys = self._waiters(found.kvs)
             if not keys:
                 return
-            if keys == [self._key]:
+            if keys == [hold.key]:
                 # The condition prevents a retry from deleting the "ready" key of the next round.
-                is_here, last = Compare.version(self._key) > 0, [Op.delete(self._ready), Op.delete(self._key)]
+                is_here, last = Compare.version(hold.key) > 0, [Op.delete(self._ready), Op.delete(hold.key)]
                 await until_known(functools.partial(self._client.txn, [is_here], last))
                 return
-            if keys[0] == self._key:
+            if keys[0] == hold.key:
                 awaited = keys[-1]
             else:
                 awaited = keys[0]
-                if self._key in keys:
-                    await until_known(lambda: self._client.delete(self._key))
+                if hold.key in keys:
+                    await until_known(lambda: self._client.delete(hold.key))
             await wait_event(self._client, "DELETE", awaited, found.revision + 1)
 
     def _waiters(self, kvs: Sequence[KeyValue]) -> list[bytes]:

@@ -14,6 +14,7 @@ from kvstore.client.recipes.own_keys import first_own, wait_event
 from kvstore.client.results import Header, KeyValue
 from kvstore.client.rpc.repeat import until_known
 from kvstore.client.values import ValueClient
+from kvstore.client.watch import Resumed, end_on_resume
 from kvstore.shared.lock_keys import is_holder
 
 
@@ -35,7 +36,7 @@ class Leadership(Leased):
         name: str | bytes,
         value: str | bytes = b"",
         *,
-        ttl_s: int = 10,
+        ttl_s: float = 10,
         timeout_s: float | None = None,
     ) -> None:
         super().__init__(client, name, ttl_s=ttl_s, timeout_s=timeout_s)
@@ -47,7 +48,8 @@ class Leadership(Leased):
         def replace(old: bytes | None) -> str | bytes | None:
             return None if old is None else value
 
-        if not self._token or await until_known(lambda: self._client.update(self._key, replace)) is None:
+        key = self.key
+        if not self.token or await until_known(lambda: self._client.update(key, replace)) is None:
             raise LeaseLost(f"{to_text(self._name)!r} has another leader")
 
 
@@ -66,20 +68,22 @@ async def observe_leader(client: ValueClient, name: str | bytes) -> AsyncIterato
 
 async def observe_key(client: EtcdClient, name: str | bytes) -> AsyncIterator[tuple[Header, KeyValue]]:
     """Yields the current leader's key as observe_leader() does, with the header of the response."""
-    prefix = to_bytes(name) + b"/"
+    prefix, last = to_bytes(name) + b"/", None
     while True:
         header, holder = await _first_holder(client, prefix)
         if holder is None:
             await wait_event(client, "PUT", prefix, header.revision + 1, prefix=True)
             continue
-        yield header, holder
-        with contextlib.suppress(Compacted):  # The outer loop reads the current state again.
+        if holder != last:
+            yield header, (last := holder)
+        with contextlib.suppress(Compacted, Resumed):  # The outer loop reads the current state again.
             async with client.watch(holder.key, start_revision=header.revision + 1) as watch:
+                watch.on_resumed = end_on_resume
                 async for batch in watch:
                     for event in batch.events:
                         if event.type == "DELETE":
                             break
-                        yield batch.header, event.kv
+                        yield batch.header, (last := event.kv)
                     else:
                         continue
                     break

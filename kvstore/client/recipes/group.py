@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from typing import Self
 
 from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import ClientClosed, ClientError
 from kvstore.client.recipes.view import View
 from kvstore.client.rpc.repeat import until_known
+from kvstore.client.threads.cancellation import finish, spawn, stop
+from kvstore.client.threads.resource import Resource
 from kvstore.client.values import ValueClient
 
 RETRY_S = 0.5
@@ -25,7 +26,7 @@ class Group:
         self._client = client
         self._prefix = to_bytes(name) + b"/"
 
-    def join(self, member: str, value: str | bytes = b"", *, ttl_s: int = 10) -> GroupMember:
+    def join(self, member: str, value: str | bytes = b"", *, ttl_s: float = 10) -> GroupMember:
         """Returns a `GroupMember`. This process is a member for the duration of its `async with` block."""
         return GroupMember(self._client, self._prefix + to_bytes(member), to_bytes(value), ttl_s)
 
@@ -39,11 +40,11 @@ class Group:
         return View(self._client, self._prefix, lambda kv: kv.lease != 0)
 
 
-class GroupMember:
+class GroupMember(Resource):
     """This process's membership in a group. If the store is unreachable for longer than the lease's TTL, the process
     drops out of the group. It rejoins automatically when the store is reachable again."""
 
-    def __init__(self, client: ValueClient, key: bytes, value: bytes, ttl_s: int) -> None:
+    def __init__(self, client: ValueClient, key: bytes, value: bytes, ttl_s: float) -> None:
         self._client = client
         self._key = key
         self._value = value
@@ -51,32 +52,26 @@ class GroupMember:
         self._joined = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    async def __aenter__(self) -> Self:
-        self._task = asyncio.create_task(self._stay(), name=f"member {self._key!r}")
-        joined = asyncio.ensure_future(self._joined.wait())
+    async def _open(self) -> None:
+        joined = self._joined = asyncio.Event()
+        self._task = spawn(self._stay(), f"member {self._key!r}")
+        self._task.add_done_callback(lambda _: joined.set())
         try:
-            await asyncio.wait((joined, self._task), return_when=asyncio.FIRST_COMPLETED)
+            await self._joined.wait()
         except BaseException:
-            await self._end()
+            await finish(self._close())
             raise
-        finally:
-            joined.cancel()
         if self._task.done():
             self._task.result()
-        return self
 
-    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        await self._end()
+    async def _close(self) -> None:
+        if self._task is not None:
+            await stop(self._task)
 
     async def show(self, value: str | bytes) -> None:
         """Changes the value that other members see."""
         new = self._value = to_bytes(value)
         await until_known(lambda: self._client.update(self._key, lambda old: None if old is None else new))
-
-    async def _end(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait((self._task,))
 
     async def _stay(self) -> None:
         """Keeps the member's key in the store. Writes it again with a new lease if the lease is lost."""

@@ -9,28 +9,37 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine
-from typing import Any, Self
+from typing import Self
 
 from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.compare import Compare, Op
-from kvstore.client.errors import ClientError, LeaseLost
-from kvstore.client.lease import LeaseSession
+from kvstore.client.errors import ClientClosed, ClientError, LeaseLost, OutcomeUnknown
+from kvstore.client.recipes.holds import Hold, Holds
 from kvstore.client.recipes.own_keys import first_own, wait_event, write_own
-from kvstore.client.results import KeyValue
+from kvstore.client.results import KeyValue, RangeResult
 from kvstore.client.rpc.repeat import until_known
+from kvstore.client.threads.cancellation import finish, spawn
 from kvstore.client.values import ValueClient
 from kvstore.shared.lock_keys import is_holder, key_of
+
+GUARD_DELAY_S = 0.1
+"""Seconds after which a holder starts to watch its own key. Shorter holds save those requests, and learn of a deletion
+when they release the lock."""
+GUARD_RETRY_S = 1.0
 
 
 class Leased:
     """The base class of locks, semaphores and leadership, which a client holds through a lease. `async with` acquires
     the lock on entry and releases it on exit. The lease is renewed three times per `ttl_s`.
 
-    A holder that cannot reach the store for `ttl_s` seconds loses the lock: `is_lost` becomes true, another client may
-    acquire the lock, and exiting the block raises `LeaseLost`. Two clients may therefore briefly both believe that they
-    hold it. To protect a write to the store, add `held` to the conditions of a transaction. To protect another system,
-    send it the fencing token, `token`, and have that system reject lower tokens.
+    Threads or tasks that share this object take turns, as with `threading.Lock`. A lock stays with the process that
+    acquired it: a forked process can use `held` and `token`, but never releases the lock.
+
+    A holder loses the lock if it cannot reach the store for `ttl_s` seconds, or if its key is deleted. `is_held` then
+    becomes false, another client may acquire the lock, and exiting the block raises `LeaseLost`. Two clients may
+    therefore briefly both believe that they hold it. To protect a write to the store, add `held` to the conditions of a
+    transaction. To protect another system, send it the fencing token, `token`, and have that system reject lower
+    tokens.
     """
 
     # Key prefixes, relative to the lock's name. This client writes its key under _own, and looks under _queue for older
@@ -40,88 +49,108 @@ class Leased:
     _limit = 1  # maximum number of holders
 
     def __init__(
-        self, client: ValueClient, name: str | bytes, *, ttl_s: int = 10, timeout_s: float | None = None
+        self, client: ValueClient, name: str | bytes, *, ttl_s: float = 10, timeout_s: float | None = None
     ) -> None:
         self._client = client
         self._name = to_bytes(name)
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
-        self._session: LeaseSession | None = None
-        self._key = b""
-        self._token = 0
+        self._holds = Holds()
+        self._last_key = b""
         self._value = b""
         self._own_prefix = self._name + b"/" + self._own
         self._queue_prefix = self._name + b"/" + self._queue
 
     async def __aenter__(self) -> Self:
-        await self.acquire(self._timeout_s)
+        await self.acquire()
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        was_lost = self.is_lost
-        await self.release()
-        if was_lost and error is None:
-            raise LeaseLost(
-                f"the lease of {to_text(self._name)!r} was lost: another client may have held the lock"
-            )
+        if await self._end(self._holds.current(must_exist=True)) and error is None:
+            raise self._loss()
 
     async def acquire(self, timeout_s: float | None = None) -> int:
-        """Waits until the lock is acquired, and returns the fencing token. Raises `TimeoutError` if other clients still
-        hold the lock after `timeout_s` (0 does not wait), `LeaseLost` if the lease expires during the wait, and
-        `ClientError` if a request fails."""
-        if self._session is not None:
+        """Waits until the lock is acquired, and returns the fencing token. `timeout_s` defaults to the lock's own.
+
+        Raises `TimeoutError` if others still hold the lock after `timeout_s` (0 does not wait), `LeaseLost` if the
+        lease expires during the wait, and `ClientError` if a request fails. The lock is not reentrant: a caller that
+        would wait for itself gets `RuntimeError`."""
+        if len(self._holds.owned()) >= self._limit:
             raise RuntimeError(
-                f"{to_text(self._name)!r} is held by this object already; use one object for each holder"
+                f"{to_text(self._name)!r} is held by this object already, and it is not reentrant"
             )
-        session = self._client.lease(self._ttl_s)
-        await session.__aenter__()
+        hold = Hold(self._client.lease(self._ttl_s))
+        self._holds.add(hold)
         try:
-            if not await self._join(session.id) and (ahead := await self._ahead()):
-                await _before(self._wait(ahead), session.lost, timeout_s)
+            await hold.session.__aenter__()
+            if not await self._join(hold) and (ahead := await self._ahead(hold)):
+                await self._wait(hold, ahead, self._timeout_s if timeout_s is None else timeout_s)
         except BaseException:
-            await self._leave(session)
+            await self._end(hold)
             raise
-        self._session = session
-        return self._token
+        hold.is_granted, hold.guard = True, spawn(self._guard(hold), f"guard of {hold.key!r}")
+        return hold.token
 
     async def release(self) -> None:
         """Releases the lock. If the store is unreachable, other clients can acquire the lock when the lease expires,
-        after at most `ttl_s`. It is safe to call this method more than once."""
-        session, self._session = self._session, None
-        if session is not None:
-            await self._leave(session)
+        after at most `ttl_s`. It is safe to call this method if the lock is not held."""
+        await self._end(self._holds.current())
 
     @property
     def key(self) -> bytes:
         """The key that represents this holder. It is deleted on release."""
-        return self._key
+        hold = self._holds.current()
+        return self._last_key if hold is None else hold.key
 
     @property
     def token(self) -> int:
         """The fencing token, which increases with each new holder. It is 0 while the lock is not held."""
-        return self._token
+        hold = self._holds.current()
+        return 0 if hold is None else hold.token
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lock was acquired, and has been neither released nor lost."""
+        hold = self._holds.current()
+        return hold is not None and not hold.is_inherited and not hold.session.is_lost
 
     @property
     def is_lost(self) -> bool:
-        """Whether the lease was lost while the lock was held."""
-        return self._session is not None and self._session.is_lost
+        """Whether the lock was lost while it was held. A lock that was never acquired is not lost; see `is_held`."""
+        hold = self._holds.current()
+        return hold is not None and hold.session.is_lost
 
     @property
     def held(self) -> Compare:
         """A condition for `txn()` that is true only while this object holds the lock."""
+        hold = self._holds.current()
         never = -1  # No key has this revision, whereas 0 would match a missing key.
-        return Compare.create_revision(self._key or self._name) == (self._token or never)
+        return Compare.create_revision(self._name) == never if hold is None else _exists(hold)
 
     async def wait_lost(self) -> None:
-        """Waits until the lease is lost."""
-        if self._session is None:
+        """Waits until the lock is lost. Raises `RuntimeError` if it is not held."""
+        hold = self._holds.current()
+        if hold is None or hold.is_inherited:
             raise RuntimeError(f"{to_text(self._name)!r} is not held")
-        await self._session.lost.wait()
+        await hold.session.lost.wait()
 
-    async def _join(self, lease_id: int) -> bool:
-        """Writes this client's key. Returns True if the client holds the lock. If it returns False, the client may
-        still hold the lock, so the caller must check the queue."""
-        self._key = key_of(self._own_prefix, lease_id)
+    async def sleep(self, seconds: float) -> None:
+        """Sleeps while the lock is held. Raises `LeaseLost` as soon as it is lost, which ends a periodic job."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self.wait_lost()
+        if not self.is_held:
+            raise self._loss()
+
+    def _loss(self) -> LeaseLost:
+        return LeaseLost(
+            f"the lease of {to_text(self._name)!r} was lost: another client may have held the lock"
+        )
+
+    async def _join(self, hold: Hold) -> bool:
+        """Writes the key. Returns True if the lock is held. If it returns False, the lock may still be held, so the
+        caller must check the queue."""
+        hold.key = self._last_key = key_of(self._own_prefix, hold.session.id)
         queue = Op.get(
             self._queue_prefix,
             prefix=True,
@@ -130,64 +159,89 @@ class Leased:
             limit=self._limit,
             keys_only=True,
         )
-        self._token, first = await write_own(self._client, self._key, self._value, lease_id, queue)
-        return sum(kv.create_revision < self._token for kv in first.kvs) < self._limit
+        hold.token, first = await write_own(self._client, hold.key, self._value, hold.session.id, queue)
+        return sum(kv.create_revision < hold.token for kv in first.kvs) < self._limit
 
-    async def _ahead(self) -> tuple[bytes, int] | None:
-        """Returns the key that precedes this client's key in the queue, and the store's revision. Returns None if this
-        client holds the lock."""
+    async def _ahead(self, hold: Hold) -> RangeResult | None:
+        """Returns the `limit` keys that directly precede the hold in the queue, or None if it has the lock."""
         older = await first_own(
             self._client,
             self._queue_prefix,
             self._is_holder,
             count=self._limit,
             sort_order="descend",
-            max_create_revision=self._token - 1,
+            max_create_revision=hold.token - 1,
             keys_only=True,
         )
-        return (older.kvs[0].key, older.revision) if len(older.kvs) == self._limit else None
+        return older if len(older.kvs) == self._limit else None
 
     def _is_holder(self, kv: KeyValue) -> bool:
         return any(is_holder(self._queue_prefix + queue, kv.key, kv.lease) for queue in self._queues)
 
-    async def _wait(self, ahead: tuple[bytes, int] | None) -> None:
-        """Waits until this client holds the lock. If the lock allows only one holder, each client watches only the key
-        before its own, so a release wakes only one client. Raises LeaseLost if this client's key was deleted during the
-        wait."""
-        while ahead is not None:
-            key, revision = ahead
-            alone = self._limit == 1
-            watched = key if alone else self._queue_prefix
-            await wait_event(self._client, "DELETE", watched, revision + 1, prefix=not alone)
-            ahead = await self._ahead()
-        if not (await self._client.txn([self.held])).succeeded:
-            raise LeaseLost("the lease ended while waiting")
-
-    async def _leave(self, session: LeaseSession) -> None:
-        """Deletes the key, if this client still owns it, and revokes the lease. Ending the lease would also delete the
-        key, but with a longer delay if the store is unreachable. If the lease was lost, the key is already deleted."""
-        request = [self.held], [Op.delete(self._key)]
-        is_written, self._token = self._token > 0 and not session.is_lost, 0
+    async def _wait(self, hold: Hold, ahead: RangeResult, timeout_s: float | None) -> None:
+        """Waits until the hold has the lock. Raises TimeoutError or LeaseLost."""
         try:
-            if is_written:
-                with contextlib.suppress(ClientError, TimeoutError):
-                    async with asyncio.timeout(self._ttl_s):  # after that the lease has ended anyway
-                        await until_known(lambda: self._client.txn(*request))
-        finally:
-            await session.__aexit__(None, None, None)
+            async with asyncio.timeout(timeout_s):
+                await hold.wait_for(self._advance(hold, ahead))
+        except TimeoutError:
+            raise TimeoutError(f"the lock is still held by another client after {timeout_s:g} s") from None
 
-
-async def _before(waiting: Coroutine[Any, Any, None], lost: asyncio.Event, timeout_s: float | None) -> None:
-    """Awaits the coroutine. Raises TimeoutError after `timeout_s`, or LeaseLost if the lease is lost first."""
-    waiter, loss = asyncio.ensure_future(waiting), asyncio.ensure_future(lost.wait())
-    try:
-        await asyncio.wait((waiter, loss), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-        if waiter.done():
-            return waiter.result()
-        if loss.done():
+    async def _advance(self, hold: Hold, ahead: RangeResult | None) -> None:
+        """Moves up the queue. A waiter reads the queue again only when a key directly before its own is deleted, so the
+        requests for one release do not grow with the number of waiters."""
+        while ahead is not None:
+            keys = {kv.key for kv in ahead.kvs}
+            watched = ahead.kvs[0].key if len(keys) == 1 else self._queue_prefix
+            await wait_event(
+                self._client, "DELETE", watched, ahead.revision + 1, prefix=len(keys) > 1, among=keys
+            )
+            ahead = await self._ahead(hold)
+        if not (await self._client.txn([_exists(hold)])).succeeded:
             raise LeaseLost("the lease ended while waiting")
-        raise TimeoutError(f"the lock is still held by another client after {timeout_s:g} s")
-    finally:
-        waiter.cancel()
-        loss.cancel()
-        await asyncio.wait((waiter, loss))
+
+    async def _guard(self, hold: Hold) -> None:
+        """Marks the hold as lost when its key disappears. The lease then has no keys, and is left to expire."""
+        await asyncio.sleep(GUARD_DELAY_S)
+        while not hold.session.is_lost:
+            try:
+                found = await self._client.txn([_exists(hold)])
+                if not found.succeeded:
+                    hold.session.lost.set()
+                    return
+                await wait_event(self._client, "DELETE", hold.key, found.revision + 1)
+            except ClientClosed:
+                return
+            except ClientError:
+                await asyncio.sleep(GUARD_RETRY_S)
+
+    async def _end(self, hold: Hold | None) -> bool:
+        """Releases the lock or leaves the queue, even if the caller is canceled. Returns whether the lock was lost."""
+        if hold is None:
+            return False
+        self._holds.remove(hold)
+        return not hold.is_inherited and await finish(self._leave(hold))
+
+    async def _leave(self, hold: Hold) -> bool:
+        """Deletes the key and revokes the lease. Returns whether the lock was lost. Ending the lease would also delete
+        the key, but with a longer delay if the store is unreachable."""
+        try:
+            if hold.guard is not None:
+                hold.guard.cancel()
+            return hold.session.is_lost or (hold.token > 0 and await self._delete_key(hold))
+        finally:
+            await hold.session.__aexit__(None, None, None)
+
+    async def _delete_key(self, hold: Hold) -> bool:
+        """Deletes the key, if the store is reachable. Returns True if the key was certainly missing before."""
+        request = [_exists(hold)], [Op.delete(hold.key)]
+        with contextlib.suppress(ClientError, TimeoutError):
+            async with asyncio.timeout(self._ttl_s):  # After that, the lease has expired anyway.
+                try:
+                    return not (await self._client.txn(*request)).succeeded
+                except OutcomeUnknown:
+                    await until_known(lambda: self._client.txn(*request))
+        return False
+
+
+def _exists(hold: Hold) -> Compare:
+    return Compare.create_revision(hold.key) == hold.token

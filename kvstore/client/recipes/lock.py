@@ -35,7 +35,7 @@ class Semaphore(Leased):
         name: str | bytes,
         limit: int,
         *,
-        ttl_s: int = 10,
+        ttl_s: float = 10,
         timeout_s: float | None = None,
     ) -> None:
         if limit < 1:

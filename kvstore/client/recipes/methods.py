@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any, ParamSpec, TypeVar
 
-from kvstore.client.recipes import election
+from kvstore.client.recipes import election, singleton
 from kvstore.client.recipes.barrier import Barrier, DoubleBarrier
 from kvstore.client.recipes.counter import Counter
 from kvstore.client.recipes.election import Leader, Leadership
@@ -13,14 +14,18 @@ from kvstore.client.recipes.lock import Lock, ReadLock, Semaphore, WriteLock
 from kvstore.client.recipes.queue import PriorityQueue, Queue
 from kvstore.client.recipes.view import View
 from kvstore.client.requests import Key
+from kvstore.client.threads.cancellation import Resumable
 from kvstore.client.values import ValueClient
+
+T = TypeVar("T")
+Given = ParamSpec("Given")
 
 
 class RecipeMethods(ValueClient):
     """The recipe methods of Client. If a holder cannot reach the store for `ttl_s` seconds, other clients can take
     over. `timeout_s` is how long to wait for other holders; None waits indefinitely."""
 
-    def lock(self, name: Key, *, ttl_s: int = 10, timeout_s: float | None = None) -> Lock:
+    def lock(self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = None) -> Lock:
         """Returns a distributed lock that has one holder at a time.
 
             async with client.lock("backup") as lock:
@@ -30,7 +35,7 @@ class RecipeMethods(ValueClient):
         lost."""
         return Lock(self, name, ttl_s=ttl_s, timeout_s=timeout_s)
 
-    def read_lock(self, name: Key, *, ttl_s: int = 10, timeout_s: float | None = None) -> ReadLock:
+    def read_lock(self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = None) -> ReadLock:
         """Returns a shared lock, which many clients can hold at a time. It excludes holders of the `write_lock()` with
         the same name.
 
@@ -40,7 +45,7 @@ class RecipeMethods(ValueClient):
         A reader waits for writers that requested the lock earlier."""
         return ReadLock(self, name, ttl_s=ttl_s, timeout_s=timeout_s)
 
-    def write_lock(self, name: Key, *, ttl_s: int = 10, timeout_s: float | None = None) -> WriteLock:
+    def write_lock(self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = None) -> WriteLock:
         """Returns an exclusive lock that also excludes holders of the `read_lock()` with the same name.
 
             async with client.write_lock("catalog") as lock:
@@ -50,7 +55,7 @@ class RecipeMethods(ValueClient):
         return WriteLock(self, name, ttl_s=ttl_s, timeout_s=timeout_s)
 
     def semaphore(
-        self, name: Key, limit: int, *, ttl_s: int = 10, timeout_s: float | None = None
+        self, name: Key, limit: int, *, ttl_s: float = 10, timeout_s: float | None = None
     ) -> Semaphore:
         """Returns a semaphore, which has at most `limit` holders at a time.
 
@@ -61,7 +66,7 @@ class RecipeMethods(ValueClient):
         return Semaphore(self, name, limit, ttl_s=ttl_s, timeout_s=timeout_s)
 
     def leadership(
-        self, name: Key, value: str | bytes = b"", *, ttl_s: int = 10, timeout_s: float | None = None
+        self, name: Key, value: str | bytes = b"", *, ttl_s: float = 10, timeout_s: float | None = None
     ) -> Leadership:
         """Returns a candidacy in a leader election. Entering the block waits until this process is elected, and the
         process remains the leader until the block exits. Other clients can read the leader's `value`.
@@ -72,6 +77,47 @@ class RecipeMethods(ValueClient):
         A leader that cannot reach the store for `ttl_s` seconds loses its leadership, as described under Leased."""
         return Leadership(self, name, value, ttl_s=ttl_s, timeout_s=timeout_s)
 
+    async def run_as_leader(
+        self,
+        name: Key,
+        function: Callable[[Leadership], Awaitable[T]],
+        *,
+        value: str | bytes = b"",
+        ttl_s: float = 10,
+    ) -> T:
+        """Runs `function` in only one of the processes that call this method, and returns its result.
+
+            async def report(leadership):
+                await client.txn([leadership.held], [Op.put("last-report", "today")])
+
+            await client.run_as_leader("reporter", report)
+
+        The method campaigns until this process is elected, and then calls the function with the `Leadership`. If the
+        leadership is lost or the store becomes unavailable, the function is stopped and the campaign starts again. Any
+        other exception ends the leadership and is raised.
+
+        The asyncio client stops the function by canceling it. A thread cannot be canceled, so a synchronous function
+        must wait with `leadership.sleep()` or check `leadership.is_held`."""
+        return await singleton.run_as_leader(self.leadership(name, value, ttl_s=ttl_s), function)
+
+    def exclusive(
+        self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = 0
+    ) -> Callable[[Callable[Given, Awaitable[T]]], Callable[Given, Coroutine[Any, Any, T | None]]]:
+        """Returns a decorator for a function whose calls must not overlap, in any process.
+
+            @client.exclusive("import")
+            async def import_orders():
+                print("importing")
+
+            await import_orders()
+
+        Each call holds the lock `name`. If another call still holds it after `timeout_s`, the function is skipped and
+        the call returns None. `timeout_s=None` waits instead. If the lock is lost, the call raises `LeaseLost`: the
+        asyncio client cancels the function first, and the synchronous client waits for it to return."""
+        return lambda function: singleton.exclusive(
+            lambda: self.lock(name, ttl_s=ttl_s, timeout_s=timeout_s), function
+        )
+
     async def leader(self, name: Key) -> Leader | None:
         """Returns the current leader, or None if there is none."""
         return await election.leader(self, name)
@@ -79,7 +125,7 @@ class RecipeMethods(ValueClient):
     def observe_leader(self, name: Key) -> AsyncIterator[Leader]:
         """Yields the current leader, and yields again whenever the leader or its value changes. Rapid changes may be
         skipped, but the latest state is always delivered."""
-        return election.observe_leader(self, name)
+        return Resumable(election.observe_leader(self, name))
 
     def barrier(self, name: Key) -> Barrier:
         """Returns a barrier. One process closes it, and other processes wait until it is opened.
@@ -92,7 +138,7 @@ class RecipeMethods(ValueClient):
         The barrier stays closed if the process that closed it exits."""
         return Barrier(self, name)
 
-    def double_barrier(self, name: Key, count: int, *, ttl_s: int = 10) -> DoubleBarrier:
+    def double_barrier(self, name: Key, count: int, *, ttl_s: float = 10) -> DoubleBarrier:
         """Returns a barrier that makes `count` processes enter a block together and leave it together.
 
             async def work():

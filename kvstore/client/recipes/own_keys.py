@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import replace
 from typing import Literal
 
@@ -13,6 +13,7 @@ from kvstore.client.etcd_api import EtcdClient
 from kvstore.client.requests import SortOrder, SortTarget
 from kvstore.client.results import KeyValue, RangeResult
 from kvstore.client.rpc.repeat import until_known
+from kvstore.client.watch import Resumed, end_on_resume
 
 
 async def first_own(
@@ -75,13 +76,15 @@ async def wait_event(
     start_revision: int,
     *,
     prefix: bool = False,
+    among: Container[bytes] | None = None,
 ) -> None:
-    """Waits until the key, or with prefix=True one of the keys, is put or deleted in start_revision or later. May
-    return too early if history is compacted, so the caller must check again."""
+    """Waits until the key, or with prefix=True one of the keys, is put or deleted in start_revision or later. `among`
+    restricts the keys that count. Returns early after a compaction or a reconnection, so check again afterward."""
     async with client.watch(
         key, prefix=prefix, start_revision=start_revision, no_put=kind == "DELETE", no_delete=kind == "PUT"
     ) as watch:
-        with contextlib.suppress(Compacted):
+        watch.on_resumed = end_on_resume
+        with contextlib.suppress(Compacted, Resumed):
             async for batch in watch:
-                if batch.events:
+                if any(among is None or event.kv.key in among for event in batch.events):
                     return

@@ -3,26 +3,34 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import logging
 import re
 import secrets
 import time
 
-from kvstore.client.arguments import to_bytes
+from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.compare import Compare, Op
-from kvstore.client.errors import OutcomeUnknown
+from kvstore.client.errors import ClientError, OutcomeUnknown
 from kvstore.client.recipes.own_keys import first_own, wait_event
 from kvstore.client.requests import SortTarget
 from kvstore.client.results import KeyValue
+from kvstore.client.rpc.update import conflict_backoff
+from kvstore.client.threads.cancellation import take
+from kvstore.client.threads.turns import Turn
 from kvstore.client.values import ValueClient
 
 PRIORITY_MAX = 65535
+
+log = logging.getLogger(__name__)
 
 
 class Queue:
     """A first-in, first-out queue. It is compatible with Go's `recipe.Queue` of the same name.
 
     `get()` removes the value from the queue, so the value is lost if the consumer then crashes or if `get()` raises
-    `OutcomeUnknown`. If that is unacceptable, store the work in progress in a key and protect it with a lock."""
+    `OutcomeUnknown`. If that is unacceptable, store the work in progress in a key and protect it with a lock. A `get()`
+    that is canceled or interrupted loses nothing: if it has already removed a value, it adds that value again."""
 
     _order: SortTarget = "create"
     _own = re.compile(rb"\d{19}(-[0-9a-f]{8})?")  # the key after the prefix: a time in nanoseconds, as in Go
@@ -38,21 +46,48 @@ class Queue:
     async def get(self, timeout_s: float | None = None) -> bytes:
         """Removes and returns the first value, waiting if the queue is empty. Raises `TimeoutError` after `timeout_s`
         (0 does not wait)."""
-        clock = time.monotonic
-        deadline = None if timeout_s is None else clock() + timeout_s
-        while True:
-            result = await first_own(self._client, self._prefix, self._is_own, sort_target=self._order)
-            if not result.kvs:
-                left_s = None if deadline is None else deadline - clock()
-                if left_s is not None and left_s <= 0:
-                    raise TimeoutError("the queue is empty")
-                async with asyncio.timeout(left_s):
-                    await wait_event(self._client, "PUT", self._prefix, result.revision + 1, prefix=True)
-                continue
-            first = result.kvs[0]
-            is_there = Compare.mod_revision(first.key) == first.mod_revision
-            if (await self._client.txn([is_there], [Op.delete(first.key)])).succeeded:
-                return first.value
+        return (await self._take(timeout_s)).value
+
+    async def _take(self, timeout_s: float | None) -> KeyValue:
+        """Removes and returns the first key. The consumers of one client take turns, so that a new value wakes only one
+        of them. A consumer whose time is up checks the queue once more, out of turn."""
+        deadline = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+        turn, backoff, has_lost = Turn((self._client, "queue", self._prefix)), conflict_backoff(), False
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    await turn.wait()
+            while True:
+                result = await first_own(self._client, self._prefix, self._is_own, sort_target=self._order)
+                if not result.kvs:
+                    await self._wait_for_value(result.revision, deadline)
+                elif removed := await take(self._remove(result.kvs[0]), self._put_back):
+                    return removed
+                else:  # Another consumer was faster.
+                    await asyncio.sleep(backoff.next_s() if has_lost else 0)
+                    has_lost = True
+        finally:
+            turn.end()
+
+    async def _wait_for_value(self, revision: int, deadline: float | None) -> None:
+        if deadline is not None and deadline <= asyncio.get_running_loop().time():
+            raise TimeoutError("the queue is empty")
+        async with asyncio.timeout_at(deadline):
+            await wait_event(self._client, "PUT", self._prefix, revision + 1, prefix=True)
+
+    async def _remove(self, kv: KeyValue) -> KeyValue | None:
+        is_unchanged = Compare.mod_revision(kv.key) == kv.mod_revision
+        return kv if (await self._client.txn([is_unchanged], [Op.delete(kv.key)])).succeeded else None
+
+    async def _put_back(self, kv: KeyValue | None) -> None:
+        """Adds a value again whose consumer was interrupted. The same key keeps the value's priority."""
+        try:
+            if kv is not None:
+                await self._create(kv.key, kv.value)
+        except ClientError as error:
+            log.error(
+                "a value of the queue %r may be lost: cannot put it back: %s", to_text(self._prefix), error
+            )
 
     async def size(self) -> int:
         """Returns the number of values in the queue."""
@@ -64,15 +99,14 @@ class Queue:
 
     async def _add(self, prefix: bytes, value: str | bytes) -> None:
         """Adds the value with a unique key, so that a retry does not add it twice."""
-        key = prefix + b"%016d-%s" % (time.time_ns(), secrets.token_hex(4).encode())
-        while True:
-            try:
-                await self._client.txn([Compare.version(key) == 0], [Op.put(key, value)])
-                return
-            except OutcomeUnknown:
-                # The value may have been written and already consumed, so a retry could deliver it twice.
-                if (await self._client.get(key)).kvs:
-                    return
+        await self._create(prefix + b"%016d-%s" % (time.time_ns(), secrets.token_hex(4).encode()), value)
+
+    async def _create(self, key: bytes, value: str | bytes) -> None:
+        try:
+            await self._client.txn([Compare.version(key) == 0], [Op.put(key, value)])
+        except OutcomeUnknown:
+            # The value may have been written and already consumed, so a retry could deliver it twice.
+            if not (await self._client.get(key)).kvs:
                 raise
 
 

@@ -3,16 +3,39 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+import logging
+from collections import deque
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    ItemsView,
+    Iterator,
+    KeysView,
+    Mapping,
+    Sequence,
+    ValuesView,
+)
 from dataclasses import dataclass
-from typing import Self
+from typing import Self, TypeVar, overload
 
 from kvstore.client.arguments import to_bytes, to_text
-from kvstore.client.errors import Compacted
+from kvstore.client.errors import ClientClosed, ClientError, Compacted
+from kvstore.client.follower import Follower
+from kvstore.client.recipes.decoded import Decoded
+from kvstore.client.recipes.snapshots import ViewSnapshot
 from kvstore.client.requests import Key
-from kvstore.client.results import KeyValue
+from kvstore.client.results import Event, KeyValue
+from kvstore.client.threads.cancellation import Resumable, spawn, stop
+from kvstore.client.threads.resource import LocalCopy
 from kvstore.client.values import ValueClient
-from kvstore.client.watch import Watch
+from kvstore.shared.backoff import Backoff
+
+T = TypeVar("T")
+
+HISTORY_LENGTH = 16
+"""The number of recent snapshots among which a `Decoded` object looks for the last valid one."""
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,132 +46,258 @@ class Change:
     value: bytes | None
 
 
-class View(Mapping[str, bytes]):
-    """A mapping of every key with a prefix to its value, for use in `async with client.view("config/") as view`.
+class View(LocalCopy, Mapping[str, bytes]):
+    """A mapping of every key with a prefix to its value. It tracks the store inside `async with client.view("config/")
+    as view`, or from `open()` on. The synchronous client's view also opens itself when it is first read. In a forked
+    process, an open view reconnects when it is first read.
 
-    The view always contains the consistent state at `revision`, and tracks the store until the block exits. While no
-    member is reachable, it keeps the last known state. If revisions that it has not yet read are compacted, it reloads
-    the current values. If the store rejects the watch, for example because a permission was revoked, reading the view
-    raises that error.
+    Each read sees the consistent state at one revision, and so does each pass over `items()` or `values()`. To read
+    several keys at one revision, take a `snapshot()`.
+
+    While no member is reachable, the view keeps the last known state. After a reconnection or a compaction, it reloads
+    the current values, so it also follows a store that was restored or replaced. If the store rejects the watch, for
+    example because a permission was revoked, or if the client is closed, reading the view raises that error.
     """
 
     def __init__(
         self, client: ValueClient, prefix: Key, is_shown: Callable[[KeyValue], bool] = lambda kv: True
     ) -> None:
-        self._client = client
         self._prefix = to_bytes(prefix)
-        self._is_shown = is_shown
-        self._kvs: dict[str, KeyValue] = {}
+        self._state = _State(client, self._prefix, is_shown)
         self._task: asyncio.Task[None] | None = None
-        self._followers: set[asyncio.Queue[list[Change] | None]] = set()
         self._failure: Exception | None = None
-        self._revision = 0
-        self._entered: dict[str, int] = {}  # the revision of each key when the block was entered
+        self._entered = self._state.snapshot  # the state when the view was opened
 
-    async def __aenter__(self) -> Self:
-        await self._load()
-        self._entered = _revisions(self._kvs)
-        self._task = asyncio.create_task(self._follow(), name=f"view of {self._prefix!r}")
-        return self
-
-    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait((self._task,))
-        self._tell(None)
+    async def open(self) -> Self:
+        """Loads the keys, and keeps the view up to date for the life of the client. Returns the view."""
+        return await self.__aenter__()
 
     def __getitem__(self, key: str) -> bytes:
-        self._check()
-        return self._kvs[key].value
+        return self.snapshot()[key]
 
     def __iter__(self) -> Iterator[str]:
-        self._check()
-        return iter(list(self._kvs))
+        return iter(self.snapshot())
 
     def __len__(self) -> int:
-        self._check()
-        return len(self._kvs)
+        return len(self.snapshot())
+
+    def keys(self) -> KeysView[str]:
+        """Returns the keys of the current snapshot."""
+        return self.snapshot().keys()
+
+    def items(self) -> ItemsView[str, bytes]:
+        """Returns the keys and values of the current snapshot."""
+        return self.snapshot().items()
+
+    def values(self) -> ValuesView[bytes]:
+        """Returns the values of the current snapshot."""
+        return self.snapshot().values()
 
     @property
     def revision(self) -> int:
         """The revision of the state that the view shows."""
-        return self._revision
+        self._before_read()
+        return self._state.snapshot.revision
 
     def entry(self, key: str) -> KeyValue | None:
         """Returns the key with its revisions, version and lease, or None if it does not exist."""
-        self._check()
-        return self._kvs.get(key)
+        return self.snapshot().entry(key)
 
-    async def changes(self) -> AsyncIterator[list[Change]]:
-        """Yields the changes since the block was entered, and then each later change after it has been applied to the
-        mapping. Each list takes the view from one consistent state to the next. The iterator stops when the view is
-        closed, and raises the error if the store rejects the watch."""
-        queue: asyncio.Queue[list[Change] | None] = asyncio.Queue()
-        if earlier := self._differences(self._entered):
-            queue.put_nowait(earlier)
-        if self._task is not None and self._task.done():
-            queue.put_nowait(None)
-        self._followers.add(queue)
-        try:
-            while (changed := await queue.get()) is not None:
-                yield changed
-            self._check()
-        finally:
-            self._followers.discard(queue)
-
-    def _check(self) -> None:
+    def snapshot(self) -> ViewSnapshot:
+        """Returns the current state as an immutable mapping. This takes constant time and no request."""
+        self._before_read()
         if self._failure is not None:
             raise self._failure
+        if self._task is None:
+            raise RuntimeError(
+                f"the view of {to_text(self._prefix)!r} is not open: use `async with view` or `await view.open()`"
+            )
+        return self._state.snapshot
 
-    def _tell(self, changed: list[Change] | None) -> None:
-        for queue in self._followers:
-            queue.put_nowait(changed)
+    @overload
+    def decoded(self, decoder: type[T]) -> Decoded[T]: ...
 
-    async def _load(self) -> None:
-        """Reads all keys, and reports the differences from the previous state."""
-        found = await self._client.get(self._prefix, prefix=True)
-        before = _revisions(self._kvs)
-        self._kvs = {to_text(kv.key): kv for kv in found.kvs if self._is_shown(kv)}
-        self._revision = found.revision
-        if changed := self._differences(before):
-            self._tell(changed)
+    @overload
+    def decoded(self, decoder: Callable[[ViewSnapshot], T]) -> Decoded[T]: ...
 
-    def _differences(self, before: dict[str, int]) -> list[Change]:
-        """Returns the changes relative to `before`, which maps each key to its earlier mod revision."""
-        deleted = [Change(key, None) for key in before if key not in self._kvs]
-        return deleted + [
-            Change(key, kv.value) for key, kv in self._kvs.items() if before.get(key) != kv.mod_revision
-        ]
+    def decoded(self, decoder: Callable[..., T]) -> Decoded[T]:
+        """Returns the view's content as live settings of your own type.
 
-    async def _follow(self) -> None:
+        `decoder` is a function that takes a `ViewSnapshot`, or a class such as a dataclass or a pydantic model. A class
+        gets one field from each key: in a view of `config/`, the key `config/workers` sets the field `workers`."""
+        return self._decoded(decoder, self.snapshot)
+
+    def _decoded(self, decoder: Callable[..., T], snapshot: Callable[[], ViewSnapshot]) -> Decoded[T]:
+        self._state.keeps_history = True
+        return Decoded(decoder, to_text(self._prefix), snapshot, lambda: self._state.history)
+
+    def changes(self) -> AsyncIterator[list[Change]]:
+        """Yields the changes since the view was opened, and then each later change after it has been applied to the
+        mapping. Each list takes the view from one consistent state to the next. The iterator stops when the view is
+        closed, and raises the error if the store rejects the watch."""
+        return Resumable(self._changes())
+
+    async def _changes(self) -> AsyncIterator[list[Change]]:
+        await self._reattach()
+        reader = _Reader()
+        self._state.readers.append(reader)
+        try:
+            start = self._state.snapshot
+            if earlier := _differences(self._entered, start):
+                yield earlier
+            while True:
+                await self._reattach()
+                await reader.wait(lambda: self._failure is not None or not self._blocks)
+                if not reader.pending:
+                    break
+                number, changed = reader.pending.popleft()
+                if number > start._number:
+                    yield changed
+            if not isinstance(self._failure, ClientClosed):
+                self.snapshot()  # raises the failure
+        finally:
+            if reader in self._state.readers:
+                self._state.readers.remove(reader)
+
+    async def _open(self) -> None:
+        await self._state.list_keys()
+        self._entered = self._state.snapshot
+        self._start(is_listed=True)
+
+    async def _reopen(self) -> None:
+        # A reader that was waiting belongs to a thread that did not survive the fork.
+        self._state.readers = [reader for reader in self._state.readers if not reader.is_waiting]
+        try:
+            await self._state.list_keys()
+        except ClientError as error:
+            log.warning("the view of %r shows its last known state: %s", to_text(self._prefix), error)
+            self._start(is_listed=False)
+        else:
+            self._start(is_listed=True)
+
+    async def _close(self) -> None:
+        assert self._task is not None, "the view was opened"
+        await stop(self._task)
+        if isinstance(self._failure, ClientClosed):
+            self._failure = None  # A closed view keeps its last state, whichever was closed first.
+        self._state.wake_readers()
+
+    def _start(self, *, is_listed: bool) -> None:
+        self._failure = None
+        self._task = spawn(self._follow(is_listed), f"view of {self._prefix!r}")
+        self._detach_when_canceled(self._task)
+
+    async def _follow(self, is_listed: bool) -> None:
         try:
             while True:
-                watch = self._client.watch(self._prefix, prefix=True, start_revision=self._revision + 1)
+                if not is_listed:
+                    await self._list_when_available()
                 try:
-                    await self._read(watch)
-                    return  # the client was closed
-                except Compacted:
-                    await self._load()
-                finally:
-                    await watch.cancel()
+                    await self._state.follow()
+                except Compacted as error:
+                    log.debug("reloading the view of %r: %s", to_text(self._prefix), error)
+                is_listed = False
         except Exception as error:  # Raised later, when the view or its changes are read.
             self._failure = error
-            self._tell(None)
+            self._state.wake_readers()
 
-    async def _read(self, watch: Watch) -> None:
-        async for batch in watch:
-            changed = []
-            for event in batch.events:
-                key = to_text(event.kv.key)
-                if event.type == "PUT" and self._is_shown(event.kv):
-                    self._kvs[key] = event.kv
-                    changed.append(Change(key, event.kv.value))
-                elif self._kvs.pop(key, None) is not None:
-                    changed.append(Change(key, None))
-            self._revision = batch.revision
-            if changed:
-                self._tell(changed)
+    async def _list_when_available(self) -> None:
+        backoff = Backoff(0.05, 2.0)
+        while True:
+            try:
+                return await self._state.list_keys()
+            except ClientError as error:
+                if not error.elsewhere:
+                    raise
+            await asyncio.sleep(backoff.next_s())
 
 
-def _revisions(kvs: Mapping[str, KeyValue]) -> dict[str, int]:
-    return {key: kv.mod_revision for key, kv in kvs.items()}
+class _Reader:
+    """The changes that one iterator has not yielded yet, each with the number of the snapshot that it leads to. After a
+    fork, the iterator may run on another thread than the view."""
+
+    def __init__(self) -> None:
+        self.pending: deque[tuple[int, list[Change]]] = deque()
+        self._waiter: asyncio.Future[None] | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        return self._waiter is not None
+
+    async def wait(self, has_ended: Callable[[], bool]) -> None:
+        """Waits until a change is pending or the view has ended."""
+        try:
+            while True:
+                self._waiter = asyncio.get_running_loop().create_future()
+                if self.pending or has_ended():
+                    return
+                await self._waiter
+        finally:
+            self._waiter = None
+
+    def wake(self) -> None:
+        waiter = self._waiter
+        if waiter is not None and not waiter.get_loop().is_closed():
+            waiter.get_loop().call_soon_threadsafe(_resolve, waiter)
+
+
+def _resolve(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
+
+
+class _State(Follower):
+    """The content of a view. Each change replaces `snapshot` in one assignment, so readers need no lock."""
+
+    def __init__(self, client: ValueClient, prefix: bytes, is_shown: Callable[[KeyValue], bool]) -> None:
+        super().__init__(client, prefix)
+        self._is_shown = is_shown
+        self.snapshot = ViewSnapshot(0, 0, {})
+        self.readers: list[_Reader] = []
+        self.keeps_history = False
+        self.history: tuple[ViewSnapshot, ...] = ()
+
+    def load(self, kvs: Sequence[KeyValue], revision: int) -> None:
+        entries = {to_text(kv.key): kv for kv in kvs if self._is_shown(kv)}
+        loaded = ViewSnapshot(revision, self.snapshot._number + 1, entries)
+        if changed := _differences(self.snapshot, loaded):
+            self._publish(loaded, changed)
+        else:
+            self.progressed(revision)
+
+    def apply(self, events: Sequence[Event], revision: int) -> None:
+        entries: dict[str, KeyValue | None] = {}
+        changed = []
+        for event in events:
+            key = to_text(event.kv.key)
+            if event.type == "PUT" and self._is_shown(event.kv):
+                entries[key] = event.kv
+                changed.append(Change(key, event.kv.value))
+            elif entries.get(key, self.snapshot.entry(key)) is not None:
+                entries[key] = None
+                changed.append(Change(key, None))
+        self._publish(self.snapshot._advanced(revision, entries), changed)
+
+    def progressed(self, revision: int) -> None:
+        self.snapshot = self.snapshot._advanced(revision, {})
+
+    def wake_readers(self) -> None:
+        for reader in self.readers.copy():
+            reader.wake()
+
+    def _publish(self, snapshot: ViewSnapshot, changed: list[Change]) -> None:
+        if changed and self.keeps_history:
+            self.history = (*self.history[1 - HISTORY_LENGTH :], self.snapshot)
+        self.snapshot = snapshot
+        for reader in self.readers.copy() if changed else ():
+            reader.pending.append((snapshot._number, changed))
+            reader.wake()
+
+
+def _differences(before: ViewSnapshot, after: ViewSnapshot) -> list[Change]:
+    """Returns the changes between two snapshots. Whole entries are compared, because a store that was replaced may have
+    another value at the same revision."""
+    deleted = [Change(key, None) for key in before if after.entry(key) is None]
+    return deleted + [
+        Change(key, kv.value) for key, kv in after._entries().items() if before.entry(key) != kv
+    ]

@@ -30,6 +30,7 @@ from kvstore.client.errors import (
 from kvstore.client.interceptors import Interceptor, OutgoingCall
 from kvstore.client.rpc.login import Login
 from kvstore.client.rpc.methods import AUTHENTICATE, Method
+from kvstore.client.threads import forks
 from kvstore.client.tls import Tls, TlsContext
 from kvstore.client.transport.channel import Channel
 from kvstore.client.transport.heads import LEADER_METADATA, Metadata
@@ -112,6 +113,7 @@ class Caller:
         self.streams: set[Stream[Any, Any]] = set()
         """The open watch streams, which close() cancels."""
         self._tls = TlsContext(settings.tls) if settings.tls is not None else None
+        self._successor: Callable[[], Caller] | None = None
 
     def _new_login(self) -> Login | None:
         settings = self.settings
@@ -142,20 +144,29 @@ class Caller:
         self._channels.clear()
         self._login = self._new_login()
 
-    def disown(self) -> None:
-        """Called in a forked process: drops the connections, which the parent still uses, without closing them."""
+    def disown(self, successor: Callable[[], Caller] | None = None) -> None:
+        """Called in a forked process: drops the connections, which the parent still uses, without closing them. This
+        object sends no further requests. `successor` returns its replacement."""
+        self.closed, self._successor = True, successor
         for channel in self._channels.values():
             channel.disown()
 
+    def in_this_process(self) -> Caller:
+        """Returns this object or, if it was inherited from the parent process, its replacement."""
+        forks.notice()
+        return self if self._successor is None else self._successor()
+
     def drop(self, stream: Stream[Any, Any]) -> None:
         """Cancels a stream that was garbage-collected. May be called from any thread."""
+        if self.closed:
+            return
         self.streams.discard(stream)
         if self._loop is not None and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(stream.cancel)
 
     def __del__(self) -> None:
         channels, loop = self.__dict__.get("_channels"), self.__dict__.get("_loop")
-        if channels and loop is not None and not loop.is_closed():
+        if channels and not self.closed and loop is not None and not loop.is_closed():
             for channel in channels.values():
                 loop.call_soon_threadsafe(channel.retire)
             names = ", ".join(endpoint.name for endpoint in channels)

@@ -44,7 +44,9 @@ class Callers:
     async def close(self) -> None:
         """Closes all callers. Those that belong to loops on other threads are closed asynchronously."""
         self._closed = True
-        running = asyncio.get_running_loop()
+        running = asyncio._get_running_loop()
+        if running is None:  # A forked process is exiting a block that it inherited from its parent's loop.
+            return
         own = self.current()
         for loop, caller in self._by_loop.items():
             caller.closed = True
@@ -78,8 +80,8 @@ class Callers:
 
     def begin_anew(self) -> None:
         """Called in a forked process: replaces all callers, and drops their connections without closing them."""
-        for caller in self._by_loop.values():
-            caller.disown()
+        for caller in {*self._by_loop.values(), self._last[1]}:
+            caller.disown(self.current)
         _inherited.append(self._by_loop)
         self._by_loop, self._last = {}, (None, self._make())
 

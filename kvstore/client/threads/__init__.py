@@ -1,1 +1,1 @@
-"""Runs the asyncio client for blocking callers, across threads, forks and greenlets."""
+"""Support for the ways in which Python programs run: threads, tasks, greenlets, forks and cancellation."""

@@ -5,6 +5,9 @@ do not survive a fork.
 
 Each call switches threads twice: the calling thread wakes the loop, and the end of the coroutine wakes the calling
 thread.
+
+A signal handler or a gevent timeout can raise an exception in the calling thread at any time. The coroutine is then
+canceled. If it had already finished, its result is undone, so that the caller owns nothing that it does not know of.
 """
 
 from __future__ import annotations
@@ -13,13 +16,16 @@ import asyncio
 import atexit
 import contextlib
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Generic, TypeVar
 
 from kvstore.client.errors import ClientClosed
-from kvstore.client.threads import forks, greenlets
+from kvstore.client.threads import forks, greenlets, owners
+from kvstore.client.threads.cancellation import Resumable, spawn
+from kvstore.client.threads.event_loop import EventLoop
 
 T = TypeVar("T")
+Undo = Callable[[T], Awaitable[object]]
 
 END_TIMEOUT_S = 1.0
 
@@ -44,7 +50,7 @@ def loop() -> asyncio.AbstractEventLoop:
                 new_loop = greenlets.EventLoop()
                 greenlets.start_thread(new_loop.run_forever)
             else:
-                new_loop = asyncio.new_event_loop()
+                new_loop = EventLoop()
                 _thread = threading.Thread(target=new_loop.run_forever, name="kvstore client", daemon=True)
                 _thread.start()
             _loop = new_loop
@@ -73,71 +79,98 @@ def _forget() -> None:
 forks.in_child(_forget)
 
 
+def _signal() -> threading.Lock | greenlets.Signal:
+    """Returns an object whose acquire() blocks until the background loop calls release()."""
+    if greenlets.are_threads():
+        return greenlets.Signal()
+    lock = threading.Lock()
+    lock.acquire()
+    return lock
+
+
 class _Call(Generic[T]):
     """One coroutine on the loop, and the thread that waits for it. This class replaces concurrent.futures, which would
     take two more iterations of the loop per call."""
 
-    __slots__ = ("_coroutine", "_done", "_error", "_result", "_task")
+    __slots__ = ("_coroutine", "_done", "_loop", "_owner", "_task", "error", "result")
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
-        self._coroutine = coroutine
-        self._done: threading.Lock | greenlets.Signal
-        if greenlets.are_threads():
-            self._done = greenlets.Signal()
-        else:
-            self._done = threading.Lock()
-            self._done.acquire()
-        self._task: asyncio.Task[None] | None = None
-        self._result: T
-        self._error: BaseException | None = None
-
-    def start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._run())
-
-    async def _run(self) -> None:
-        try:
-            self._result = await self._coroutine
-        except BaseException as error:
-            self._error = error
-        self._done.release()
-
-    def result(self, loop: asyncio.AbstractEventLoop) -> T:
-        """Waits for the coroutine, and returns its result or raises its exception. If the wait is interrupted, for
-        example by Ctrl-C, the coroutine is canceled and gets END_TIMEOUT_S to clean up, so that a lock waiter can leave
-        its queue."""
-        try:
-            self._done.acquire()
-        except BaseException:
-            loop.call_soon_threadsafe(self._cancel)
-            self._done.acquire(timeout=END_TIMEOUT_S)
-            raise
-        error, self._error = self._error, None
-        if error is None:
-            return self._result
-        try:
-            raise error
-        finally:
-            del error  # its traceback holds this frame
-
-    def _cancel(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-
-
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Runs the coroutine on the background loop and returns its result."""
-    try:
-        pending = _Call(coroutine)
-        target = loop()
-        if asyncio._get_running_loop() is target:
+        """Raises ClientClosed or RuntimeError if this thread cannot use the background loop."""
+        self._loop = loop()
+        if asyncio._get_running_loop() is self._loop:
             raise RuntimeError(
                 "a synchronous call from within the client's own event loop would wait for itself"
             )
-        target.call_soon_threadsafe(pending.start)
-    except BaseException:
-        coroutine.close()
+        self._coroutine = coroutine
+        self._owner = owners.current_thread()
+        self._done = _signal()
+        self._task: asyncio.Task[None] | None = None
+        self.result: T
+        self.error: BaseException | None = None
+
+    def wait(self) -> None:
+        """Starts the coroutine, and waits until `result` or `error` is set."""
+        self._loop.call_soon_threadsafe(self._start)
+        self._done.acquire()
+
+    def abandon(self, undo: Undo[T] | None) -> None:
+        """Cancels the coroutine or undoes its result, and waits up to END_TIMEOUT_S for that."""
+        cleaned_up = _signal()
+
+        async def clean_up(task: asyncio.Task[None]) -> None:
+            try:
+                task.cancel()
+                await asyncio.wait((task,))
+                if self.error is None and undo is not None:
+                    owners.synchronous_caller.set(self._owner)
+                    await undo(self.result)
+            finally:
+                cleaned_up.release()
+
+        # The coroutine always takes its first step before the cancellation, because that step may begin a release.
+        self._loop.call_soon_threadsafe(lambda: spawn(clean_up(self._start())))
+        cleaned_up.acquire(timeout=END_TIMEOUT_S)
+
+    def _start(self) -> asyncio.Task[None]:
+        if self._task is None:
+            self._task = self._loop.create_task(self._run())
+        return self._task
+
+    async def _run(self) -> None:
+        owners.synchronous_caller.set(self._owner)
+        try:
+            self.result = await self._coroutine
+        except BaseException as error:
+            self.error = error
+        self._done.release()
+
+
+def run(coroutine: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:
+    """Runs the coroutine on the background loop, and returns its result or raises its exception. If the calling thread
+    is interrupted and cannot receive the result, `undo` receives it instead."""
+    pending = None
+    try:
+        pending = _Call(coroutine)
+        pending.wait()
+        if pending.error is None:
+            return pending.result
+    except BaseException as problem:
+        if pending is None and isinstance(problem, ClientClosed | RuntimeError):
+            coroutine.close()
+        else:
+            (pending or _Call(coroutine)).abandon(undo)
         raise
-    return pending.result(target)
+    try:
+        raise pending.error
+    finally:
+        pending.error = None  # Its traceback refers to this frame.
+
+
+def submit(function: Callable[[], Coroutine[Any, Any, object]]) -> None:
+    """Starts a coroutine on the background loop, if that is running, and does not wait. Finalizers may call this."""
+    forks.notice()
+    if _loop is not None and not _has_ended:
+        _loop.call_soon_threadsafe(lambda: spawn(function()))
 
 
 def call(function: Callable[..., T], *arguments: Any, **named: Any) -> T:
@@ -149,20 +182,25 @@ def call(function: Callable[..., T], *arguments: Any, **named: Any) -> T:
     return run(made())
 
 
-def iterate(items: AsyncIterator[T]) -> Iterator[T]:
-    """Yields the items of an asynchronous iterator, and closes that iterator when this generator is closed."""
-    try:
-        while True:
-            try:
-                yield run(_next(items))
-            except StopAsyncIteration:
-                return
-    finally:
-        close = getattr(items, "aclose", None)
-        if close is not None:
-            with contextlib.suppress(ClientClosed):  # The iterator may be finalized during process exit.
-                run(close())
+class _Iterator(Iterator[T]):
+    """A synchronous iterator that threads can share, and that loses no item if a read is interrupted."""
+
+    def __init__(self, items: AsyncIterator[T], source: object) -> None:
+        self._items = items if isinstance(items, Resumable) else Resumable(items)
+        self._source = source
+
+    def __next__(self) -> T:
+        try:
+            return run(self._items.__anext__(), self._items.put_back)
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def close(self) -> None:
+        """Ends the iteration and closes the asynchronous iterator."""
+        with contextlib.suppress(ClientClosed):  # The process may be exiting.
+            run(self._items.aclose())
 
 
-async def _next(items: AsyncIterator[T]) -> T:
-    return await anext(items)
+def iterate(items: AsyncIterator[T], source: object = None) -> Iterator[T]:
+    """Returns a synchronous iterator over an asynchronous one. The iterator keeps `source` alive."""
+    return _Iterator(items, source)

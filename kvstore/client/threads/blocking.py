@@ -5,6 +5,7 @@ Each synchronous class lists its methods; their arguments, types and docstrings 
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 import re
@@ -58,8 +59,11 @@ class BlockingContext(Blocking[Entered]):
     """A synchronous wrapper of an asynchronous context manager."""
 
     def __enter__(self) -> Self:
-        run(self._of.__aenter__())
+        run(self._of.__aenter__(), self._undo_enter)
         return self
+
+    async def _undo_enter(self, result: object) -> None:
+        await self._of.__aexit__(asyncio.CancelledError, asyncio.CancelledError(), None)
 
     def __exit__(self, *raised: Any) -> None:
         run(self._of.__aexit__(*raised))
@@ -91,7 +95,7 @@ def iterated(
 
     @functools.wraps(method)
     def called(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> Iterator[T]:
-        return iterate(method(self._of, *arguments, **named))
+        return iterate(method(self._of, *arguments, **named), self)
 
     shown = inspect.signature(method)
     returned = shown.return_annotation.replace("AsyncIterator", "Iterator")

@@ -7,9 +7,12 @@ other greenlets.
 from __future__ import annotations
 
 import asyncio
+import functools
 import sys
 from collections.abc import Callable
 from typing import Any
+
+from kvstore.client.threads import event_loop
 
 
 def are_threads() -> bool:
@@ -36,28 +39,32 @@ def start_thread(function: Callable[[], object]) -> None:
     _original("_thread", "start_new_thread")(function, ())
 
 
-class EventLoop(asyncio.SelectorEventLoop):
-    """An event loop for a native thread, which uses the unpatched selector and resolver."""
+class EventLoop(event_loop.EventLoop):
+    """An event loop for a native thread, which uses the unpatched selector, resolver and threads."""
 
     def __init__(self) -> None:
         super().__init__(_original("selectors", "DefaultSelector")())
 
     async def getaddrinfo(self, *arguments: Any, **named: Any) -> Any:
-        answer: list[Any] = []
-        answered = asyncio.Event()
+        look_up = functools.partial(_original("socket", "getaddrinfo"), *arguments, **named)
+        return await self.run_in_executor(None, look_up)
 
-        def look_up() -> None:
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+        """Calls the function on a new native thread. An executor's threads would be greenlets that never run."""
+        future = self.create_future()
+
+        def settle(set_outcome: Callable[[Any], None], outcome: object) -> None:
+            if not future.done():
+                set_outcome(outcome)
+
+        def work() -> None:
             try:
-                answer.append(_original("socket", "getaddrinfo")(*arguments, **named))
-            except OSError as error:
-                answer.append(error)
-            self.call_soon_threadsafe(answered.set)
+                self.call_soon_threadsafe(settle, future.set_result, func(*args))
+            except Exception as error:
+                self.call_soon_threadsafe(settle, future.set_exception, error)
 
-        start_thread(look_up)
-        await answered.wait()
-        if isinstance(answer[0], OSError):
-            raise answer[0]
-        return answer[0]
+        start_thread(work)
+        return future
 
 
 class Signal:
@@ -72,10 +79,11 @@ class Signal:
         self._watcher.start(self._event.set)
 
     def acquire(self, timeout: float | None = None) -> None:
-        """Waits for release(). If a wait without a timeout is interrupted, the caller can call acquire() once more,
-        with a timeout."""
-        self._event.wait(timeout)
-        self._watcher.stop()
+        """Waits for release(). A signal can be waited for only once."""
+        try:
+            self._event.wait(timeout)
+        finally:
+            self._watcher.stop()
 
     def release(self) -> None:
         self._watcher.send()

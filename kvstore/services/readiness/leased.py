@@ -36,6 +36,7 @@ class LeaseRegistration:
 
     def __init__(self, client: Client, terms: Terms) -> None:
         self._client = client
+        self._caller = client.caller
         self._terms = terms
         self._wanted: Instance | None = None
         self.announced: Instance | None = None  # as the store holds it; None: it is not announced
@@ -177,7 +178,7 @@ class LeaseRegistration:
         may_be_stored, self._may_be_stored, self.announced = self._may_be_stored, False, None
         self._stop_following()
         self._terms.on_lease(0, None)
-        if not may_be_stored or lease.lost.is_set():
+        if not may_be_stored or lease.lost.is_set() or self._caller.closed:  # closed in a forked process
             return
         try:
             await asyncio.wait_for(self._client.lease_revoke(lease.id), WITHDRAW_TIMEOUT_S)

@@ -18,19 +18,20 @@ from typing import Any
 from kvstore.client import Client, ClientError
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ConnectionLost, InstanceTaken, LeaseNotFound, RequestTimeout, Unimplemented
-from kvstore.client.rpc.methods import ANNOUNCE
+from kvstore.client.rpc.methods import ANNOUNCE, LEASE_REVOKE
+from kvstore.client.rpc.reconnect import reconnecting
 from kvstore.client.transport.stream import Stream
+from kvstore.pb.etcdserverpb_pb2 import LeaseRevokeRequest
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse, KeepAlive, Withdraw
 from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.services.readiness.taken_names import FreeName, SharedName, name_taken_error, until_free
 from kvstore.services.readiness.terms import LINGERING, WITHDRAW_TIMEOUT_S, Terms, log_announced
 from kvstore.shared.instance import Instance, encode
 
-DIAL_TIMEOUT_S = 2.0
 MAX_PATIENCE = 8
 STANDBY_RETRY_S = 1.0
 """Seconds between a standby announcer's attempts to announce a container that another announcer has registered. The
-store sends no event when that other announcer stops and its instance lingers."""
+store sends no event when that other announcer crashes, until its grace period ends."""
 # All instances of a process are renewed at the same time, so that the store reads and writes once for all of them.
 # The phase is random, which spreads the renewals of different processes.
 RENEWAL_PHASE = random.random()
@@ -100,33 +101,20 @@ class StreamRegistration:
             raise
 
     async def _keep_announced(self) -> None:
+        async def pause(failures: dict[Endpoint, ClientError]) -> None:
+            await self._backoff.failed(list(failures.values())[-1])
+
+        def is_final(error: ClientError) -> bool:
+            return isinstance(error, Unimplemented | InstanceTaken)
+
         while True:
-            last_error: ClientError | None = None
-            waiting = self._caller.order()
-            while waiting:
-                endpoint = await self._caller.take(waiting)
-                token = ""
-                try:
-                    await self._caller.connect(endpoint, DIAL_TIMEOUT_S)
-                    token = self._caller.token
-                    await self._terms.on_connected(endpoint)
-                    await self._use_stream(endpoint)
-                except Unimplemented:
-                    raise
-                except FreeName:
-                    self._take_over = True
-                    break
-                except InstanceTaken as is_taken:  # every member would respond the same way
-                    last_error = await self._leave_to_the_other(is_taken)
-                    break
-                except ClientError as error:
-                    self._caller.note(endpoint, error)
-                    last_error = error
-                    # Gets a new login token if the old one was rejected.
-                    with contextlib.suppress(ClientError):
-                        await self._caller.renewed(endpoint, error, token, DIAL_TIMEOUT_S)
-            if last_error is not None:
-                await self._backoff.failed(last_error)
+            try:
+                await reconnecting(self._caller, self._use_stream, pause, is_final=is_final)
+            except FreeName:
+                self._take_over = True
+            except InstanceTaken as conflict:
+                if (error := await self._leave_to_the_other(conflict)) is not None:
+                    await self._backoff.failed(error)
 
     async def _leave_to_the_other(self, conflict: InstanceTaken) -> ClientError | None:
         """Handles a name conflict by taking over or waiting for the name, if possible. Returns the error to report, if
@@ -161,6 +149,7 @@ class StreamRegistration:
 
     async def _use_stream(self, endpoint: Endpoint) -> None:
         """Keeps the instance announced on one stream until the stream fails, and raises that error."""
+        await self._terms.on_connected(endpoint)
         stream = self._stream = self._caller.open_stream(endpoint, ANNOUNCE)
         self.announced, self._announcing = None, None  # on this stream
         self._is_held = self._is_withdrawing = False
@@ -262,8 +251,10 @@ class StreamRegistration:
     async def _revoke(self) -> None:
         """Withdraws an instance announced on an earlier stream by revoking its lease. A new stream can only resume such
         an announcement, not withdraw it."""
-        with contextlib.suppress(LeaseNotFound):
-            await self._client.lease_revoke(self._lease_id)
+        with contextlib.suppress(
+            LeaseNotFound
+        ):  # In a forked process, this caller is closed and revokes nothing.
+            await self._caller.write(LEASE_REVOKE, LeaseRevokeRequest(ID=self._lease_id))
         self._withdrawn()
 
     async def _linger(self, stream: AnnounceStream) -> None:

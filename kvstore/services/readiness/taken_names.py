@@ -4,13 +4,14 @@ A ready instance takes the name from an instance that is not ready. An instance 
 
 If the other announcer runs on the same host and announces the same address, both are processes of one server, such as
 the workers of gunicorn or uvicorn. The service is already announced, so the second process waits until the first one
-exits.
+exits or leaves the instance for it.
 """
 
 from __future__ import annotations
 
 from kvstore.client import Client
 from kvstore.client.errors import InstanceTaken
+from kvstore.services.readiness.terms import LINGERING
 from kvstore.shared.instance import Instance, InvalidInstance, decode
 
 
@@ -19,7 +20,7 @@ class SharedName(InstanceTaken):
 
 
 class FreeName(InstanceTaken):
-    """The instance that holds the name is not ready, so a ready instance may take the name over."""
+    """The instance that holds the name is not ready or was left for a successor, so the name may be taken over."""
 
 
 def name_taken_error(instance: Instance, value: bytes | None) -> InstanceTaken:
@@ -29,6 +30,8 @@ def name_taken_error(instance: Instance, value: bytes | None) -> InstanceTaken:
         who = "another client"
     elif instance.is_ready and not existing.is_serving:
         return FreeName(f"{name} has the name of an instance that is not ready, at {existing.address}")
+    elif is_left_for(instance, existing):
+        return FreeName(f"{name} was left for this process by its previous announcer")
     elif existing.address == instance.address and existing.host in ("", instance.host):
         return SharedName(f"{name} is announced by another process of this machine")
     else:
@@ -41,6 +44,16 @@ def name_taken_error(instance: Instance, value: bytes | None) -> InstanceTaken:
     return InstanceTaken(f"{name} is announced already by {who}: {remedy}")
 
 
+def is_left_for(instance: Instance, existing: Instance | None) -> bool:
+    """Returns whether `existing` is the same serving instance, and its announcer has stopped and awaits a successor."""
+    return (
+        existing is not None
+        and existing.answer == LINGERING
+        and instance.is_serving
+        and (existing.address, existing.host) == (instance.address, instance.host)
+    )
+
+
 def holder(instance: Instance, value: bytes | None) -> Instance | None:
     """Decodes `value`, the stored value of the instance's key. Returns None if it is missing or invalid."""
     try:
@@ -50,14 +63,16 @@ def holder(instance: Instance, value: bytes | None) -> Instance | None:
 
 
 async def until_free(client: Client, instance: Instance) -> None:
-    """Waits until the instance's name is unused or, if the instance is ready, held by an instance that is not serving.
-    Raises ClientError."""
+    """Waits until the instance's name is unused, was left for it or, if the instance is ready, is held by an instance
+    that is not serving. Raises ClientError."""
     result = await client.get(instance.key)
     value = result.kvs[0].value if result.kvs else None
     async with client.watch(instance.key, start_revision=result.revision + 1) as watch:
         while value is not None:
             existing = holder(instance, value)
             if instance.is_ready and existing is not None and not existing.is_serving:
+                return
+            if is_left_for(instance, existing):
                 return
             for event in (await watch.next()).events:
                 value = event.kv.value if event.type == "PUT" else None

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from kvstore.client import Client, ClientError
-from kvstore.client.errors import Compacted, ConnectionLost, RequestTimeout, Unreachable
+from kvstore.client.errors import Compacted, Unreachable
+from kvstore.client.follower import Follower
+from kvstore.client.results import Event, KeyValue
 from kvstore.client.watch import Watch
 from kvstore.services.readiness.checks.stability import Stability
 from kvstore.services.readiness.retry_backoff import store_backoff
@@ -48,9 +51,7 @@ class Waiter:
             except TimeoutError:
                 cause = "no response"
             except ClientError as error:
-                is_temporary = error.elsewhere or isinstance(
-                    error, Compacted | ConnectionLost | RequestTimeout
-                )
+                is_temporary = error.elsewhere or isinstance(error, Compacted)
                 if not is_temporary or (
                     isinstance(error, Unreachable) and error.by_tls and not self.has_listed
                 ):
@@ -64,40 +65,65 @@ class Waiter:
     async def _observe(self, client: Client, count: int) -> None:
         """Lists and watches the instances until `count` of them are stable. Raises TimeoutError when contact with the
         store is lost."""
-        stability, sent_at = self._stability, time.monotonic()
-        result = await client.get(self._root, prefix=True)
-        stability.load((Item(kv.key, kv.value) for kv in result.kvs), sent_at, time.monotonic())
+        observation = _Observation(client, self._root, self._stability, count, self._on_change)
+        await observation.list_keys()
         self.has_listed, self.outage = True, ""
-        self._on_change(stability.instances)
-        if stability.stable_count >= count:
-            return
-        async with client.watch(self._root, prefix=True, start_revision=result.revision + 1) as watch:
-            while stability.stable_count < count:
-                async with asyncio.timeout(stability.contact_deadline - time.monotonic()):
-                    await self._read(watch, CONFIRM_INTERVAL_S)
-                    await self._confirm(client, watch)
+        if self._stability.stable_count < count:
+            await observation.follow()
 
-    async def _confirm(self, client: Client, watch: Watch) -> None:
-        """Gets the store's revision with a linearizable read, and then applies watch events up to that revision."""
-        sent_at, delivered = time.monotonic(), watch.next_revision - 1
-        revision = (await client.get(self._root)).revision  # no instance has this key
-        if revision < delivered:
-            raise ConnectionLost(f"the store was rolled back from revision {delivered} to {revision}")
-        while watch.next_revision <= revision:
+
+class _Observation(Follower):
+    """One uninterrupted period of contact with the store. follow() returns when `count` instances are stable."""
+
+    def __init__(
+        self,
+        client: Client,
+        root: bytes,
+        stability: Stability,
+        count: int,
+        on_change: Callable[[InstanceTable], None],
+    ) -> None:
+        super().__init__(client, root)
+        self._stability = stability
+        self._count = count
+        self._on_change = on_change
+        self._started_at = time.monotonic()
+        self._has_advanced = asyncio.Event()
+
+    def load(self, kvs: Sequence[KeyValue], revision: int) -> None:
+        self._stability.load((Item(kv.key, kv.value) for kv in kvs), self._started_at, time.monotonic())
+        self._on_change(self._stability.instances)
+
+    def apply(self, events: Sequence[Event], revision: int) -> None:
+        items = (Item(event.kv.key, event.kv.value if event.type == "PUT" else None) for event in events)
+        self._stability.apply(items, time.monotonic())
+        self._on_change(self._stability.instances)
+        self._has_advanced.set()
+
+    def progressed(self, revision: int) -> None:
+        self._has_advanced.set()
+
+    def resumed(self) -> None:
+        """Keeps the watch, because a new list would restart every period. Each confirmation checks the store."""
+
+    async def supervise(self, watch: Watch) -> None:
+        while self._stability.stable_count < self._count:
+            async with asyncio.timeout(self._stability.contact_deadline - time.monotonic()):
+                await watch.created()
+                await self._wait_for_batch(CONFIRM_INTERVAL_S)
+                await self._confirm(watch)
+
+    async def _confirm(self, watch: Watch) -> None:
+        """Gets the store's revision with a linearizable read, and waits until the watch has reached that revision."""
+        sent_at = time.monotonic()
+        revision = await self.check_store()
+        while self.revision < revision:
             await watch.request_progress()
-            await self._read(watch, PROGRESS_RETRY_S)
+            await self._wait_for_batch(PROGRESS_RETRY_S)
         self._stability.confirm(sent_at, time.monotonic())
 
-    async def _read(self, watch: Watch, timeout_s: float) -> None:
-        """Applies the next batch if it arrives within timeout_s."""
-        await watch.created()  # not limited by timeout_s, which is too short for this on a slow network
-        try:
-            batch = await watch.next(timeout_s)
-        except TimeoutError:
-            return
-        if batch.events:
-            items = (
-                Item(event.kv.key, event.kv.value if event.type == "PUT" else None) for event in batch.events
-            )
-            self._stability.apply(items, time.monotonic())
-            self._on_change(self._stability.instances)
+    async def _wait_for_batch(self, timeout_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._has_advanced.wait()
+        self._has_advanced.clear()

@@ -12,13 +12,14 @@ import contextlib
 import logging
 from collections.abc import Callable
 
-from kvstore.client import Client, ClientError
+from kvstore.client import Client
+from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import Unimplemented
 from kvstore.client.requests import prefix_end
 from kvstore.client.rpc.methods import HINTS
+from kvstore.client.rpc.reconnect import reconnecting
 from kvstore.pb.readiness_pb2 import Hint, HintsRequest
 
-DIAL_TIMEOUT_S = 2.0
 RETRY_S = 0.5
 
 log = logging.getLogger(__name__)
@@ -39,22 +40,17 @@ async def receive_hints(client: Client, prefix: bytes, on_hint: Callable[[Hint],
 
     caller = client.caller
     request = HintsRequest(key=prefix, range_end=prefix_end(prefix))
-    while True:
-        endpoint = await caller.take(caller.order())  # the preferred member
-        token = ""
+
+    async def receive(endpoint: Endpoint) -> None:
+        stream = caller.open_server_stream(endpoint, HINTS, request)
+        stream.on_message = received
         try:
-            await caller.connect(endpoint, DIAL_TIMEOUT_S)
-            token = caller.token
-            stream = caller.open_server_stream(endpoint, HINTS, request)
-            stream.on_message = received
-            try:
-                await stream.read(None)
-            finally:
-                stream.cancel()
-        except Unimplemented:
-            return
-        except ClientError as error:
-            await asyncio.sleep(RETRY_S)
-            # Gets a new login token if the old one was rejected. The watch reports any other error.
-            with contextlib.suppress(ClientError):
-                await caller.renewed(endpoint, error, token, DIAL_TIMEOUT_S)
+            await stream.read(None)
+        finally:
+            stream.cancel()
+
+    async def pause(failures: object) -> None:
+        await asyncio.sleep(RETRY_S)  # The watch reports the errors.
+
+    with contextlib.suppress(Unimplemented):
+        await reconnecting(caller, receive, pause, is_final=lambda error: isinstance(error, Unimplemented))

@@ -1,15 +1,7 @@
-"""Follows all keys with a prefix, for as long as a router runs.
+"""Follows all keys with a prefix for as long as a router runs. During an outage, the proxy keeps its last state.
 
-    list ──► watch from revision + 1 ──► batch, batch, …
-     ▲          │ the revision was compacted, or no member can be reached
-     └──────────┘ meanwhile the proxy keeps its last state
-
-The client resumes a watch that lost its connection, on another member if necessary.
-
-If the store is restored from an older backup, the watch would wait for revisions that the store has yet to reach. The
-store's revision is therefore polled every resync_s seconds, and the keys are listed again if it has decreased or the
-cluster ID has changed, and at least once an hour. Lists are large, and thousands of routers may need one at the same
-time, so a list may be served from a gRPC proxy's cache.
+Lists are large, and thousands of routers may need one at the same time. A list may therefore be served from a gRPC
+proxy's cache, and routers that have reconnected spread their lists over time.
 """
 
 from __future__ import annotations
@@ -17,38 +9,33 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Sequence
 
 from kvstore.client import Client, ClientError
-from kvstore.client.errors import Compacted
-from kvstore.client.results import Event, KeyValue
+from kvstore.client.errors import Compacted, StoreReplaced
+from kvstore.client.follower import Follower
+from kvstore.client.threads.cancellation import race
+from kvstore.client.watch import Watch
 from kvstore.services.readiness.retry_backoff import RetryBackoff
 
 RESYNC_S = 60.0
+"""Seconds between checks for a replaced store, and the longest delay of the list that follows a reconnection."""
 RELIST_S = 3600.0
+"""The longest time between two lists, in seconds."""
 
 log = logging.getLogger(__name__)
 
 
-class PrefixFollower:
+class PrefixFollower(Follower):
     """Lists and watches a prefix until run() is canceled. A subclass processes the results in load() and apply(). If
     either raises an exception, the keys are listed again."""
 
+    client: Client
+
     def __init__(self, client: Client, prefix: bytes, resync_s: float = RESYNC_S) -> None:
-        self.client = client
-        self.prefix = prefix
-        self.revision = 0  # of the last list or batch; 0 before the first list
+        super().__init__(client, prefix, resync_s)
         self.listed = asyncio.Event()  # set once the first list has been processed
-        self._resync_s = resync_s
-        self._cluster_id = 0
-
-    def load(self, kvs: Sequence[KeyValue], revision: int) -> None:
-        """Replaces the state with a list of all keys."""
-        raise NotImplementedError
-
-    def apply(self, events: Sequence[Event], revision: int) -> None:
-        """Applies a batch of changes, which is never empty."""
-        raise NotImplementedError
+        self._has_resumed = asyncio.Event()
+        self._backoff = RetryBackoff("routing to the last known instances, and trying again")
 
     async def while_watching(self) -> None:
         """Runs concurrently with each watch, and is canceled with it."""
@@ -57,66 +44,44 @@ class PrefixFollower:
         """Releases the subclass's resources when run() ends."""
 
     async def run(self) -> None:
-        backoff = RetryBackoff("routing to the last known instances, and trying again")
         try:
             while True:
                 try:
-                    await self.client.prefer_leader()  # the leader is the first to apply a change
-                    await self._list()
-                    backoff.succeeded()
-                    await self._follow(backoff)
+                    await self.client.prefer_leader()  # The leader is the first to apply a change.
+                    await self.list_keys(serializable=True)
+                    self.listed.set()
+                    self._backoff.succeeded()
+                    await self.follow()
+                except StoreReplaced:
+                    pass  # The next list logs it.
                 except Compacted:
                     log.info("revision %d has been compacted; listing again", self.revision + 1)
                 except Exception as error:
-                    await backoff.failed(error)
+                    await self._backoff.failed(error)
         finally:
             self.close()
 
-    async def _follow(self, backoff: RetryBackoff) -> None:
-        """Applies changes until the keys must be listed again. Raises Compacted or the watch's error."""
-        loop = asyncio.get_running_loop()
-        watching = asyncio.create_task(self._watch(), name="watch")
-        relist_at = loop.time() + RELIST_S * random.uniform(0.5, 1.0)
-        try:
-            while loop.time() < relist_at:
-                pause_s = self._resync_s * random.uniform(0.75, 1.0)
-                if (await asyncio.wait((watching,), timeout=pause_s))[0]:
-                    return watching.result()
-                try:
-                    revision = self.revision
-                    result = await self.client.get(self.prefix)  # only the response header matters
-                    if result.revision < revision or result.header.cluster_id != self._cluster_id:
-                        return  # the store was replaced
-                    backoff.succeeded()
-                except ClientError as error:
-                    await backoff.failed(error)
-        finally:
-            watching.cancel()
-            await asyncio.wait((watching,))
+    def resumed(self) -> None:
+        self._has_resumed.set()
 
-    async def _list(self) -> None:
-        result = await self.client.get(self.prefix, prefix=True, serializable=True)
-        if result.revision < self.revision:  # perhaps only this member is behind
-            result = await self.client.get(self.prefix, prefix=True)
-        if result.revision < self.revision:
-            log.warning(
-                "the store went back from revision %d to %d; using its current content",
-                self.revision,
-                result.revision,
-            )
-        self._cluster_id = result.header.cluster_id
-        self.load(result.kvs, result.revision)
-        self.revision = result.revision
-        self.listed.set()
-
-    async def _watch(self) -> None:
-        watch = self.client.watch(self.prefix, prefix=True, start_revision=self.revision + 1)
+    async def supervise(self, watch: Watch) -> None:
         companion = asyncio.create_task(self.while_watching(), name="hints")
         try:
-            async for batch in watch:
-                if batch.events:
-                    self.apply(batch.events, batch.revision)
-                self.revision = max(self.revision, batch.revision)
+            await race(super().supervise(watch), self._until_list_is_due())
         finally:
             companion.cancel()
-            await watch.cancel()
+
+    async def checked(self, error: ClientError | None) -> None:
+        if error is None:
+            self._backoff.succeeded()
+        else:
+            await self._backoff.failed(error)
+
+    async def _until_list_is_due(self) -> None:
+        self._has_resumed.clear()
+        try:
+            async with asyncio.timeout(RELIST_S * random.uniform(0.5, 1.0)):
+                await self._has_resumed.wait()
+        except TimeoutError:
+            return
+        await asyncio.sleep(self._check_s * random.uniform(0.25, 1.0))

@@ -1,4 +1,4 @@
-"""A lease session that hears nothing of its lease: its event loop did not run, or its renewals fail."""
+"""A lease session that gets no responses, because its event loop did not run or its renewals fail."""
 
 import asyncio
 
@@ -10,7 +10,8 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 class Caller:
     """Grants and revokes leases, and knows no other call."""
 
-    closed = False
+    def in_this_process(self):
+        return self
 
     async def write(self, method, request):
         assert method is LEASE_GRANT

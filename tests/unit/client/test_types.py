@@ -1,4 +1,4 @@
-"""What a typed program imports."""
+"""The types that a program can import, and the match between the synchronous and asynchronous classes."""
 
 import inspect
 import typing
@@ -33,7 +33,9 @@ def test_types_of_the_clients_results_can_be_imported():
 
 
 def test_synchronous_classes_have_all_that_the_asynchronous_ones_have():
-    mirrored = [each for each in vars(sync).values() if getattr(each, "__module__", "") == sync.__name__]
+    mirrored = [
+        each for _, each in inspect.getmembers(sync, inspect.isclass) if each.__module__ == sync.__name__
+    ]
     assert len(mirrored) == 17
     for each in mirrored:
         public = {name for name in dir(getattr(client, each.__name__)) if not name.startswith("_")}

@@ -7,8 +7,9 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
 
-from kvstore.client import Event, KeyValue
+from kvstore.client import Event, Header, KeyValue
 from kvstore.client.errors import Unimplemented
+from kvstore.client.rpc.caller import Settings
 from kvstore.pb.overview_pb2 import RoutedResponse
 from kvstore.services.routing import routed_reporter
 from kvstore.services.routing.instance_watcher import InstanceWatcher
@@ -35,8 +36,11 @@ class Store:
         self.checks = 0
         self.batches = asyncio.Queue()
         self.caller = SimpleNamespace(
-            choice=SimpleNamespace(order=lambda now: ["here"]), connect=self._connect, token=""
+            settings=Settings(), order=lambda: ["here"], take=self._take, connect=self._connect
         )
+
+    async def _take(self, waiting):
+        return waiting.pop()
 
     async def _connect(self, endpoint, timeout_s):
         raise Unimplemented("no hints")
@@ -44,10 +48,10 @@ class Store:
     async def prefer_leader(self):
         """It is the only member."""
 
-    async def get(self, key, *, prefix=False, serializable=False):
+    async def get(self, key, *, prefix=False, serializable=False, count_only=False):
         self.lists += prefix
         self.checks += not prefix
-        header = SimpleNamespace(cluster_id=self.cluster_id)
+        header = Header(cluster_id=self.cluster_id, revision=self.revision)
         return SimpleNamespace(revision=self.revision, kvs=self.kvs if prefix else [], header=header)
 
     def watch(self, key, *, prefix, start_revision):

@@ -1,0 +1,92 @@
+"""The base class of leases, views, group memberships and announcements, which are open for the duration of a block."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import Self
+
+from kvstore.client.threads.cancellation import finish
+from kvstore.client.threads.turns import Turn
+
+
+class Resource:
+    """An asynchronous context manager that threads and tasks can share. The first block to enter opens the resource,
+    and the last block to exit closes it, even if that exit is canceled.
+
+    The resource belongs to the process that opened it. Exiting a block that a forked process inherited has no effect
+    on the parent."""
+
+    _blocks = 0  # the number of blocks that have been entered and not exited
+    _pid = 0  # the process in which the resource is open
+
+    async def _open(self) -> None:
+        """Opens the resource. If this method raises an exception, it must leave nothing open."""
+        raise NotImplementedError
+
+    async def _close(self) -> None:
+        """Closes the resource. This method is not canceled together with its caller."""
+        raise NotImplementedError
+
+    async def __aenter__(self) -> Self:
+        async with Turn(id(self)):
+            if not self._blocks or self._pid != os.getpid():
+                await self._open()
+                self._pid, self._blocks = os.getpid(), self._inherited_blocks()
+            self._blocks += 1
+        return self
+
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        if self._pid == os.getpid():
+            await finish(self._exit())
+        elif self._blocks:
+            self._blocks -= 1
+
+    async def _exit(self) -> None:
+        async with Turn(id(self)):
+            if self._blocks:
+                self._blocks -= 1
+                if not self._blocks:
+                    await self._close()
+
+    def _inherited_blocks(self) -> int:
+        """Returns the number of the parent's blocks that keep the resource open in a forked process."""
+        return 0
+
+
+class LocalCopy(Resource):
+    """A resource that only reads the store, so that a forked process can open it again."""
+
+    async def _reopen(self) -> None:
+        """Opens the resource again. If the store is unavailable, the inherited state stays in use."""
+        await self._open()
+
+    def _inherited_blocks(self) -> int:
+        return self._blocks
+
+    def _is_detached(self) -> bool:
+        """Returns whether the copy is open but nothing updates it, because of a fork or the end of its event loop."""
+        return self._blocks > 0 and self._pid != os.getpid()
+
+    def _detach_when_canceled(self, task: asyncio.Task[None]) -> None:
+        """Marks the copy as detached if the task that updates it is canceled, as it is when asyncio.run() returns."""
+
+        def detach(ended: asyncio.Task[None]) -> None:
+            if ended.cancelled() and self._blocks and self._pid == os.getpid():
+                self._pid = 0
+
+        task.add_done_callback(detach)
+
+    async def _reattach(self) -> None:
+        """Resumes the updates on the running event loop, if necessary."""
+        async with Turn(id(self)):
+            if self._is_detached():
+                await self._reopen()
+                self._pid = os.getpid()
+
+    def _before_read(self) -> None:
+        """Resumes the updates if necessary. Reads are not coroutines, so this method uses the background loop."""
+        if self._is_detached():
+            from kvstore.client.threads.background_loop import run  # most asyncio programs never need it
+
+            run(self._reattach())

@@ -1,0 +1,304 @@
+"""Shares one object among four workers: python sharing.py threads|tasks|fork|gevent ENDPOINT
+
+Each scenario is written once, as a coroutine. With the synchronous client, the coroutine never suspends. Workers
+communicate only through the store, because forked ones share no memory. The program prints one line per scenario.
+"""
+
+import sys
+
+if __name__ == "__main__" and sys.argv[1] == "gevent":
+    from gevent import monkey
+
+    monkey.patch_all()
+
+import asyncio
+import contextlib
+import inspect
+import os
+import time
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+
+from kvstore import client as aio
+from kvstore.client import sync
+from kvstore.discovery import Instances, announce
+
+WORKERS = 4
+TIMEOUT_S = 20
+SCENARIOS = {}
+
+
+async def done(result):
+    return await result if inspect.isawaitable(result) else result
+
+
+def complete(coroutine):
+    """Runs a coroutine that never suspends."""
+    with contextlib.suppress(StopIteration):
+        coroutine.send(None)
+        raise AssertionError("the coroutine suspended")
+
+
+class Workers:
+    """Runs the scenarios in one of the four ways."""
+
+    def __init__(self, mode):
+        self.mode = mode
+        self.is_async = mode == "tasks"
+
+    async def run(self, work):
+        """Calls work(number) in all workers concurrently."""
+        if self.is_async:
+            await asyncio.gather(*map(work, range(WORKERS)))
+        elif self.mode == "fork":
+            pids = [self._fork(work, number) for number in range(WORKERS)]
+            assert [os.waitpid(pid, 0)[1] for pid in pids] == [0] * WORKERS  # noqa: ASYNC222
+        else:  # gevent turns these threads into greenlets
+            with ThreadPoolExecutor(WORKERS) as pool:
+                list(pool.map(lambda number: complete(work(number)), range(WORKERS)))
+
+    def _fork(self, work, number):
+        if pid := os.fork():
+            return pid
+        try:
+            complete(work(number))
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+        os._exit(0)
+
+    @contextlib.asynccontextmanager
+    async def block(self, manager):
+        async with contextlib.AsyncExitStack() as stack:
+            yield await stack.enter_async_context(manager) if self.is_async else stack.enter_context(manager)
+
+    async def next(self, iterator):
+        return await anext(iterator) if self.is_async else next(iterator)
+
+    def function(self, work):
+        """Returns the coroutine function in the form that the client expects."""
+        return work if self.is_async else lambda *arguments: complete(work(*arguments))
+
+    async def until(self, condition):
+        deadline = time.monotonic() + TIMEOUT_S
+        while not await done(condition()):
+            assert time.monotonic() < deadline, "timed out"
+            await asyncio.sleep(0.005) if self.is_async else time.sleep(0.005)  # noqa: ASYNC251
+
+    async def exit_in_children(self, manager):
+        """Lets forked processes exit a block that they inherited, as sys.exit() does."""
+
+        async def work(number):
+            manager.__exit__(None, None, None)
+
+        if self.mode == "fork":
+            await self.run(work)
+
+
+def scenario(*kinds):
+    def register(function):
+        SCENARIOS.update(dict.fromkeys(kinds, function))
+        return function
+
+    return register
+
+
+async def alone(client):
+    """Asserts that no other worker is in this function, and counts the call."""
+    assert await done(client.create("inside"))
+    await done(client.counter("calls").add())
+    await done(client.delete("inside"))
+
+
+@scenario("lock", "write_lock", "leadership")
+async def take_turns(workers, client, kind):
+    lock = getattr(client, kind)("name")
+
+    async def work(number):
+        for _ in range(3):
+            async with workers.block(lock):
+                assert lock.is_held
+                assert (await done(client.txn([lock.held]))).succeeded
+                await alone(client)
+            assert not lock.is_held or workers.mode != "fork"
+
+    async def fail_to_acquire(number):
+        with contextlib.suppress(TimeoutError):
+            await done(lock.acquire(0))
+        assert (lock.is_held, lock.token) == (False, 0)
+        await done(lock.release())
+
+    await workers.run(work)
+    assert await done(client.value("calls")) == b"12"
+    async with workers.block(lock):
+        await workers.run(fail_to_acquire)
+        await workers.exit_in_children(lock)
+        assert lock.is_held
+        assert (await done(client.txn([lock.held]))).succeeded
+
+
+@scenario("semaphore")
+async def at_most_two(workers, client, kind):
+    semaphore = client.semaphore("name", 2)
+
+    async def work(number):
+        async with workers.block(semaphore):
+            assert await done(client.counter("inside").add()) <= 2
+            await done(client.counter("inside").add(-1))
+
+    await workers.run(work)
+
+
+@scenario("read_lock", "double_barrier")
+async def all_inside_together(workers, client, kind):
+    shared = client.read_lock("name") if kind == "read_lock" else client.double_barrier("name", WORKERS)
+
+    async def have_all_arrived():
+        return len(await done(client.values("inside/"))) == WORKERS
+
+    async def work(number):
+        async with workers.block(shared):
+            await done(client.put(f"inside/{number}"))
+            await workers.until(have_all_arrived)
+
+    await workers.run(work)
+
+
+@scenario("barrier")
+async def wait_until_opened(workers, client, kind):
+    barrier = client.barrier("name")
+    await done(barrier.close())
+
+    async def work(number):
+        if number == WORKERS - 1:
+            await done(client.put("opened", "yes"))
+            await done(barrier.open())
+        await done(barrier.wait())
+        assert await done(client.value("opened")) == b"yes"
+
+    await workers.run(work)
+
+
+@scenario("counter")
+async def count_every_addition(workers, client, kind):
+    counter = client.counter("name")
+
+    async def work(number):
+        for _ in range(5):
+            await done(counter.add())
+
+    await workers.run(work)
+    assert await done(counter.value()) == 5 * WORKERS
+
+
+@scenario("queue", "priority_queue")
+async def deliver_each_value_once(workers, client, kind):
+    queue = getattr(client, kind)("name")
+
+    async def work(number):
+        for index in range(3):
+            await done(queue.put(f"{number}-{index}"))
+            assert await done(client.create(b"received/" + await done(queue.get(TIMEOUT_S))))
+
+    await workers.run(work)
+    assert len(await done(client.values("received/"))) == 3 * WORKERS
+
+
+@scenario("exclusive", "run_as_leader")
+async def run_one_at_a_time(workers, client, kind):
+    async def job(*leadership):
+        await alone(client)
+
+    guarded = client.exclusive("name", timeout_s=None)(workers.function(job))
+
+    async def work(number):
+        await done(guarded() if kind == "exclusive" else client.run_as_leader("name", workers.function(job)))
+
+    await workers.run(work)
+    assert await done(client.counter("calls").value()) == WORKERS
+
+
+@scenario("lease", "group", "announce")
+async def stay_open_until_the_last_block_exits(workers, client, kind):
+    shared = {
+        "lease": lambda: client.lease(10),
+        "group": lambda: client.group("name").join("member"),
+        "announce": lambda: announce("web", port=9, endpoints=client),
+    }[kind]()
+
+    async def leased_keys():
+        return [kv for kv in (await done(client.get("", prefix=True))).kvs if kv.lease]
+
+    async def work(number):
+        async with workers.block(shared):
+            assert await leased_keys()
+
+    async with workers.block(shared):
+        if kind == "lease":
+            await done(client.put("key", lease=shared))
+        before = await leased_keys()
+        if workers.mode != "fork" or kind == "lease":  # A child's own block would compete for the same name.
+            await workers.run(work)
+        await workers.exit_in_children(shared)
+        assert await leased_keys() == before != []
+
+
+@scenario("view", "decoded", "Instances")
+async def follow_the_store(workers, client, kind):
+    shared = Instances("web", endpoints=client) if kind == "Instances" else client.view("config/")
+    decoded = shared.decoded(lambda snapshot: set(snapshot)) if kind == "decoded" else None
+
+    async def work(number):
+        if kind == "Instances":
+            async with workers.block(announce("web", address=f"127.0.0.1:{number + 1}", endpoints=client)):
+                await workers.until(lambda: f"127.0.0.1:{number + 1}" in [each.address for each in shared])
+        else:
+            await done(client.put(f"config/{number}"))
+            await workers.until(lambda: f"config/{number}" in (decoded.get() if decoded else shared))
+
+    async with workers.block(shared):
+        await workers.run(work)
+        await workers.exit_in_children(shared)
+        await work(WORKERS)
+
+
+@scenario("watch", "changes", "observe_leader")
+async def deliver_to_whoever_reads(workers, client, kind):
+    async with (
+        workers.block(client.view("")) as view,
+        workers.block(client.leadership("name", "first")) as leader,
+    ):
+        if kind == "watch":
+            items = client.watch(leader.key, start_revision=leader.token)
+        else:
+            items = view.changes() if kind == "changes" else client.observe_leader("name")
+        await workers.next(items)
+        key, lease_id = leader.key, (await done(client.get(leader.key))).kvs[0].lease
+
+        async def work(number):
+            async with workers.block(client.lock("turn")):
+                await done(client.put(key, f"worker-{number}", lease=lease_id))
+                while f"worker-{number}" not in repr(await workers.next(items)):
+                    pass
+
+        await workers.run(work)
+        await work(WORKERS)
+
+
+async def main(workers, endpoint):
+    async with workers.block((aio.Client if workers.is_async else sync.Client)(endpoint)) as client:
+        for kind, function in SCENARIOS.items():
+            await done(client.delete("", prefix=True))
+            before = set(await done(client.leases()))
+            await function(workers, client, kind)
+
+            async def has_no_leases(before=before):
+                return set(await done(client.leases())) <= before
+
+            await workers.until(has_no_leases)
+            print(kind, flush=True)
+
+
+if __name__ == "__main__":
+    chosen = Workers(sys.argv[1])
+    (asyncio.run if chosen.is_async else complete)(main(chosen, sys.argv[2]))
