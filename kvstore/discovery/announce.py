@@ -2,17 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import logging
+import os
 import socket
+import sys
 import time
 from collections.abc import Coroutine, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Self
 
-from kvstore.client import Client
+from kvstore.client import Client, ClientError, Compare, Op
+from kvstore.client.threads.cancellation import race, spawn, stop
 from kvstore.discovery.background import Background, Endpoints
+from kvstore.discovery.listener import Listener
+from kvstore.discovery.siblings import Siblings
+from kvstore.discovery.termination import Termination
 from kvstore.services.readiness.registration import Registration
-from kvstore.shared.instance import Instance, State, at_host, check, check_routes, default_id
+from kvstore.services.readiness.taken_names import holder, is_left_for
+from kvstore.shared.instance import Instance, State, at_host, check, check_routes, default_id, split_address
+
+PROPAGATION_S = 0.25
+"""Seconds between the withdrawal and the delivery of SIGTERM, in which routers and callers learn of the withdrawal."""
+HANDOVER_MAX_S = 2.0
+"""The longest time in seconds for which an exiting worker waits until another one has taken over."""
+HANDOVER_CHECK_S = 0.02
+NOT_LISTENING_WARNING_S = 30.0
 
 log = logging.getLogger(__name__)
 
@@ -28,9 +44,15 @@ class announce(Background):
     - `routes` lists the hosts and paths that proxies send to the service, such as `"shop.example/api"`.
     - `ttl_s` is how long the instance stays announced if its host loses the connection. If only the process crashes,
       the instance is deregistered after half a second.
+    - `when_listening=True` enters the block immediately, and announces the instance when this process listens on the
+      port. Use it if the server opens its port inside the block. It has no effect outside Linux.
+
+    The instance is also withdrawn when the server stops accepting connections before the block exits, as it does in a
+    graceful shutdown. If the server has a SIGTERM handler, that handler runs a quarter of a second after the
+    withdrawal, so that no caller reaches a closed port.
 
     Several processes of one server, such as the workers of gunicorn or uvicorn, form one instance. One of them
-    announces it, and another takes over when that process exits.
+    announces it, and hands it over to another when it exits. A forked process leaves its parent's announcement alone.
 
     Entering the block waits for the announcement, but no longer than `wait_s`. If the store does not respond in time,
     the instance is announced later. Raises `InvalidInstance` if an argument is invalid.
@@ -50,6 +72,7 @@ class announce(Background):
         routes: str | Sequence[str] = (),
         ttl_s: float = 10.0,
         wait_s: float = 5.0,
+        when_listening: bool = False,
     ) -> None:
         if not port and not address:
             raise TypeError("give a port, or an address with a port")
@@ -67,26 +90,137 @@ class announce(Background):
             host=socket.gethostname(),
         )
         self.instance = check(at_host(self._wanted))
-        self._ttl_s = ttl_s
+        self._when_listening = when_listening and sys.platform == "linux"
+        self._registration: Registration | None = None
+        self._ttl_ms = round(ttl_s * 1000)
+        self._termination = Termination(self._on_sigterm)
+
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        self._termination.intercept()
+        return self
+
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        try:
+            await super().__aexit__(kind, error, trace)
+        finally:
+            if not self._blocks:
+                self._termination.restore()
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        try:
+            self._termination.intercept()  # Only the main thread can install a signal handler.
+        except BaseException:
+            self.__exit__(None, None, None)
+            raise
+        return self
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        try:
+            super().__exit__(kind, error, trace)
+        finally:
+            if not self._blocks:
+                self._termination.restore()
+
+    def drain(self) -> None:
+        """Tells routers to send no new requests to this instance. Requests in progress can finish. This method is not a
+        coroutine, even with asyncio. It has no effect in a forked process."""
+        drained = replace(self._wanted, state=State.DRAINING, since_ms=time.time_ns() // 1_000_000)
+
+        def want_drained() -> None:
+            self._shown = drained
+            if self._registration is not None:
+                self._registration.want(drained)
+
+        if self._pid == os.getpid():
+            self._task.get_loop().call_soon_threadsafe(want_drained)
 
     def _work(self, client: Client) -> Coroutine[Any, Any, None]:
-        self._registration = Registration(
-            client, round(self._ttl_s * 1000), on_lease=self._on_lease, on_shared=self._begun.set
-        )
-        self._registration.want(self._wanted)
-        return self._registration.run()
+        self._is_ending = asyncio.Event()
+        self._shown = self._wanted
+        return self._follow_server(client)
+
+    async def _end_work(self) -> None:
+        self._is_ending.set()
+        await asyncio.wait((self._task,))
+
+    def _on_sigterm(self) -> None:
+        if self._task.done():
+            self._termination.resume()
+        else:
+            self._task.get_loop().call_soon_threadsafe(self._is_ending.set)
+
+    async def _until_ending(self) -> None:
+        await self._is_ending.wait()
+
+    async def _warn_until_listening(self) -> None:
+        while True:
+            await asyncio.sleep(NOT_LISTENING_WARNING_S)
+            log.warning(
+                "%s is not announced, because this process does not listen on its port", self.instance.id
+            )
 
     def _too_late(self) -> None:
         log.warning("%s is not announced yet; retrying in the background", self.instance.id)
 
-    def _leave(self) -> None:
-        self._registration.withdraw_now()
+    async def _follow_server(self, client: Client) -> None:
+        """Announces the instance while the server accepts connections, until the block exits or SIGTERM arrives."""
+        listener = Listener(split_address(self.instance.address)[1])
+        try:
+            if self._when_listening:
+                self._begun.set()
+                await race(self._until_ending(), listener.until_open(), self._warn_until_listening())
+            while not self._is_ending.is_set():
+                await self._announce_while_open(client, listener)
+                await race(self._until_ending(), listener.until_open())
+            if self._termination.is_received:
+                await asyncio.sleep(PROPAGATION_S)
+        finally:
+            self._termination.resume()
 
-    def drain(self) -> None:
-        """Tells routers to send no new requests to this instance. Requests in progress can finish. This method is not a
-        coroutine, even with asyncio."""
-        drained = replace(self._wanted, state=State.DRAINING, since_ms=time.time_ns() // 1_000_000)
-        self._task.get_loop().call_soon_threadsafe(self._registration.want, drained)
+    async def _announce_while_open(self, client: Client, listener: Listener) -> None:
+        """Announces the instance until this process stops serving, and then withdraws it or hands it over."""
+        siblings = Siblings(repr((sorted(client.endpoints), self._wanted.key, self._wanted.address)))
+        registration = self._registration = Registration(
+            client, self._ttl_ms, on_lease=self._on_lease, on_shared=self._begun.set
+        )
+        registration.want(self._shown)
+        siblings.join()
+        registering = spawn(registration.run(), "registration")
+        try:
+            await race(self._until_ending(), listener.until_closed())
+            siblings.leave()
+            if siblings.remain() or self._awaits_successor(listener):
+                registration.linger(self._ttl_ms)
+            registration.withdraw_now()  # has no effect on an instance that lingers
+        finally:
+            siblings.leave()
+            await stop(registering)
+        if registration.is_lingering:
+            with contextlib.suppress(ClientError, TimeoutError):
+                async with asyncio.timeout(HANDOVER_MAX_S):
+                    await self._hand_over(client, siblings, listener)
+
+    def _awaits_successor(self, listener: Listener) -> bool:
+        """Returns whether a supervisor keeps accepting connections for a worker that has yet to start.
+
+        uvicorn's supervisor keeps the port open even while it shuts down, so SIGTERM normally means the end. gunicorn
+        closes the port first, and also sends SIGTERM to the workers that it replaces on a reload."""
+        is_gunicorn = os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn")
+        return (is_gunicorn or not self._termination.is_received) and listener.is_kept_by_parent()
+
+    async def _hand_over(self, client: Client, siblings: Siblings, listener: Listener) -> None:
+        """Waits until another worker has taken over the lingering instance. If all of them exit instead, deletes it."""
+        key = self.instance.key
+        while (kvs := (await client.get(key)).kvs) and is_left_for(
+            self.instance, holder(self.instance, kvs[0].value)
+        ):
+            if not siblings.remain():
+                if not self._awaits_successor(listener):
+                    await client.txn([Compare.mod_revision(key) == kvs[0].mod_revision], [Op.delete(key)])
+                return
+            await asyncio.sleep(HANDOVER_CHECK_S)
 
     def _on_lease(self, lease_id: int, instance: Instance | None) -> None:
         if instance is not None:

@@ -9,11 +9,13 @@ from typing import Any, Self
 from kvstore.client import Client
 from kvstore.client.sync import Client as SyncClient
 from kvstore.client.threads.background_loop import run
+from kvstore.client.threads.cancellation import finish, spawn, stop
+from kvstore.client.threads.resource import Resource
 
 Endpoints = str | Sequence[str] | Client | SyncClient
 
 
-class Background:
+class Background(Resource):
     """Runs a task for the duration of a block: on the application's event loop with `async with`, and on the
     synchronous client's loop with a plain `with`.
 
@@ -25,39 +27,37 @@ class Background:
         self._wait_s = wait_s
 
     def _work(self, client: Client) -> Coroutine[Any, Any, None]:
-        """Returns the coroutine to run. It is canceled when the block exits."""
+        """Returns the coroutine to run."""
         raise NotImplementedError
 
     def _too_late(self) -> None:
         """Called if `wait_s` elapses before the task has set `_begun`."""
 
-    def _leave(self) -> None:
-        """Called before the task is cancelled."""
+    async def _end_work(self) -> None:
+        """Ends the task and waits for it."""
+        await stop(self._task)
 
-    async def __aenter__(self) -> Self:
+    async def _open(self) -> None:
         endpoints = self._endpoints
         self._begun = asyncio.Event()
         self._client = endpoints if isinstance(endpoints, Client) else Client(endpoints)
-        self._task = asyncio.create_task(self._work(self._client), name=type(self).__name__)
+        self._task = spawn(self._work(self._client), type(self).__name__)
         try:
             async with asyncio.timeout(self._wait_s):
                 await self._begun.wait()
         except TimeoutError:
             self._too_late()
         except BaseException:
-            await self.__aexit__(None, None, None)
+            await finish(self._close())
             raise
-        return self
 
-    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        self._leave()
-        self._task.cancel()
-        await asyncio.wait((self._task,))
+    async def _close(self) -> None:
+        await self._end_work()
         if self._client is not self._endpoints:
             await self._client.close()
 
     def __enter__(self) -> Self:
-        return run(self.__aenter__())
+        return run(self.__aenter__(), lambda _: self.__aexit__(None, None, None))
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         run(self.__aexit__(kind, error, trace))

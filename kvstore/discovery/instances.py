@@ -7,6 +7,7 @@ from collections.abc import Coroutine, Iterator, Sequence
 from typing import Any
 
 from kvstore.client import Client, ClientError
+from kvstore.client.threads.resource import LocalCopy
 from kvstore.discovery.background import Background, Endpoints
 from kvstore.services.routing.instance_watcher import InstanceWatcher
 from kvstore.shared.instance import Instance
@@ -16,14 +17,15 @@ class NobodyReady(ClientError):
     """The service has no ready instance."""
 
 
-class Instances(Background, Sequence[Instance]):
+class Instances(Background, LocalCopy, Sequence[Instance]):
     """A list of a service's ready instances, ordered by ID and updated automatically. Use `async with Instances("web")
     as web`, or a plain `with` if there is no event loop.
 
     `endpoints` is the store's endpoints, or an existing client. Entering the block waits until the list is loaded, but
     no longer than `wait_s`. After a timeout, the list is empty until the store responds.
 
-    Changes arrive within milliseconds. While no member is reachable, the list keeps the last known instances.
+    Changes arrive within milliseconds. While no member is reachable, the list keeps the last known instances. In a
+    forked process, the list reconnects when it is first read.
     """
 
     def __init__(self, service: str, *, endpoints: Endpoints = "127.0.0.1:2379", wait_s: float = 5.0) -> None:
@@ -34,21 +36,29 @@ class Instances(Background, Sequence[Instance]):
     def _work(self, client: Client) -> Coroutine[Any, Any, None]:
         return InstanceWatcher(client, self.service, self.reconcile).run()
 
+    async def _open(self) -> None:
+        await super()._open()
+        self._detach_when_canceled(self._task)
+
+    def _current(self) -> tuple[Instance, ...]:
+        self._before_read()
+        return self._ready
+
     def pick(self) -> Instance:
         """Returns a random instance, chosen in proportion to the weights. Raises `NobodyReady` if there is none."""
-        ready = [instance for instance in self._ready if instance.weight]
+        ready = [instance for instance in self._current() if instance.weight]
         if not ready:
             raise NobodyReady(f"{self.service} has no ready instance")
         return random.choices(ready, [instance.weight for instance in ready])[0]
 
     def __getitem__(self, index: int) -> Instance:  # type: ignore[override]
-        return self._ready[index]
+        return self._current()[index]
 
     def __len__(self) -> int:
-        return len(self._ready)
+        return len(self._current())
 
     def __iter__(self) -> Iterator[Instance]:
-        return iter(self._ready)
+        return iter(self._current())
 
     def reconcile(self, instances: Sequence[Instance]) -> None:
         """Updates the list. The watcher calls this with all instances that are ready or draining."""

@@ -18,12 +18,11 @@ def _kvstore_session_member() -> Iterator[RunningMember]:
 
 @pytest.fixture
 def kvstore_member(_kvstore_session_member: RunningMember, monkeypatch: pytest.MonkeyPatch) -> RunningMember:
-    """A running member without keys, even if the previous test stopped or killed it. The developer's own
+    """A running member without keys or users, even if the previous test stopped or killed it. The developer's own
     contexts are hidden during the test, so that the code under test cannot reach a real cluster through them."""
     monkeypatch.setenv("KVCTL_CONFIG", os.devnull)
     monkeypatch.delenv("KVCTL_CONTEXT", raising=False)
-    _kvstore_session_member.start()
-    _kvstore_session_member.clear()
+    _kvstore_session_member.reset()
     return _kvstore_session_member
 
 

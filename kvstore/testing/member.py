@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -13,10 +15,29 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from kvstore.client import ClientError
 from kvstore.client.sync import Client
 
 START_TIMEOUT_S = 30.0
 POLL_S = 0.005
+
+_PACKAGE_PARENT = str(Path(__file__).parents[2])
+_RUN_TETHERED = """
+import os, signal, sys, threading, time
+
+def stop_when_orphaned(parent_pid):
+    while os.getppid() == parent_pid:
+        time.sleep(0.1)
+    os.kill(os.getpid(), signal.SIGTERM)
+
+if (package_parent := sys.argv.pop(1)) not in sys.path:
+    sys.path.insert(0, package_parent)
+threading.Thread(target=stop_when_orphaned, args=(int(sys.argv.pop(1)),), daemon=True).start()
+from kvstore.__main__ import main
+sys.exit(main())
+"""
+"""A program that runs a member until its parent exits. It polls, because a pipe would stay open in the parent's forked
+children, and Linux's parent death signal is sent as soon as the thread that started the member ends."""
 
 
 class MemberFailed(Exception):
@@ -29,12 +50,17 @@ class RunningMember:
     restart."""
 
     def __init__(self, folder: Path, flags: Sequence[str]) -> None:
+        if importlib.util.find_spec("kvstore.member") is None:
+            raise MemberFailed(
+                "kvctl-client contains no server: uninstall it and install the full distribution, kvctl, for tests"
+            )
         self.folder = folder
+        self._owner_pid = 0  # the process that started the member
         client_port, peer_port = free_port(), free_port()
         self.endpoint = f"127.0.0.1:{client_port}"
         peers = f"http://127.0.0.1:{peer_port}"
-        self._command = [
-            *(sys.executable, "-m", "kvstore", "--data-dir", str(folder / "data")),
+        self._flags = [
+            *("--data-dir", str(folder / "data")),
             *("--listen-client-urls", f"http://{self.endpoint}"),
             *("--advertise-client-urls", f"http://{self.endpoint}"),
             *("--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers),
@@ -51,16 +77,36 @@ class RunningMember:
         with self.client() as client:
             client.delete("", prefix=True)
 
+    def reset(self) -> None:
+        """Starts the member if necessary, and deletes every key. If a test has left users, roles or authentication
+        behind, the member restarts with an empty data directory."""
+        self.start()
+        with contextlib.suppress(ClientError), self.client() as client:
+            if not client.users() and not client.roles():
+                return self.clear()
+        self.kill()
+        shutil.rmtree(self.folder / "data")
+        self.start()
+
     def start(self) -> None:
         """Starts the member unless it is running, and waits until it responds. Raises `MemberFailed` if it does not."""
-        if self._process is not None and self._process.poll() is None:
+        if self._process is not None and (self._owner_pid != os.getpid() or self._process.poll() is None):
             return
         environment = {
             name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "KVSTORE_"))
         }
+        # -P keeps files such as raft.py in the working directory from replacing the member's modules. The new session
+        # keeps Ctrl-C from stopping the member before the application has finished with it.
+        command = [sys.executable, "-P", "-c", _RUN_TETHERED, _PACKAGE_PARENT, str(os.getpid()), *self._flags]
+        self._owner_pid = os.getpid()
         with (self.folder / "log").open("ab") as log:
             self._process = subprocess.Popen(
-                self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=environment,
+                start_new_session=True,
             )
         deadline = time.monotonic() + START_TIMEOUT_S
         while not self._answers():
@@ -84,6 +130,8 @@ class RunningMember:
         self._end(signal.SIGKILL)
 
     def _end(self, signal_number: int) -> None:
+        if self._owner_pid != os.getpid():  # The member belongs to the parent of this process.
+            return
         process, self._process = self._process, None
         if process is not None:
             process.send_signal(signal_number)
@@ -117,13 +165,19 @@ def running_member(*flags: str, folder: str | os.PathLike[str] | None = None) ->
             client.put("greeting", "hello")
 
     `flags` are additional command-line flags for `kvstore`. If `folder` is given, the data is stored in that directory
-    and kept after the block exits. Otherwise the data is deleted."""
-    with contextlib.ExitStack() as stack:
-        if folder is None:
-            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-"))
-        directory = Path(folder)
-        directory.mkdir(parents=True, exist_ok=True)
+    and kept after the block exits. Otherwise the data is deleted.
+
+    The member also stops if this process is killed. It keeps running when a forked process exits the block."""
+    directory = Path(tempfile.mkdtemp(prefix="kvstore-") if folder is None else folder)
+    directory.mkdir(parents=True, exist_ok=True)
+    pid = os.getpid()
+    try:
         member = RunningMember(directory, flags)
-        stack.callback(member.stop)
-        member.start()
-        yield member
+        try:
+            member.start()
+            yield member
+        finally:
+            member.stop()
+    finally:
+        if folder is None and pid == os.getpid():
+            shutil.rmtree(directory)

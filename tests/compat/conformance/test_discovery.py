@@ -1,10 +1,17 @@
-"""Announcing and finding services from Python, with and without an event loop; and members for tests."""
+"""Announcing and finding services from Python, and the embedded member for tests."""
+
+import signal
+import socket
+import subprocess
+import sys
 
 import pytest
 
-from kvstore.client import Client
+from kvstore.client import Client, sync
 from kvstore.discovery import Instances, NobodyReady, announce
 from kvstore.testing import running_member
+from tests.support.http import fetch
+from tools.launcher.ports import free_ports
 from tools.launcher.waiting import wait_for
 
 
@@ -39,3 +46,105 @@ def test_given_folder_keeps_the_data(tmp_path):
     for expected in (None, b"1"):
         with running_member(folder=tmp_path / "state") as member, member.client() as client:
             assert client.swap("runs", "1") == expected
+
+
+def test_announcement_follows_the_listening_socket(endpoint):
+    (port,) = free_ports(1)
+    with (
+        Instances("web", endpoints=endpoint) as web,
+        announce("web", port=port, endpoints=endpoint, when_listening=True),
+    ):
+        assert not web
+        for _ in range(2):
+            with socket.create_server(("127.0.0.1", port)):
+                wait_for(lambda: len(web) == 1, "the instance is announced")
+            wait_for(lambda: not web, "the instance is withdrawn")
+
+
+SERVER = """
+import signal, sys, time
+from kvstore.client.sync import Client
+from kvstore.discovery import announce
+
+def stop(*_):
+    print(len(Client(sys.argv[1]).values(announced.instance.key)))
+    sys.exit()
+
+signal.signal(signal.SIGTERM, stop)
+with announce("web", port=9, endpoints=sys.argv[1], ttl_s=600) as announced:
+    print(announced.instance.key.decode(), flush=True)
+    sys.stdin.read()
+"""
+
+
+@pytest.fixture
+def start_worker(endpoint):
+    """Starts a process that announces the same instance as all others. Returns it and the instance's key."""
+    workers = []
+
+    def start():
+        command = [sys.executable, "-c", SERVER, endpoint]
+        workers.append(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
+        return workers[-1], workers[-1].stdout.readline().strip()
+
+    yield start
+    for worker in workers:
+        with worker:
+            worker.kill()
+
+
+def test_instance_is_withdrawn_before_the_sigterm_handler_runs(start_worker):
+    worker, _ = start_worker()
+    worker.terminate()
+    assert (worker.stdout.read(), worker.wait(20)) == ("0\n", 0)
+
+
+def test_instance_stays_until_its_last_worker_exits(endpoint, start_worker):
+    old, key = start_worker()
+    with sync.Client(endpoint) as client, client.watch(key, no_put=True) as deletions:
+        deletions.created()
+        for _ in range(2):
+            new, _ = start_worker()
+            old.stdin.close()
+            assert old.wait(20) == 0
+            old = new
+        last_workers = [old, start_worker()[0]]
+        before_exit = client.get(key).revision
+        for worker in last_workers:
+            worker.stdin.close()
+        assert deletions.next(20).revision > before_exit
+        assert [worker.wait(20) for worker in last_workers] == [0, 0]
+        assert client.value(key) is None
+
+
+EMBEDDING = """
+import os, sys
+from kvstore.testing import running_member
+
+with running_member(folder="state") as member:
+    if not os.fork():
+        sys.exit()
+    os.wait()
+    print(member.endpoint, flush=True)
+    sys.stdin.read()
+"""
+
+
+def test_embedded_member_lives_exactly_as_long_as_its_application(tmp_path):
+    (tmp_path / "raft.py").write_text("raise SystemExit('a module of the application')")
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", EMBEDDING], cwd=tmp_path, text=True, **pipes) as application:
+        url = f"http://{application.stdout.readline().strip()}/health"
+        assert fetch(url)[0] == 200
+        application.send_signal(signal.SIGKILL)
+    wait_for(lambda: fetch(url)[0] == 0, "the member stops")
+
+
+def test_reset_removes_authentication(member):
+    with member.client() as client:
+        client.user_add("root", "secret")
+        client.user_grant_role("root", "root")
+        client.auth_enable()
+    member.reset()
+    with member.client() as client:
+        assert (client.users(), client.values("")) == ([], {})

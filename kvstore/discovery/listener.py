@@ -1,0 +1,86 @@
+"""Observes the listening sockets of this process and its parent, through Linux's /proc. Elsewhere, none is found."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+
+from kvstore.shared.backoff import Backoff
+
+CHECK_S = 0.05
+"""Seconds between checks that a listening socket is still open. Each check is one system call."""
+SEARCH_MAX_S = 2.0
+"""The longest pause in seconds between searches for the socket. Behind a port mapping, it is never found."""
+_LISTEN = "0A"
+
+
+class Listener:
+    """The sockets on which this process accepts connections for one TCP port."""
+
+    def __init__(self, port: int) -> None:
+        self._port = port
+        self._inodes: set[int] = set()  # of all sockets on the port, as of the last search
+        self._descriptors: dict[int, int] = {}  # the inode of each descriptor of this process
+        self._was_found = False
+
+    async def until_open(self) -> None:
+        """Waits until this process listens on the port."""
+        backoff = Backoff(CHECK_S, SEARCH_MAX_S)
+        while not self._is_open():  # noqa: ASYNC110 - the kernel sends no event
+            await asyncio.sleep(backoff.next_s())
+
+    async def until_closed(self) -> None:
+        """Waits until this process has listened on the port and no longer does."""
+        await self.until_open()
+        while self._is_open():  # noqa: ASYNC110
+            await asyncio.sleep(CHECK_S)
+
+    def is_kept_by_parent(self) -> bool:
+        """Returns whether this process is a worker whose supervisor keeps the port open. New connections then wait for
+        the next worker instead of being refused."""
+        self._is_open()
+        return self._was_found and bool(_descriptors(os.getppid(), _listening_inodes(self._port)))
+
+    def _is_open(self) -> bool:
+        if any(_inode(descriptor) == inode for descriptor, inode in self._descriptors.items()):
+            return True
+        inodes = _listening_inodes(self._port)
+        if (
+            inodes != self._inodes or self._descriptors
+        ):  # A server may have thousands of descriptors to examine.
+            self._inodes, self._descriptors = inodes, _descriptors(os.getpid(), inodes)
+        self._was_found |= bool(self._descriptors)
+        return bool(self._descriptors)
+
+
+def _inode(descriptor: int) -> int | None:
+    try:
+        return os.fstat(descriptor).st_ino
+    except OSError:
+        return None
+
+
+def _listening_inodes(port: int) -> set[int]:
+    """Returns the inodes of the sockets that listen on the port. The kernel lists them before all connections."""
+    inodes = set()
+    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
+        with contextlib.suppress(OSError), open(table) as lines:
+            for fields in map(str.split, itertools.islice(lines, 1, None)):
+                if fields[3] != _LISTEN:
+                    break
+                if int(fields[1].rpartition(":")[2], 16) == port:
+                    inodes.add(int(fields[9]))
+    return inodes
+
+
+def _descriptors(pid: int, inodes: set[int]) -> dict[int, int]:
+    """Returns the descriptors of a process that refer to these sockets, each with its inode."""
+    links, found = {f"socket:[{inode}]": inode for inode in inodes}, {}
+    with contextlib.suppress(OSError):
+        for name in os.listdir(f"/proc/{pid}/fd") if inodes else ():
+            with contextlib.suppress(OSError):
+                if (inode := links.get(os.readlink(f"/proc/{pid}/fd/{name}"))) is not None:
+                    found[int(name)] = inode
+    return found
