@@ -20,11 +20,14 @@ from kvstore.cli.run import with_client, write
 from kvstore.cli.signals import Stop, stopping, until_any
 
 ELECTION_TTL_S = 60
+KILL_AFTER_S = 5.0
+"""Seconds that a command gets to exit after SIGTERM when --stop-on-loss stops it."""
 
 LOCK_EXAMPLE = """\b
 Examples:
   kvctl lock backup                          # holds the lock until you press Ctrl-C
   kvctl lock backup --ttl 30 -- ./backup --full
+  kvctl lock scheduler --stop-on-loss -- ./scheduler
 
 COMMAND gets the lock's key in ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV. kvctl exits with its exit status."""
 
@@ -38,17 +41,24 @@ COMMAND gets the lock's key in ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV. 
     default=10,
     show_default=True,
 )
+@switch(
+    "--stop-on-loss",
+    f"If the lock is lost, stop COMMAND and its child processes with SIGTERM, and with SIGKILL after {KILL_AFTER_S:g} "
+    "seconds, and exit with an error. By default, kvctl only prints a warning.",
+)
 @click.pass_obj
-def lock(settings: Settings, arguments: tuple[str, ...], ttl: int) -> int:
+def lock(settings: Settings, arguments: tuple[str, ...], ttl: int, stop_on_loss: bool) -> int:
     """Acquire the lock NAME and hold it while COMMAND runs, or until you stop kvctl."""
     if not arguments:
         raise bad_arguments("lock takes a lock name argument and an optional command to execute")
+    if stop_on_loss and len(arguments) == 1:
+        raise bad_arguments("--stop-on-loss needs a command: kvctl lock NAME --stop-on-loss -- COMMAND")
     printer = settings.printer()
 
     async def hold(client: aio.Client) -> int:
         async with stopping() as stop, _held(client.lock(arguments[0], ttl_s=ttl), stop) as lock:
             if len(arguments) > 1:
-                return await _run(arguments[1:], lock, stop)
+                return await _run(arguments[1:], lock, stop, stop_on_loss)
             await _show(client, lock, printer)
             await _hold(lock, stop)
             return 0
@@ -116,36 +126,64 @@ async def _hold(lock: aio.Leased, stop: asyncio.Event) -> None:
         raise CommandFailed("session expired")
 
 
-async def _run(command: tuple[str, ...], lock: aio.Leased, stop: Stop) -> int:
+async def _run(command: tuple[str, ...], lock: aio.Leased, stop: Stop, stop_on_loss: bool) -> int:
     """Runs the command with ETCD_LOCK_KEY and ETCD_LOCK_REV set, forwards signals to it, and returns its exit status.
-    If the lock is lost, kvctl prints a warning and lets the command continue, because only the command can decide what
-    is safe."""
+    With `stop_on_loss`, the command gets its own session, so that its child processes can be stopped with it."""
     variables = {"ETCD_LOCK_KEY": os.fsdecode(lock.key), "ETCD_LOCK_REV": str(lock.token)}
     try:
-        process = await asyncio.create_subprocess_exec(*command, env={**os.environ, **variables})
+        process = await asyncio.create_subprocess_exec(
+            *command, env={**os.environ, **variables}, start_new_session=stop_on_loss
+        )
     except OSError as error:
         raise CommandFailed(f"{command[0]}: {error.strerror}") from None
 
-    async def forward_sigterm() -> None:
+    async def forward_signal() -> None:
         await stop.wait()
-        # SIGINT comes from a terminal, which has sent it to the command too.
-        if stop.received is signal.SIGTERM:
+        if stop_on_loss:
+            _signal_group(process, stop.received or signal.SIGTERM)
+        elif (
+            stop.received is signal.SIGTERM
+        ):  # SIGINT comes from a terminal, which has sent it to the command too.
             with contextlib.suppress(ProcessLookupError):
                 process.send_signal(signal.SIGTERM)
 
-    async def warn_when_lost() -> None:
-        await lock.wait_lost()
-        click.echo("the lock is lost: its session expired; the command still runs", err=True)
-
-    helpers = [asyncio.create_task(forward_sigterm()), asyncio.create_task(warn_when_lost())]
+    forwarding = asyncio.create_task(forward_signal())
+    exited, lost = asyncio.create_task(process.wait()), asyncio.create_task(lock.wait_lost())
     try:
-        status = await process.wait()
+        await asyncio.wait((exited, lost), return_when=asyncio.FIRST_COMPLETED)
+        if stop_on_loss and lock.is_lost:
+            await _stop_group(process)
+            raise CommandFailed("the lock was lost, so the command was stopped")
+        if not exited.done():
+            click.echo("the lock is lost: its session expired; the command still runs", err=True)
+        status = await exited
     finally:
-        for helper in helpers:
-            helper.cancel()
+        for task in (forwarding, exited, lost):
+            task.cancel()
     if status:
         click.echo(f"Error: {'exit status' if status > 0 else 'signal'} {abs(status)}", err=True)
     return status if status >= 0 else 128 - status
+
+
+def _signal_group(process: asyncio.subprocess.Process, number: int) -> bool:
+    """Sends a signal to the command's process group. Returns False if no process is left in it."""
+    try:
+        os.killpg(process.pid, number)
+    except (ProcessLookupError, PermissionError):
+        return False
+    return True
+
+
+async def _stop_group(process: asyncio.subprocess.Process) -> None:
+    """Stops the command's process group with SIGTERM and, after KILL_AFTER_S, with SIGKILL."""
+    _signal_group(process, signal.SIGTERM)
+    try:
+        async with asyncio.timeout(KILL_AFTER_S):
+            while _signal_group(process, 0):  # noqa: ASYNC110 - only the direct child can be waited for
+                await asyncio.sleep(0.02)
+    except TimeoutError:
+        _signal_group(process, signal.SIGKILL)
+    await process.wait()
 
 
 async def _observe(client: aio.Client, name: str, printer: output.Printer) -> None:

@@ -101,9 +101,20 @@ def test_a_lock_whose_lease_ends_is_lost(endpoint, start):
     assert (runner.returncode, error) == (3, "Error: exit status 3\n")
 
 
-def test_sigterm_is_passed_on_to_the_command(endpoint, start):
+@pytest.mark.parametrize("ignored", ["USR1", pytest.param("TERM", marks=pytest.mark.deep)])
+def test_stop_on_loss_stops_the_command_and_its_children(endpoint, start, ignored):
+    script = f"trap '' {ignored}; sleep 600 & echo on; wait"
+    runner = start("kvctl", "lock", "guarded", "--stop-on-loss", "--", "sh", "-c", script)
+    assert runner.stdout.readline() == "on\n"
+    kvctl(endpoint, "del", "--prefix", "guarded/")
+    _, error = runner.communicate(timeout=20)  # This returns only when no process has the pipes open.
+    assert (runner.returncode, error) == (1, "Error: the lock was lost, so the command was stopped\n")
+
+
+@pytest.mark.parametrize("flags", [(), ("--stop-on-loss",)])
+def test_sigterm_is_passed_on_to_the_command(endpoint, start, flags):
     script = "trap 'exit 9' TERM; echo on; read go"
-    runner = start("kvctl", "lock", "brief", "--", "sh", "-c", script, stdin=subprocess.PIPE)
+    runner = start("kvctl", "lock", "brief", *flags, "--", "sh", "-c", script, stdin=subprocess.PIPE)
     assert runner.stdout.readline() == "on\n"
     runner.send_signal(signal.SIGTERM)
     assert runner.wait(20) == 9
