@@ -22,7 +22,7 @@ RUN := tools/with-tmpdir $(BIN)/python
 PYTEST := $(RUN) -m pytest
 ALL_CORES := -n $(WORKERS) --dist worksteal
 
-VERIFY := simulation members bugs crash archive differential generated cluster conformance takeover abuse routing console compiled speed containers packages
+VERIFY := simulation members bugs crash archive differential generated cluster conformance takeover abuse routing python console compiled speed containers packages
 .PHONY: chaos help venv compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel verify $(VERIFY:%=verify-%) programs bench \
 	ready-to-routed clean verify-ci mutants test-compiled test-routing containers bench-smoke
 
@@ -92,6 +92,7 @@ release: $(LIGHT) $(ACTIONLINT)/.got $(UV)/.got ## build and test all release fi
 	git archive HEAD | tar -x -C build/source
 	KVSTORE_COMPILE=0 uv build --quiet --no-create-gitignore --out-dir $(RELEASE) build/source # the archive, and from that a wheel for every Python
 	$(RUN) -m tests.system.installed $(RELEASE)/*.whl
+	uv build --quiet --no-create-gitignore --wheel --out-dir $(RELEASE) build/source/deploy/client
 	$(MAKE) deb wheels DIST=$(RELEASE)
 	$(RUN) -m tests.system.installed $(RELEASE)/*.deb
 	$(if $(NO_IMAGE),,PYTHON=$(BIN)/python deploy/image/build $(RELEASE)/*-cp311-*.whl $(RELEASE))
@@ -238,6 +239,9 @@ verify-abuse: $(STAMP) ## check that abusive clients cannot exhaust a member or 
 
 verify-routing: $(STAMP) ## test announcing and routing with every supported proxy
 	$(PYTEST) tests/integration/routing -n 2 --dist loadfile
+
+verify-python: $(STAMP) ## test the client-only wheel, and the guides under gunicorn, uvicorn and Celery
+	$(PYTEST) tests/system/python --timeout 600
 
 verify-console: $(STAMP) site ## test the web console and the site in Chromium
 	$(PYTEST) tests/integration/console

@@ -1,4 +1,7 @@
-"""Runs the Python examples of a page, from top to bottom: python python_examples.py PAGE
+"""Runs the Python examples of a page, from top to bottom: python python_examples.py PAGE [ENDPOINT]
+
+Without an endpoint, the examples run against a new member. With one, they run against that store, as they do for a user
+of the client-only distribution, who has neither the server nor its dependencies.
 
 This file imports no test code, so that it also runs in an environment that has only the installed package.
 """
@@ -7,31 +10,35 @@ import re
 import sys
 from pathlib import Path
 
+from kvstore.client.sync import Client
 from kvstore.testing import running_member
 
 NOT_RUN = (
-    "from fastapi import",  # these examples need libraries that kvstore does not depend on
-    "import requests",
+    "import requests",  # these examples need libraries that kvstore does not depend on
     "import aiohttp",
     "from opentelemetry import",
     "srv_endpoints(",  # needs a domain with such records
 )
+NEED_FULL_DISTRIBUTION = ("running_member(", "from prometheus_client import")
 
 
-def run(page, member):
-    """Runs the examples, and returns their number. An exception in an example propagates."""
-    examples = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
-    names = {"__name__": "__main__"}
-    for example in examples:
-        source = example.replace("127.0.0.1:2379", member.endpoint)
-        source = re.sub(r'(announce|Instances)\("web"', rf'\1("web", endpoints="{member.endpoint}"', source)
+def run(page, endpoint, not_run=NOT_RUN):
+    """Runs the examples, and returns the number of those that ran. An exception in an example propagates."""
+    names, count = {"__name__": "__main__"}, 0
+    for example in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL):
+        source = example.replace("127.0.0.1:2379", endpoint)
+        source = re.sub(r'(announce|Instances)\("web"', rf'\1("web", endpoints="{endpoint}"', source)
         code = compile(source, page, "exec")
-        if not any(text in example for text in NOT_RUN):
-            names["client"] = member.client()  # an earlier example may have closed the client
+        if not any(text in example for text in not_run):
+            names["client"] = Client(endpoint)  # an earlier example may have closed the client
             exec(code, names)
-    return len(examples)
+            count += 1
+    return count
 
 
 if __name__ == "__main__":
-    with running_member() as running:
-        print(f"{run(Path(sys.argv[1]), running)} examples")
+    if len(sys.argv) > 2:
+        print(f"{run(Path(sys.argv[1]), sys.argv[2], NOT_RUN + NEED_FULL_DISTRIBUTION)} examples")
+    else:
+        with running_member() as member:
+            print(f"{run(Path(sys.argv[1]), member.endpoint)} examples")

@@ -121,7 +121,7 @@ def test_every_command_on_a_page_is_in_a_block_that_is_run():
 @pytest.mark.parametrize("page", ["python.md", "python-reference.md"])
 def test_every_python_example_runs(page):
     with running_member() as member:
-        assert python_examples.run(ROOT / path_of(page.removesuffix(".md")), member) > 10
+        assert python_examples.run(ROOT / path_of(page.removesuffix(".md")), member.endpoint) > 10
 
 
 def test_replacements_for_other_clients_calls_exist():

@@ -1,0 +1,117 @@
+"""The client-only distribution is small, complete, and compatible with the libraries that applications already have."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.system.python.environments import Environment
+from tools.launcher.cluster import running_cluster
+
+pytestmark = pytest.mark.deep
+
+ROOT = Path(__file__).parents[3]
+TUTORIAL = (ROOT / "tests/support/python_examples.py", ROOT / "docs/tutorials/python.md")
+
+
+@pytest.fixture(scope="module")
+def environment(client_wheel, tmp_path_factory):
+    return Environment(tmp_path_factory.mktemp("client"), client_wheel)
+
+
+def run_tutorial(environment, server="kvstore", **variables):
+    with running_cluster(server) as cluster:
+        output = environment.python(*TUTORIAL, cluster.endpoints[0], **variables)
+    assert "Settings(mode='safe', workers=4)" in output
+    assert int(output.split()[-2]) >= 9
+
+
+def test_installation_is_small(environment):
+    size = sum(path.stat().st_size for path in environment.site_packages.rglob("*") if path.is_file())
+    installed = sorted(path.name.partition("-")[0] for path in environment.site_packages.glob("*.dist-info"))
+    print(f"{size / 1e6:.1f} MB")
+    assert installed == ["hpack", "kvctl_client", "protobuf"]
+    assert size < 10_000_000
+
+
+@pytest.mark.parametrize("server", ["kvstore", "etcd"])
+def test_tutorial_runs(environment, server):
+    run_tutorial(environment, server)
+
+
+def test_missing_parts_name_what_to_install(environment, tmp_path):
+    (tmp_path / "config").write_text("contexts: {prod: {endpoints: '127.0.0.1:1'}}\n")
+    program = """
+from kvstore.client import Client, srv_endpoints
+from kvstore.testing import running_member
+for use in (lambda: running_member().__enter__(), lambda: srv_endpoints("test"), lambda: Client(context="prod")):
+    try:
+        use()
+    except Exception as error:
+        print(error)
+"""
+    server, dns, yaml = environment.python("-c", program, KVCTL_CONFIG=str(tmp_path / "config")).splitlines()
+    assert "install the full distribution" in server
+    assert dns.endswith("install kvctl-client[dns]")
+    assert yaml.endswith("install kvctl-client[yaml]")
+
+
+def test_installation_from_a_git_url_works_with_the_oldest_protobuf(repository, tmp_path):
+    url = f"git+file://{repository}#subdirectory=deploy/client"
+    run_tutorial(Environment(tmp_path, url, "protobuf==4.25.0"))
+
+
+@pytest.mark.parametrize(
+    ("library", "implementation"),
+    [
+        ("aetcd", "upb"),
+        ("etcd3", "python"),
+    ],  # python-etcd3's generated code needs the pure-Python implementation
+)
+def test_client_works_alongside_another_etcd_client(client_wheel, tmp_path, library, implementation):
+    environment = Environment(tmp_path, client_wheel, library)
+    ours = "import sys; from kvstore.client.sync import Client"
+    use = "client = Client(sys.argv[1]); client.put('key', 'value'); print(client.value('key'))"
+    with running_cluster() as cluster:
+        for imports in (f"import {library}; {ours}", f"{ours}; import {library}"):
+            program = ["-c", f"{imports}; {use}", cluster.endpoints[0]]
+            output = environment.python(*program, PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION=implementation)
+            assert output == "b'value'\n"
+
+
+def test_locks_work_while_freezegun_stops_the_clock(frameworks):
+    program = """
+import sys, time, freezegun
+from kvstore.client.sync import Client
+client = Client(sys.argv[1])
+with freezegun.freeze_time("2030-01-01"), client.lock("job", ttl_s=2) as lock:
+    try:
+        client.lock("job").acquire(4)
+    except TimeoutError:
+        print(lock.is_held)
+"""
+    with running_cluster() as cluster:
+        assert frameworks.python("-c", program, cluster.endpoints[0]) == "True\n"
+
+
+def test_pydantic_model_validates_its_own_fields(frameworks):
+    program = """
+import sys, pydantic
+from kvstore.client.sync import Client
+
+class Settings(pydantic.BaseModel):
+    size: pydantic.PositiveInt = 1
+    hosts: list[str] = []
+    text: str = ""
+
+client = Client(sys.argv[1])
+for name, value in {"size": "2", "hosts": '["a"]', "text": "[1]"}.items():
+    client.put(f"config/{name}", value)
+view = client.view("config/").open()
+settings = view.decoded(Settings)
+client.put("config/size", "0")
+next(view.changes())
+print(settings.get(), settings.error.errors()[0]["type"])
+"""
+    with running_cluster() as cluster:
+        output = frameworks.python("-c", program, cluster.endpoints[0])
+    assert output == "size=2 hosts=['a'] text='[1]' greater_than\n"

@@ -1,0 +1,281 @@
+"""The FastAPI, Django and Celery guides, with their files and commands, under real uvicorn, gunicorn and Celery."""
+
+import contextlib
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import threading
+import time
+from pathlib import Path
+
+import pytest
+
+from kvstore.client.sync import Client
+from kvstore.discovery import Instances, NobodyReady
+from tests.support.http import fetch
+from tools.launcher.cluster import running_cluster
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Process
+from tools.launcher.waiting import wait_for
+
+pytestmark = pytest.mark.deep
+
+GUIDES = Path(__file__).parents[3] / "docs" / "how-to"
+START_S = 60.0
+
+# The job holds a file lock while it runs. The kernel releases that lock when a worker is killed.
+JOBS = """
+import asyncio, contextlib, fcntl, os, time
+
+@contextlib.contextmanager
+def recorded():
+    with open({runs!r}, "a", buffering=1) as runs:
+        try:
+            fcntl.flock(runs, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            print(os.getpid(), file=runs)
+        except BlockingIOError:
+            print("overlap", file=runs)
+        yield
+
+def blocking():
+    with recorded():
+        time.sleep(0.2)
+
+async def asynchronous():
+    with recorded():
+        await asyncio.sleep(0.2)
+
+delete_expired_sessions = {job}
+"""
+CELERY_CONFIG = """
+broker_url = "filesystem://"
+broker_transport_options = {
+    "data_folder_in": "broker", "data_folder_out": "broker", "control_folder": "control", "polling_interval": 0.05
+}
+result_backend = "file://results"
+worker_enable_remote_control = False
+"""
+GREET_FROM_CELERY = """
+import json, tasks
+results = [tasks.greet.delay() for _ in range(8)]
+print(json.dumps([result.get(30, interval=0.02) for result in results]))
+"""
+SCHEDULE_CLEAN_UPS = """
+import tasks, time
+while True:
+    tasks.clean_up.delay()
+    time.sleep(0.05)
+"""
+
+
+@pytest.fixture
+def cluster():
+    with running_cluster(size=3) as running:
+        yield running
+
+
+@pytest.fixture
+def client(cluster):
+    with Client(cluster.endpoints) as made:
+        yield made
+
+
+class Deployment:
+    """Runs copies of a guide's application, each in its own directory and on its own port."""
+
+    def __init__(self, directory, environment, cluster, stack):
+        self._directory = directory
+        self._environment = environment
+        self._endpoints = ",".join(cluster.endpoints)
+        self._stack = stack
+        self._runs = directory / "runs"
+        self._runs.touch()
+
+    def start(self, guide, **replacements):
+        """Writes the guide's files, and starts its first command. Returns the process and its directory."""
+        (port,) = free_ports(1)
+        directory = self._directory / str(port)
+        directory.mkdir()
+        text = (GUIDES / f"python-{guide}.md").read_text()
+        adapted = {"127.0.0.1:2379": self._endpoints, "0.0.0.0": "127.0.0.1", "sleep(60)": "sleep(0.01)"}
+        text = re.sub(r"\b8000\b", str(port), text)
+        for old, new in (adapted | replacements).items():
+            text = text.replace(old, new)
+        if guide == "django":
+            self.run(directory, "django-admin", "startproject", "mysite", ".")
+        if guide == "celery":
+            (directory / "celeryconfig.py").write_text(CELERY_CONFIG)
+            for name in ("broker", "control", "results"):
+                (directory / name).mkdir()
+        for name, source in re.findall(r"```python\n# (\S+)\n(.*?)```", text, re.DOTALL):
+            (directory / name).write_text(source)
+        job = "asynchronous" if guide == "fastapi" else "blocking"
+        (directory / "jobs.py").write_text(JOBS.format(runs=str(self._runs), job=job))
+        command = shlex.split(re.search(r"```sh long\n(.*)", text)[1])
+        return self.spawn(directory, *command, endpoint=f"127.0.0.1:{port}"), directory
+
+    def run(self, directory, *command):
+        return subprocess.check_output(
+            command, cwd=directory, env=self._environment.variables, timeout=START_S
+        )
+
+    def spawn(self, directory, *command, endpoint=""):
+        options = {"cwd": directory, "env": self._environment.variables, "start_new_session": True}
+        process = Process(command[0], endpoint, command, directory / f"{command[0]}.log", options=options)
+        process.start()
+        self._stack.callback(kill_with_workers, process)
+        return process
+
+    def runs(self):
+        """Returns the process ID of each run of the job so far. Raises AssertionError if two runs overlapped."""
+        lines = self._runs.read_text().split()
+        assert "overlap" not in lines
+        return [int(line) for line in lines]
+
+    def check_job_survives_failures(self, cluster):
+        """Kills the store's leader, and then the worker that runs the job. The job must continue after each."""
+
+        def wait_for_runs(count, except_in=0):
+            known = len(self.runs())
+            wait_for(
+                lambda: sum(pid != except_in for pid in self.runs()[known:]) >= count, "the job runs", START_S
+            )
+
+        wait_for_runs(5)
+        cluster.leader().kill()
+        wait_for_runs(30)  # longer than the TTL
+        worker = self.runs()[-1]
+        os.kill(worker, signal.SIGKILL)
+        wait_for_runs(10, except_in=worker)
+
+
+def kill_with_workers(process):
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait_exit()
+    print(process.log_tail(1500))
+
+
+@pytest.fixture
+def deployment(tmp_path, frameworks, cluster):
+    with contextlib.ExitStack() as stack:
+        yield Deployment(tmp_path, frameworks, cluster, stack)
+
+
+def check_setting_reaches_every_worker(client, key, ask):
+    """`ask` returns responses of the application, which has two workers."""
+
+    def wait_for_greeting(expected):
+        latest = {}
+
+        def has_arrived():
+            latest.update({response["worker"]: response["greeting"] for response in ask()})
+            return list(latest.values()) == [expected, expected]
+
+        wait_for(has_arrived, lambda: f"both workers say {expected}, not {latest}", START_S)
+
+    wait_for_greeting("hello")
+    client.put(key, "hi")
+    wait_for_greeting("hi")
+    client.put(key, b"\xff")  # This is not valid text, so the last valid settings stay in use.
+    time.sleep(0.2)
+    wait_for_greeting("hi")
+    client.delete(key)
+
+
+@contextlib.contextmanager
+def steady_calls(web):
+    """Calls the service from two threads. Yields a list that receives the address and status of each call."""
+    calls, is_done = [], threading.Event()
+
+    def call():
+        while not is_done.wait(0.005):
+            try:
+                address = web.pick().address
+                calls.append((address, fetch(f"http://{address}/")[0]))
+            except NobodyReady:
+                calls.append(("no instance", 0))
+
+    threads = [threading.Thread(target=call) for _ in range(2)]
+    for thread in threads:
+        thread.start()
+    try:
+        yield calls
+    finally:
+        is_done.set()
+        for thread in threads:
+            thread.join()
+
+
+def wait_for_calls(calls, server, count):
+    known = len(calls)
+    wait_for(
+        lambda: calls[known:].count((server.endpoint, 200)) >= count, f"calls to {server.endpoint}", START_S
+    )
+
+
+def failures(calls):
+    return [call for call in calls if call[1] != 200]
+
+
+@pytest.mark.parametrize("guide", ["fastapi", "django"])
+def test_settings_and_singleton_job_in_web_workers(guide, deployment, cluster, client):
+    server, _ = deployment.start(guide)
+
+    def ask():
+        status, body = fetch(f"http://{server.endpoint}/")
+        assert status in (0, 200), body
+        return [json.loads(body)] if status else []
+
+    check_setting_reaches_every_worker(client, "config/web/greeting", ask)
+    deployment.start(guide)
+    deployment.check_job_survives_failures(cluster)
+
+
+@pytest.mark.parametrize("guide", ["fastapi", "django"])
+def test_graceful_restart_of_one_of_two_servers_fails_no_call(guide, deployment, client):
+    (restarted, _), (other, _) = deployment.start(guide), deployment.start(guide)
+    with Instances("web", endpoints=client) as web:
+        wait_for(lambda: len(web) == 2, "both servers are announced", START_S)
+        with steady_calls(web) as calls:
+            for _ in range(2):
+                wait_for_calls(calls, restarted, 100)
+                restarted.stop()
+                assert [instance.address for instance in web] == [other.endpoint]
+                restarted.start()
+            wait_for_calls(calls, restarted, 100)
+    assert failures(calls) == []
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_server_stays_announced_while_gunicorn_replaces_workers(workers, deployment, client):
+    options = {"--max-requests 1000": "--max-requests 40", "--workers 2": f"--workers {workers}"}
+    server, _ = deployment.start("django", **options)
+    with Instances("web", endpoints=client) as web:
+        wait_for(lambda: len(web), "the server is announced", START_S)
+        key = web[0].key
+        with client.watch(key, no_put=True) as deletions, steady_calls(web) as calls:
+            deletions.created()
+            wait_for_calls(calls, server, 300)
+            server.signal(signal.SIGHUP)
+            wait_for_calls(calls, server, 200)
+            with pytest.raises(TimeoutError):
+                deletions.next(0.1)
+        server.stop()
+        assert client.value(key) is None
+    assert failures(calls) == []
+    assert sum("Autorestarting worker" in line for line in server.lines) >= 5
+
+
+def test_settings_and_exclusive_task_in_celery_workers(deployment, cluster, client):
+    _, directory = deployment.start("celery")
+
+    def ask():
+        return json.loads(deployment.run(directory, "python", "-c", GREET_FROM_CELERY))
+
+    check_setting_reaches_every_worker(client, "config/tasks/greeting", ask)
+    deployment.spawn(directory, "python", "-c", SCHEDULE_CLEAN_UPS)
+    deployment.check_job_survives_failures(cluster)
