@@ -40,6 +40,20 @@ class Written:
     sent: dict[bytes, float] = field(default_factory=dict)
     states: dict[int, dict[bytes, bytes]] = field(default_factory=dict)
     """All keys and their values, at some revisions."""
+    requests: list[tuple[float, float]] = field(default_factory=list)
+    """The start and end of every write request."""
+
+    async def timed(self, request):
+        started = time.time()
+        try:
+            await request
+        finally:
+            self.requests.append((started, time.time()))
+
+    def settled_at(self, moment):
+        """Returns the time at which all writes that were sent before `moment` had ended. A write's timestamp is the
+        time of its proposal, so a restore to `moment` includes a slow write and all writes that overtook it."""
+        return max([moment, *(ended for started, ended in self.requests if started <= moment)])
 
 
 async def write(endpoints, name, written):
@@ -50,12 +64,12 @@ async def write(endpoints, name, written):
             key, number = b"w/%s/%d" % (name, number), number + 1
             written.sent[key] = time.time()
             try:
-                await client.put(key, b"%d" % number)
+                await written.timed(client.put(key, b"%d" % number))
                 written.acknowledged[key] = time.time()
                 if number % 5 == 0:
-                    await client.put(b"x/%s" % name, b"%d" % number)
+                    await written.timed(client.put(b"x/%s" % name, b"%d" % number))
                 if number % 15 == 0:
-                    await client.delete(b"x/", prefix=True)
+                    await written.timed(client.delete(b"x/", prefix=True))
             except ClientError:
                 await asyncio.sleep(0.02)
 
@@ -174,7 +188,8 @@ def run(folder, seed, moments):
     for number in range(moments):
         at = rng.randint(span.base.time_ms, span.end.time_ms) / 1000
         state = contents(folder / f"time-{number}", archive, at_ms=round(at * 1000))[1]
-        early = [key for key in state if written.sent.get(key, 0) > at + TICK_S + TIME_STEP_S + 0.001]
+        latest = written.settled_at(at + TIME_STEP_S) + TICK_S + 0.001
+        early = [key for key in state if written.sent.get(key, 0) > latest]
         assert not early, f"written after {at}: {early[:3]}"
         late = [key for key, acked in written.acknowledged.items() if acked < at and key not in state]
         assert not late, f"written before {at}: {late[:3]}"
