@@ -42,13 +42,17 @@ def _validate(model: Any, values: Mapping[str, bytes]) -> Any:
     fields: dict[str, object] = {}
     for name, value in values.items():
         alternatives = _alternatives(annotations.get(name, str))
-        if bytes in alternatives:
+        if bytes in alternatives or not _is_text(value):  # pydantic reports a value that is not text.
             fields[name] = value
         elif value.startswith((b"[", b"{")) and str not in alternatives:
             fields[name] = json.loads(value)
         else:
-            fields[name] = value.decode(errors="surrogateescape")
+            fields[name] = value.decode()
     return model.model_validate(fields)
+
+
+def _is_text(value: bytes) -> bool:
+    return value.decode(errors="ignore").encode() == value
 
 
 def _alternatives(annotation: Any) -> tuple[Any, ...]:

@@ -51,13 +51,16 @@ async def asynchronous():
 delete_expired_sessions = {job}
 """
 CELERY_CONFIG = """
-broker_url = "filesystem://"
-broker_transport_options = {
-    "data_folder_in": "broker", "data_folder_out": "broker", "control_folder": "control", "polling_interval": 0.05
-}
-result_backend = "file://results"
+broker_url = "sqla+sqlite:///broker.db"
+result_backend = "db+sqlite:///results.db"
 worker_enable_remote_control = False
 """
+CREATE_CELERY_TABLES = """
+import celery
+app = celery.Celery(config_source="celeryconfig")
+app.connection().default_channel.queue_declare("celery")
+app.AsyncResult("none").state
+"""  # The worker and the test would otherwise race to create them.
 GREET_FROM_CELERY = """
 import json, tasks
 results = [tasks.greet.delay() for _ in range(8)]
@@ -108,8 +111,7 @@ class Deployment:
             self.run(directory, "django-admin", "startproject", "mysite", ".")
         if guide == "celery":
             (directory / "celeryconfig.py").write_text(CELERY_CONFIG)
-            for name in ("broker", "control", "results"):
-                (directory / name).mkdir()
+            self.run(directory, "python", "-c", CREATE_CELERY_TABLES)
         for name, source in re.findall(r"```python\n# (\S+)\n(.*?)```", text, re.DOTALL):
             (directory / name).write_text(source)
         job = "asynchronous" if guide == "fastapi" else "blocking"
