@@ -162,9 +162,9 @@ def page() -> str:
         raise SystemExit(
             f"each method must be in exactly one section: {sorted(set(existing) ^ set(listed)) or listed}"
         )
-    return "\n".join(
-        [markdown(HEAD) + "\n", *(line for section in SECTIONS for line in of_section(section)), *ends()]
-    )
+    lines = [markdown(HEAD) + "\n", *(line for section in SECTIONS for line in of_section(section)), *ends()]
+    # Signatures use two internal names: the alias of kvstore.client in sync.py, and the protocol of lease objects.
+    return re.sub(r"\baio\.", "", "\n".join(lines)).replace("HasId", "Lease | LeaseSession")
 
 
 def of_section(section: Section) -> Iterator[str]:

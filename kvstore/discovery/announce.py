@@ -213,9 +213,9 @@ class announce(Background):
     async def _hand_over(self, client: Client, siblings: Siblings, listener: Listener) -> None:
         """Waits until another worker has taken over the lingering instance. If all of them exit instead, deletes it."""
         key = self.instance.key
-        while (kvs := (await client.get(key)).kvs) and is_left_for(
-            self.instance, holder(self.instance, kvs[0].value)
-        ):
+        while kvs := (await client.get(key)).kvs:
+            if not is_left_for(self.instance, holder(self.instance, kvs[0].value)):
+                return
             if not siblings.remain():
                 if not self._awaits_successor(listener):
                     await client.txn([Compare.mod_revision(key) == kvs[0].mod_revision], [Op.delete(key)])

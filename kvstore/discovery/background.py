@@ -55,6 +55,8 @@ class Background(Resource):
         await self._end_work()
         if self._client is not self._endpoints:
             await self._client.close()
+        if not self._task.cancelled():
+            self._task.result()  # raises an unexpected error of the task
 
     def __enter__(self) -> Self:
         return run(self.__aenter__(), lambda _: self.__aexit__(None, None, None))

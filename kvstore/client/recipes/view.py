@@ -147,7 +147,7 @@ class View(LocalCopy, Mapping[str, bytes]):
                 yield earlier
             while True:
                 await self._reattach()
-                await reader.wait(lambda: self._failure is not None or not self._blocks)
+                await reader.wait(self._has_ended)
                 if not reader.pending:
                     break
                 number, changed = reader.pending.popleft()
@@ -158,6 +158,9 @@ class View(LocalCopy, Mapping[str, bytes]):
         finally:
             if reader in self._state.readers:
                 self._state.readers.remove(reader)
+
+    def _has_ended(self) -> bool:
+        return self._failure is not None or (self._task is not None and not self._blocks)
 
     async def _open(self) -> None:
         await self._state.list_keys()
