@@ -64,6 +64,12 @@ SOURCE_ONLY = {
         "unit/state/test_records.py",
         "unit/wal/test_writer.py",
     ),
+    "it reads the source tree": (
+        "unit/state/storage/test_storage_process.py::test_storage_process_has_few_imports",
+        "unit/test_compiled.py::test_python_is_installed_with_the_reason_if_nothing_can_be_compiled",
+        "unit/test_docs.py",
+        "unit/test_layout.py",
+    ),
     "its members shorten their logs by patching compiled code": (
         "integration/backup/test_archive.py::test_an_outage_is_logged_once_and_caught_up_by_the_next_leader",
         "integration/backup/test_damage.py::test_a_missing_truncated_or_stale_database_is_replaced",

@@ -24,6 +24,7 @@ OF_OTHERS = {
     "--enable-optimizations": "CPython's",
     "--network": "Docker's",
     "--no-build-isolation": "pip's",
+    "--preload": "gunicorn's",
     "--set": "Helm's",
     "--time": "Docker's",
 }

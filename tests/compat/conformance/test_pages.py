@@ -32,6 +32,10 @@ ELSEWHERE = {
     "from-etcd": "needs etcd's programs: test_moving_from_etcd_and_back",
     "python": "test_every_python_example_runs",
     "python-reference": "test_every_python_example_runs",
+    **dict.fromkeys(
+        ("python-celery", "python-django", "python-fastapi"),
+        "needs the framework: tests/system/python/test_frameworks.py",
+    ),
     "containers": "needs a Docker engine: tests/system/containers/test_containers_docs.py",
     "disaster-recovery": "needs an S3 server: tests/integration/backup/test_disaster_recovery.py",
     "kvctl": "examples with made-up names: tests/unit/cli/test_options.py reads them as kvctl does",

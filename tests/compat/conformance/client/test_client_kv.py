@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvstore.client import Client, Compare, Op, PutResult, RangeResult, TxnResult, errors
+from kvstore.client import Client, Compare, Op, PutResult, RangeResult, TxnResult, errors, sync
 from tools.launcher.waiting import until
 
 
@@ -203,16 +203,23 @@ async def test_compare_and_swap(client):
     assert await client.value("c") is None
 
 
-async def test_an_update_loses_no_other(client):
-    raced = []
+async def test_concurrent_updates_from_several_clients_are_all_applied(client, cluster):
+    seen = []
 
     def change(old):
-        raced.append(old)
+        seen.append(old)
+        if len(seen) == 1:  # Another process writes between the read and the write.
+            with sync.Client(cluster.endpoints) as other:
+                other.put("u", "x")
         return (old or b"").decode() + "x"
 
-    await asyncio.gather(*(client.update("u", change) for _ in range(8)))
-    assert await client.value("u") == b"x" * 8
-    assert len(raced) > 8, "they were in one another's way"
+    async def update_twice():
+        async with Client(cluster.endpoints) as own:
+            await asyncio.gather(own.update("u", change), own.update("u", change))
+
+    await asyncio.gather(*(update_twice() for _ in range(4)))
+    assert await client.value("u") == b"x" * 9
+    assert len(seen) > 8
     assert await client.update("u", lambda old: None) is None
     assert await client.value("u") is None
 
