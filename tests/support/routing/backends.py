@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import grpc
 from aiohttp import web
 
-from kvstore.client import Client
+from kvstore.client import Client, ClientError
 from kvstore.shared.instance import Instance, drain_key, drain_value, encode
 from tools.launcher.ports import free_ports
 from tools.launcher.waiting import until
@@ -149,10 +149,14 @@ class Fleet:
 
 @contextlib.asynccontextmanager
 async def fleet(env, keys=lambda _: {}):
-    """Yields an empty Fleet, and stops its backends afterwards."""
+    """Yields an empty Fleet, and withdraws and stops its backends afterward. Their keys have no lease, and the cases of
+    a parametrized test share a service, so a key that stayed would be a dead instance in the next case."""
     async with Client(env.endpoint, wait_for_endpoints=False) as client:
         made = Fleet(env.service, client, keys)
         try:
             yield made
         finally:
+            with contextlib.suppress(ClientError):  # The test may have stopped the store.
+                for one in made.running.values():
+                    await made.delete(one.instance)
             await asyncio.gather(*(one.stop() for one in made.running.values()), return_exceptions=True)
