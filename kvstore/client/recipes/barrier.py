@@ -45,8 +45,8 @@ class Barrier:
 class DoubleBarrier:
     """A barrier at both ends of a block. Entering the `async with` block waits until `count` processes have arrived,
     and exiting waits until all of them have left. A process that crashes leaves when its lease expires. Each thread or
-    task that enters a shared object counts as one process. It is
-    compatible with Go's `recipe.DoubleBarrier` of the same name."""
+    task that enters a shared object counts as one process. The barrier is compatible with Go's `recipe.DoubleBarrier`
+    of the same name."""
 
     def __init__(self, client: ValueClient, name: str | bytes, count: int, *, ttl_s: float = 10) -> None:
         self._client = client
