@@ -48,8 +48,9 @@ class announce(Background):
       port. Use it if the server opens its port inside the block. It has no effect outside Linux.
 
     The instance is also withdrawn when the server stops accepting connections before the block exits, as it does in a
-    graceful shutdown. If the server has a SIGTERM handler, that handler runs a quarter of a second after the
-    withdrawal, so that no caller reaches a closed port.
+    graceful shutdown. If the block is entered in the main thread, a SIGTERM handler that was installed with
+    `signal.signal()` is delayed until 0.25 s after the withdrawal, so that no caller reaches a closed port. A handler
+    that was installed with `loop.add_signal_handler()` is not delayed.
 
     Several processes of one server, such as the workers of gunicorn or uvicorn, form one instance. One of them
     announces it, and hands it over to another when it exits. A forked process leaves its parent's announcement alone.
