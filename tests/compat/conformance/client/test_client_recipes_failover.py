@@ -169,15 +169,22 @@ async def barriers(client, done):
 
 
 async def queues(client, done):
+    """Every value is delivered once, unless a call reports that its outcome is unknown."""
     taken, put, unknown = [], 0, 0
+    all_put = asyncio.Event()
 
     async def read():
+        # The reader stops by itself: a canceled get() would return its value to the queue.
         nonlocal unknown
         while True:
+            is_last_round = all_put.is_set()
             try:
-                taken.append(await client.queue("jobs").get())
+                taken.append(await client.queue("jobs").get(timeout_s=0.5))
             except OutcomeUnknown:
                 unknown += 1
+            except TimeoutError:
+                if is_last_round:
+                    return
 
     readers = [asyncio.create_task(read()) for _ in range(2)]
     while not done.is_set():
@@ -187,12 +194,9 @@ async def queues(client, done):
             unknown += 1
         put += 1
         await asyncio.sleep(PAUSE_S)
-    while await client.queue("jobs").size():  # noqa: ASYNC110 (readers are about to take them)
-        await asyncio.sleep(PAUSE_S)
-    for reader in readers:
-        reader.cancel()
-    await asyncio.wait(readers)
-    assert len(taken) == len(set(taken)), "a value was given twice"
+    all_put.set()
+    await asyncio.gather(*readers)
+    assert len(taken) == len(set(taken)), "a value was delivered twice"
     assert put - unknown <= len(taken) <= put, "a value is lost"
 
 
