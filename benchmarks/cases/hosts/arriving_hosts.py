@@ -27,7 +27,8 @@ from kvstore.client.rpc.methods import ANNOUNCE, STATUS
 from kvstore.pb.etcdserverpb_pb2 import StatusRequest, StatusResponse
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse, KeepAlive, Withdraw
 from kvstore.services.readiness.retry_backoff import store_backoff
-from kvstore.services.readiness.streamed import MAX_PATIENCE, renewal_pause_s
+from kvstore.services.readiness.stream_machine import MAX_PATIENCE
+from kvstore.services.readiness.streamed import renewal_pause_s
 from kvstore.shared.instance import encode
 
 DIAL_TIMEOUT_S = 2.0

@@ -1,0 +1,186 @@
+"""The announcer's side of the protocol of kvstore.v1.Readiness, as a state machine without I/O.
+
+    DISCONNECTED ─► PROBING ─► EMPTY ─► ANNOUNCING ─► HELD ◄─► RENEWING
+         └─► REVOKING ─┘         └─── WITHDRAWING ◄────┘
+
+Any state leads to DISCONNECTED when the stream fails. The next stream then resumes the announcement under the same
+lease. Each event returns the request to send, if there is one. streamed.py owns the stream and the timers.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from enum import Enum, auto
+from typing import Final
+
+from kvstore.client.errors import ConnectionLost, InstanceTaken, RequestTimeout
+from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse, KeepAlive, Withdraw
+from kvstore.services.readiness.taken_names import FreeName, SharedName
+from kvstore.services.readiness.terms import LINGERING
+from kvstore.shared.instance import Instance, encode
+
+MAX_PATIENCE: Final = 8
+"""The largest factor by which consecutive failures extend the timeouts for a response."""
+
+
+class State(Enum):
+    DISCONNECTED = auto()
+    PROBING = auto()  # an empty withdrawal tests whether the store has the service
+    REVOKING = auto()  # the driver revokes the lease: a stream cannot withdraw what an earlier one announced
+    EMPTY = auto()  # nothing is stored or wanted
+    ANNOUNCING = auto()
+    HELD = auto()  # the store has the wanted instance
+    RENEWING = auto()
+    WITHDRAWING = auto()
+    LEAVING = auto()  # the announcer stops, and withdraws the instance
+    LINGERING = auto()  # the announcer stops, and leaves the instance for a successor
+
+
+class Conflict(Enum):
+    """What to do about an instance name that another announcer holds."""
+
+    TAKE_OVER = auto()  # announce again immediately
+    STAND_BY = auto()  # another announcer has this container
+    SHARE = auto()  # another process of the same server has announced it
+    WAIT = auto()  # the instance is not serving, so it does not need the name yet
+    REPORT = auto()
+
+
+class StreamMachine:
+    """Decides which request brings the store closer to the wanted instance. Until stop(), at most one request is
+    pending."""
+
+    def __init__(self, lease_id: int, ttl_ms: int, grace_ms: int, *, take_over: bool) -> None:
+        """All streams use `lease_id`, by which the store recognizes that a new stream continues an old one."""
+        self.state = State.DISCONNECTED
+        self.lease_id = lease_id
+        self.wanted: Instance | None = None
+        self.announcing: Instance | None = None  # sent on this stream, and not yet confirmed
+        self.announced: Instance | None = None  # confirmed on the latest stream
+        self.stored_key: bytes | None = None  # the key that may exist under the lease
+        self.granted_ttl_ms = ttl_ms  # longer if the store has very many instances to renew
+        self.patience = 1  # multiplier for response timeouts
+        self._ttl_ms = ttl_ms
+        self._grace_ms = grace_ms
+        # Cleared by the next success. Otherwise two announcers would take the name from each other forever.
+        self._take_over = take_over
+        self._has_announced = False
+
+    @property
+    def awaits_response(self) -> bool:
+        return self.state not in (State.DISCONNECTED, State.REVOKING, State.EMPTY, State.HELD)
+
+    def want(self, instance: Instance | None) -> AnnounceRequest | None:
+        """Sets the instance to register, or None to withdraw it."""
+        self.wanted = instance
+        return self._reconcile() if self.state in (State.EMPTY, State.HELD) else None
+
+    def opened(self) -> AnnounceRequest | None:
+        """Handles a new stream."""
+        self.announced = self.announcing = None
+        if self.stored_key is None:
+            return self._withdraw(State.PROBING)
+        if self.wanted is not None and self.wanted.key == self.stored_key:
+            return self._reconcile()
+        self.state = State.REVOKING
+        return None
+
+    def revoked(self) -> AnnounceRequest | None:
+        """Handles the revocation of the lease."""
+        self.stored_key = self.announced = None
+        return self.opened() if self.state is State.REVOKING else None
+
+    def renewal_due(self) -> AnnounceRequest | None:
+        if self.state is not State.HELD:
+            return None
+        self.state = State.RENEWING
+        return AnnounceRequest(keep_alive=KeepAlive())
+
+    def received(self, response: AnnounceResponse) -> AnnounceRequest | None:
+        """Handles a response on the stream."""
+        self.patience, self.granted_ttl_ms = 1, max(response.ttl_ms, self._ttl_ms)
+        match self.state, response.kind:
+            case State.ANNOUNCING, AnnounceResponse.ANNOUNCED:
+                self.announced, self.announcing = self.announcing, None
+                self._take_over, self._has_announced = False, True
+            case State.RENEWING, AnnounceResponse.RENEWED:
+                pass
+            case State.RENEWING, AnnounceResponse.LOST:
+                self.announced = None
+            case State.PROBING | State.WITHDRAWING, AnnounceResponse.WITHDRAWN:
+                self.stored_key = self.announced = None
+            case State.LEAVING, AnnounceResponse.WITHDRAWN:
+                self.state, self.stored_key, self.announced = State.DISCONNECTED, None, None
+                return None
+            case State.LINGERING, AnnounceResponse.ANNOUNCED:
+                if self.announcing is None:  # otherwise this confirms the announcement before the last one
+                    self.state = State.DISCONNECTED
+                self.announcing = None
+                return None
+            case _:  # the response to a request from before stop()
+                return None
+        return self._reconcile()
+
+    def closed(self, error: Exception | None) -> None:
+        """Handles the end of the stream. `error` is the cause, if the stream has failed."""
+        if self.state is State.ANNOUNCING and isinstance(error, InstanceTaken):
+            self.stored_key = None
+        elif self.awaits_response and isinstance(error, RequestTimeout | ConnectionLost):
+            # The store may be overloaded by thousands of starting instances, and quick retries would make that worse.
+            self.patience = min(2 * self.patience, MAX_PATIENCE)
+        self.state = State.DISCONNECTED
+
+    def name_taken(self, error: InstanceTaken) -> Conflict:
+        """Decides how to resolve a conflict. `error` comes from name_taken_error()."""
+        wanted = self.wanted
+        is_serving = wanted is not None and wanted.is_serving
+        is_container = isinstance(error, SharedName) and wanted is not None and bool(wanted.name)
+        # The newer announcer of a container takes over, once, so that the older one can be stopped.
+        if isinstance(error, FreeName) or (is_container and is_serving and not self._has_announced):
+            self._take_over = True
+            return Conflict.TAKE_OVER
+        if isinstance(error, SharedName):
+            return Conflict.STAND_BY if is_container else Conflict.SHARE
+        return Conflict.REPORT if is_serving else Conflict.WAIT
+
+    def stop(self, linger_ms: int) -> AnnounceRequest | None:
+        """Withdraws the instance that this stream holds or, with `linger_ms`, extends its grace period to that time."""
+        if self.state not in (State.ANNOUNCING, State.HELD, State.RENEWING, State.WITHDRAWING):
+            self.state = State.DISCONNECTED
+            return None
+        if linger_ms and self.wanted is not None:
+            self.state = State.LINGERING
+            lingering = replace(self.wanted, answer=LINGERING)
+            return self._announcement(lingering, max(linger_ms, self._ttl_ms), linger_ms, take_over=False)
+        if self.state is State.WITHDRAWING:
+            self.state = State.LEAVING
+            return None
+        return self._withdraw(State.LEAVING)
+
+    def _reconcile(self) -> AnnounceRequest | None:
+        """Takes the next step when no response is pending."""
+        wanted = self.wanted
+        if wanted is not None and wanted != self.announced:
+            self.state, self.announcing, self.stored_key = State.ANNOUNCING, wanted, wanted.key
+            return self._announcement(wanted, self._ttl_ms, self._grace_ms, take_over=self._take_over)
+        if wanted is None and self.stored_key is not None:
+            return self._withdraw(State.WITHDRAWING)
+        self.state = State.EMPTY if wanted is None else State.HELD
+        return None
+
+    def _withdraw(self, state: State) -> AnnounceRequest:
+        self.state = state
+        return AnnounceRequest(withdraw=Withdraw())
+
+    def _announcement(
+        self, instance: Instance, ttl_ms: int, grace_ms: int, *, take_over: bool
+    ) -> AnnounceRequest:
+        announcement = Announcement(
+            key=instance.key,
+            value=encode(instance),
+            lease_id=self.lease_id,
+            ttl_ms=ttl_ms,
+            grace_ms=grace_ms,
+            take_over=take_over,
+        )
+        return AnnounceRequest(announce=announcement)
