@@ -71,7 +71,7 @@ async def write_own(
 
 async def wait_event(
     client: EtcdClient,
-    kind: Literal["PUT", "DELETE"],
+    kind: Literal["PUT", "DELETE", "ANY"],
     key: bytes,
     start_revision: int,
     *,

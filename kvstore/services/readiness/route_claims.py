@@ -1,12 +1,13 @@
 """Claims an instance's routes for its service, and keeps the claims alive (kvstore/shared/routes.py).
 
-A route must outlive any one instance. Otherwise a restart would turn 503 responses into 404, reload proxies, and let a
-competing service take the route. Each claim therefore has its own long lease, which every announcer that lists the
-route renews. A claim ends in one of three ways:
+A claim is created only while the instance is ready, so that a service that is still starting takes no requests from a
+working one. From then on, the route must outlive any one instance. Otherwise a restart would turn 503 responses into
+404, reload proxies, and let a competing service take the route. Each claim therefore has its own long lease, which
+every announcer that lists the route renews. A claim ends in one of three ways:
 
 - Its lease expires, CLAIM_TTL_S after the last renewal.
 - An announcer of the same service deletes it, because no instance of the service lists the route any more.
-- An operator releases it.
+- An operator releases it, or the store loses it. A ready instance that lists the route then claims it again.
 
 A claim without a lease was written by an operator, and is left alone.
 """
@@ -21,16 +22,22 @@ import random
 from kvstore.client import Client
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import LeaseNotFound, PermissionDenied
+from kvstore.client.recipes.own_keys import wait_event
 from kvstore.client.results import KeyValue
+from kvstore.client.threads.cancellation import race
 from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.services.readiness.stored import load, load_routes
 from kvstore.shared.instance import Instance, prefix
-from kvstore.shared.routes import CLAIM_VALUE, Route, claim_key, claims_prefix, parse_route
+from kvstore.shared.routes import CLAIM_VALUE, MAX_ROUTES, Route, claim_key, claims_prefix, parse_route
 
 CLAIM_TTL_S = 600
 """How long a service keeps its routes without an instance. It covers a redeployment or a reboot."""
-SYNC_S = 30.0
-"""The time between renewals, which also bounds how long a route stays after the service has stopped listing it."""
+RENEW_S = 30.0
+UNLISTED_S = 3.0
+"""The pause before unlisted claims are deleted. It lets the other instances return after a failure of the store."""
+YIELD_S = 5.0
+"""The pause before a service claims a route again that another service owned. If the store has lost all claims, the
+owner's announcer thus comes first."""
 
 log = logging.getLogger(__name__)
 
@@ -38,97 +45,135 @@ log = logging.getLogger(__name__)
 class RouteClaims:
     """Maintains the claims of the instance passed to set_instance(). run() continues until it is canceled."""
 
-    def __init__(self, client: Client, sync_s: float = SYNC_S) -> None:
+    def __init__(self, client: Client) -> None:
         self._client = client
-        self._sync_s = sync_s
-        self._service = ""
-        self._routes: tuple[str, ...] = ()
+        self._service = ""  # "" while the instance is not in the store
+        self._routes: list[Route] = []
+        self._is_ready = False
         self._changed = asyncio.Event()
+        self._foreign: set[Route] = set()  # the instance's routes that another service owns
+        self._checked: list[Route] = []  # the instance's routes when _foreign was determined
         self._reported: set[str] = set()  # warnings that are not repeated
 
     def set_instance(self, instance: Instance | None) -> None:
         """Takes the instance as the store now holds it, or None after its withdrawal."""
-        wanted = (instance.service, instance.routes) if instance is not None and instance.routes else ("", ())
-        if wanted != (self._service, self._routes):
-            self._service, self._routes = wanted
+        before = self._service, self._routes, self._is_ready
+        self._service = instance.service if instance else ""
+        self._routes = [parse_route(text) for text in instance.routes] if instance else []
+        self._is_ready = bool(instance and instance.is_ready)
+        if (self._service, self._routes, self._is_ready) != before:
             self._changed.set()
 
     async def run(self) -> None:
-        backoff = RetryBackoff("retrying to claim the routes")
+        await self._changed.wait()
         while True:
             self._changed.clear()
-            if self._routes:
-                try:
-                    await self._sync(self._service, [parse_route(text) for text in self._routes])
-                except Exception as error:
-                    await backoff.failed(error)
-                    continue
-                backoff.succeeded()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._sync_s * random.uniform(0.75, 1) if self._routes else None):
-                    await self._changed.wait()
+            await race(self._changed.wait(), self._maintain())
 
-    async def _sync(self, service: str, routes: list[Route]) -> None:
-        try:
-            stored = {kv.key: kv for kv in (await self._client.get(claims_prefix(service), prefix=True)).kvs}
-        except PermissionDenied:
-            self._warn(
-                f"cannot claim routes: this user needs permission on {claims_prefix(service).decode()}"
-            )
-            return
-        is_new = False
-        for route in routes:
-            key = claim_key(service, route)
+    async def _maintain(self) -> None:
+        backoff = RetryBackoff("retrying to claim the routes")
+        while self._service:
+            if not self._routes:  # Only cleaning up remains, which should not compete with the announcement.
+                await asyncio.sleep(UNLISTED_S)
             try:
-                is_new |= await self._hold(key, stored.pop(key, None))
+                await self._sync(backoff)
+            except PermissionDenied:
+                if not self._routes:
+                    break
+                self._warn(
+                    f"cannot claim routes: this user needs permission on {claims_prefix(self._service).decode()}"
+                )
+                await asyncio.sleep(RENEW_S)
+            except Exception as error:
+                if self._routes:
+                    await backoff.failed(error)
+        await self._changed.wait()
+
+    async def _sync(self, backoff: RetryBackoff) -> None:
+        """Renews or creates the instance's claims, and returns when that must be repeated."""
+        own_prefix = claims_prefix(self._service)
+        result = await self._client.get(own_prefix, prefix=True)
+        stored = {kv.key: kv for kv in result.kvs}
+        missing = [
+            one
+            for one in self._routes
+            if not await self._renew(stored.pop(claim_key(self._service, one), None))
+        ]
+        if missing and self._is_ready:
+            await self._claim([route for route in missing if route not in self._foreign])
+            if contested := [route for route in missing if route in self._foreign]:
+                await asyncio.sleep(YIELD_S)
+                await self._claim(contested)
+        backoff.succeeded()
+        # Reporting conflicts and cleaning up need more permissions than claiming, and are optional.
+        with contextlib.suppress(PermissionDenied):
+            if missing or self._foreign or self._routes != self._checked:
+                await self._find_conflicts()
+        await race(
+            wait_event(self._client, "ANY", own_prefix, result.revision + 1, prefix=True),
+            self._clean_up([kv.key for kv in stored.values() if kv.lease]),
+            asyncio.sleep(RENEW_S * random.uniform(0.75, 1) if self._routes else CLAIM_TTL_S),
+        )
+
+    async def _renew(self, claim: KeyValue | None) -> bool:
+        """Renews a claim, and returns False if it does not exist."""
+        try:
+            if claim is not None and claim.lease:
+                await self._client.lease_keep_alive_once(claim.lease)
+        except LeaseNotFound:
+            return False
+        except PermissionDenied:  # Another user's announcer holds the claim.
+            pass
+        return claim is not None
+
+    async def _claim(self, routes: list[Route]) -> None:
+        for route in routes:
+            key = claim_key(self._service, route)
+            lease = await self._client.lease_grant(CLAIM_TTL_S)
+            try:
+                # If another instance creates the claim first, the unused lease simply expires.
+                put = Op.put(key, CLAIM_VALUE, lease=lease.id)
+                await self._client.txn([Compare.create_revision(key) == 0], [put])
             except PermissionDenied:
                 self._warn(f"cannot claim the route {route}: this user may not write {key.decode()}")
-        # Cleaning up and reporting conflicts need more permissions than claiming, and are optional.
+
+    async def _clean_up(self, claims: list[bytes]) -> None:
+        """Deletes the claims with these keys as soon as no instance of the service lists their routes."""
+        service = self._service
         with contextlib.suppress(PermissionDenied):
-            await self._delete_unlisted(service, [kv for kv in stored.values() if kv.lease])
-        with contextlib.suppress(PermissionDenied):
-            if is_new:
-                await self._report_conflicts(service, routes)
+            while claims:
+                await asyncio.sleep(UNLISTED_S)
+                table, revision = await load(self._client, prefix(service))
+                # One instance per claim is watched. It is chosen at random, so that its exit wakes few announcers.
+                instances = sorted(table, key=lambda _: random.random())
+                listed_by = {
+                    claim_key(service, parse_route(text)): key
+                    for key, one in instances
+                    for text in one.routes
+                }
+                if unlisted := [key for key in claims if key not in listed_by][:MAX_ROUTES]:
+                    # An instance that is announced in the meantime may rely on the claim.
+                    unchanged = Compare.mod_revision(prefix(service), prefix=True) < revision + 1
+                    if (await self._client.txn([unchanged], [Op.delete(key) for key in unlisted])).succeeded:
+                        log.info(
+                            "deleted claims that no instance lists: %s",
+                            b" ".join(unlisted).decode(errors="replace"),
+                        )
+                        return
+                else:
+                    watched = {listed_by[key] for key in claims}
+                    await race(*(wait_event(self._client, "ANY", key, revision + 1) for key in watched))
+        await self._changed.wait()
 
-    async def _hold(self, key: bytes, stored: KeyValue | None) -> bool:
-        """Renews a claim, or creates it if it is missing. Returns whether it was missing."""
-        if stored is not None:
-            with contextlib.suppress(LeaseNotFound):
-                if stored.lease:
-                    await self._client.lease_keep_alive_once(stored.lease)
-                return False
-        lease = await self._client.lease_grant(CLAIM_TTL_S)
-        # If another instance creates the claim first, the unused lease simply expires.
-        await self._client.txn(
-            [Compare.create_revision(key) == 0], [Op.put(key, CLAIM_VALUE, lease=lease.id)]
-        )
-        return True
-
-    async def _delete_unlisted(self, service: str, candidates: list[KeyValue]) -> None:
-        """Deletes those of the service's claims that none of its instances lists."""
-        if not candidates:
-            return
-        instances, revision = await load(self._client, prefix(service))
-        listed = {
-            claims_prefix(service) + f"{route}/".encode() for _, one in instances for route in one.routes
-        }
-        # An instance that is announced in the meantime may rely on the claim.
-        unchanged = Compare.mod_revision(prefix(service), prefix=True) < revision + 1
-        for claim in candidates:
-            if (
-                claim.key not in listed
-                and (await self._client.txn([unchanged], [Op.delete(claim.key)])).succeeded
-            ):
-                log.info("deleted the claim %s, which no instance lists", claim.key.decode(errors="replace"))
-
-    async def _report_conflicts(self, service: str, routes: list[Route]) -> None:
-        owners = (await load_routes(self._client)).owners
-        for route in routes:
-            if (owner := owners.get(route, service)) != service:
-                self._warn(
-                    f"the route {route} belongs to the service {owner}, so {service} does not receive its requests; "
-                    f"to hand it over, run `kvctl services release '{route}'`"
-                )
+    async def _find_conflicts(self) -> None:
+        service, owners = self._service, (await load_routes(self._client)).owners
+        self._checked = self._routes
+        self._foreign = {route for route in self._routes if owners.get(route, service) != service}
+        for route in self._foreign:
+            self._warn(
+                f"the route {route} belongs to the service {owners[route]}, so {service} does not receive its "
+                f"requests; to hand it over, run `kvctl services release '{route}' --to {service}`"
+            )
 
     def _warn(self, text: str) -> None:
         if text not in self._reported:

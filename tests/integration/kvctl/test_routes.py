@@ -100,3 +100,15 @@ def test_invalid_route_is_rejected(tmp_path):
     status, _, error = run_kvctl(["announce", "web", "--address=127.0.0.1:80", "--route=http://a.example"])
     assert status == run_kvctl(["announce", "--no-such-flag"])[0] != 0
     assert "omit the scheme" in str(error)
+
+
+def test_a_route_moves_only_to_a_service_that_claims_it_and_is_ready(endpoint):
+    with Client(endpoint) as client:
+        client.delete(claim_key("new", parse_route(ROUTE)))
+        for service in ("stopped", "new"):
+            client.put(claim_key(service, parse_route(ROUTE)), CLAIM_VALUE)
+    assert "typo does not claim the route" in kvctl(endpoint, f"services release {ROUTE} --to typo", 1)
+    assert "stopped has no ready instance" in kvctl(endpoint, f"services release {ROUTE} --to stopped", 1)
+    moved = kvctl(endpoint, f"services release {ROUTE} --to new")
+    assert moved == f"{ROUTE}: released by old, stopped\n{ROUTE}: now owned by new\n"
+    assert kvctl(endpoint, f"services release {ROUTE} --to new") == f"{ROUTE}: already owned by new\n"

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from kvstore.client import Client
+from kvstore.services.readiness import route_claims
 from kvstore.services.readiness.route_claims import RouteClaims
 from kvstore.shared.instance import Instance, encode
 from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT
@@ -64,13 +65,14 @@ async def test_a_route_ends_when_no_instance_lists_it_unless_an_operator_pinned_
         await sites.check_matching(url, expected)
 
 
-async def test_a_claim_is_renewed_and_restored_while_an_instance_lists_it(client):
+async def test_a_claim_is_renewed_and_restored_while_an_instance_lists_it(client, monkeypatch):
+    monkeypatch.setattr(route_claims, "RENEW_S", 0.1)
     instance = Instance("shop", "a", "127.0.0.1:9", routes=("shop.example",))
     key = f"{ROUTES_ROOT}shop/shop.example/"
     await client.put(instance.key, encode(instance))
     await client.put(key, CLAIM_VALUE, lease=(await client.lease_grant(2)).id)
     created = (await client.get(key)).kvs[0].create_revision
-    keeper = RouteClaims(client, sync_s=0.1)
+    keeper = RouteClaims(client)
     keeper.set_instance(instance)
     running = asyncio.create_task(keeper.run())
     await asyncio.sleep(3)  # longer than the lease

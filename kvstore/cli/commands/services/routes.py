@@ -1,7 +1,8 @@
-"""kvctl services routes and release: show which service owns each route, and delete an owner's claim."""
+"""kvctl services routes and release: show which service owns each route, and release or move a route."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 from collections import Counter
@@ -13,14 +14,15 @@ from kvstore import client as aio
 from kvstore.cli.commands.services.options import form_of
 from kvstore.cli.commands.services.table import print_table
 from kvstore.cli.failures import CommandFailed
-from kvstore.cli.options import Command, Parsed, Settings
+from kvstore.cli.options import Command, Parsed, Settings, flag
 from kvstore.cli.run import with_client
 from kvstore.client import Compare, Op
 from kvstore.client.errors import PermissionDenied
-from kvstore.services.readiness.route_claims import SYNC_S
-from kvstore.services.readiness.stored import load, load_routes
+from kvstore.client.recipes.own_keys import wait_event
+from kvstore.services.readiness.route_claims import YIELD_S
+from kvstore.services.readiness.stored import load
 from kvstore.shared.instance import ROOT, prefix
-from kvstore.shared.routes import ROUTES_ROOT, Route, claim_key, parse_route, read_table
+from kvstore.shared.routes import NAME, ROUTES_ROOT, Route, claim_key, parse_route, read_table
 
 GUIDE = "\n\nGuide: docs/how-to/routes.md."
 
@@ -73,54 +75,99 @@ def routes(settings: Settings) -> None:
 @click.command(
     "release",
     cls=Command,
-    epilog="\b\nExamples:\n  kvctl services release shop.example/api\n  kvctl services release '*.example'"
-    + GUIDE,
+    epilog="\b\nExamples:\n  kvctl services release shop.example/api --to api-v2\n"
+    "  kvctl services release '*.example'" + GUIDE,
 )
 @click.argument("route", type=Parsed("route", parse_route))
+@flag(
+    "--to SERVICE",
+    "Move the route to this service, which must claim it and have a ready instance.",
+    to="target",
+)
 @click.pass_obj
-def release(settings: Settings, route: Route) -> None:
+def release(settings: Settings, route: Route, target: str) -> None:
     """Delete the claim of the service that owns ROUTE.
 
-    The competing service with the oldest claim becomes the owner immediately. If instances of the previous owner still
-    list the route, they claim it again, behind all competing services.
+    The competing service with the oldest claim, or the one named by --to, becomes the owner immediately. If instances
+    of the previous owner still list the route, they claim it again, behind all competing services.
     """
+    if target and not NAME.fullmatch(target):
+        raise click.BadParameter(f"{target!r} is not the name of a service", param_hint="'--to'")
 
     async def do(client: aio.Client) -> None:
+        if target:
+            await _wait_for_claim(client, route, target)
         claims = await _read_claims(client)
-        owner = read_table(claims.items())[0].owners.get(route)
-        if owner is None:
+        table = read_table(claims.items())[0]
+        if (owner := table.owners.get(route)) is None:
             raise CommandFailed(
                 f"no service claims the route {route}; kvctl services routes lists the routes"
             )
+        if owner == target:
+            click.echo(f"{route}: already owned by {owner}")
+            return
+        claimants = [owner, *table.conflicts.get(route, [])]
+        if target:
+            await _check_target(client, route, target, claimants)
+        released = claimants[: claimants.index(target) if target else 1]
+        keys = [claim_key(service, route) for service in released]
+        expected = [*keys, claim_key(target, route)] if target else keys
         is_listed = None
         with contextlib.suppress(PermissionDenied):
             is_listed = any(str(route) in one.routes for _, one in (await load(client, prefix(owner)))[0])
-        key = claim_key(owner, route)
         try:
-            result = await client.txn([Compare.create_revision(key) == claims[key]], [Op.delete(key)])
+            unchanged = [Compare.create_revision(key) == claims[key] for key in expected]
+            result = await client.txn(unchanged, [Op.delete(key) for key in keys])
         except PermissionDenied:
-            raise CommandFailed(f"cannot release {route}: this user may not write {key.decode()}") from None
+            needed = " and ".join(key.decode() for key in keys)
+            raise CommandFailed(f"cannot release {route}: this user may not write {needed}") from None
         if not result.succeeded:
             raise CommandFailed(
-                f"the claim of {owner} to {route} has just changed, so nothing was released; "
-                "check kvctl services routes"
+                f"the claims to {route} have just changed, so nothing was released; check kvctl services routes"
             )
-        click.echo(f"{route}: released by {owner}")
-        successor = (await load_routes(client)).owners.get(route)
+        click.echo(f"{route}: released by {', '.join(released)}")
+        successor = next(iter(claimants[len(released) :]), None)
         click.echo(f"{route}: now owned by {successor}" if successor else f"{route}: no service owns it now")
-        if is_listed is not False:
+        if is_listed is not False and not target:
             click.echo(f"Warning: {_claimed_again(owner, successor, is_certain=bool(is_listed))}", err=True)
 
     with_client(settings, do)
 
 
+async def _wait_for_claim(client: aio.Client, route: Route, service: str) -> None:
+    """Waits briefly for a claim that is about to be made: an announcer makes it just after its instance is ready."""
+    key = claim_key(service, route)
+    with contextlib.suppress(PermissionDenied, TimeoutError):
+        instances, revision = await load(client, prefix(service))
+        is_due = any(one.is_ready and str(route) in one.routes for _, one in instances)
+        if is_due and not (await client.get(key)).kvs:
+            async with asyncio.timeout(2 * YIELD_S):
+                await wait_event(client, "PUT", key, revision + 1)
+
+
+async def _check_target(client: aio.Client, route: Route, target: str, claimants: list[str]) -> None:
+    """Raises CommandFailed unless the service can take over the route's requests now."""
+    if target not in claimants:
+        raise CommandFailed(
+            f"{target} does not claim the route {route}, so nothing was released; "
+            f"announce {target} with --route '{route}' and wait until it is ready"
+        )
+    try:
+        instances, _ = await load(client, prefix(target))
+    except PermissionDenied:
+        raise CommandFailed(
+            f"cannot check that {target} is ready: this user needs read permission on {prefix(target).decode()}"
+        ) from None
+    if not any(one.is_ready and one.weight for _, one in instances):
+        raise CommandFailed(
+            f"{target} has no ready instance, so nothing was released; kvctl services wait {target} waits for one"
+        )
+
+
 def _claimed_again(owner: str, successor: str | None, *, is_certain: bool) -> str:
     who = f"running instances of {owner} {'list the route and' if is_certain else 'that list the route'}"
-    behind = f", behind {successor}" if successor not in (None, owner) else ""
-    return (
-        f"{who} will claim it again within {SYNC_S:g} s{behind}; "
-        "to prevent this, stop them or announce them without the route"
-    )
+    behind = f", behind {successor}" if successor else ""
+    return f"{who} will claim it again{behind}; to prevent this, stop them or announce them without the route"
 
 
 async def _read_claims(client: aio.Client) -> dict[bytes, int]:
