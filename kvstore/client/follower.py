@@ -39,6 +39,7 @@ class Follower:
         self.client = client
         self.prefix = prefix
         self.revision = 0  # of the last list or batch; 0 before the first list
+        self.is_store_replaced = False  # whether the last list came from a store with another history
         self._check_s = check_s
         self._cluster_id = 0
 
@@ -80,6 +81,7 @@ class Follower:
             result = await self.client.get(self.prefix, prefix=True)
         if (error := replacement(self.revision, self._cluster_id, result.header)) is not None:
             log.warning("%s; using its current content", error)
+        self.is_store_replaced = error is not None
         self._cluster_id = result.header.cluster_id
         self.load(result.kvs, result.revision)
         self.revision = result.revision

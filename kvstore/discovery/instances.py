@@ -9,7 +9,7 @@ from typing import Any
 from kvstore.client import Client, ClientError
 from kvstore.client.threads.resource import LocalCopy
 from kvstore.discovery.background import Background, Endpoints
-from kvstore.services.routing.instance_watcher import InstanceWatcher
+from kvstore.services.routing.directory import Directory, DirectoryWatcher
 from kvstore.shared.instance import Instance
 
 
@@ -34,7 +34,10 @@ class Instances(Background, LocalCopy, Sequence[Instance]):
         self._ready: tuple[Instance, ...] = ()
 
     def _work(self, client: Client) -> Coroutine[Any, Any, None]:
-        return InstanceWatcher(client, self.service, self.reconcile).run()
+        def update(directory: Directory, changed: object) -> None:
+            self.reconcile(directory.instances)
+
+        return DirectoryWatcher(client, update, [self.service]).run()
 
     async def _open(self) -> None:
         await super()._open()

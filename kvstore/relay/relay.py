@@ -9,7 +9,6 @@ from dataclasses import dataclass
 
 from kvstore import log
 from kvstore.client import Client
-from kvstore.member.server.process.open_files import raise_limit
 from kvstore.member.server.process.systemd import READY, notify
 from kvstore.member.server.services import bind
 from kvstore.member.settings.values import Url
@@ -23,6 +22,7 @@ from kvstore.relay.range_reads import RangeReads
 from kvstore.relay.upstream import Upstream
 from kvstore.relay.watch_streams import WatchRelay
 from kvstore.rpc import Methods
+from kvstore.shared.open_files import raise_limit
 from kvstore.transport.tls.acceptor import TlsAcceptor
 from kvstore.transport.wire.limits import Limits
 from kvstore.transport.wire.server import Server, serve

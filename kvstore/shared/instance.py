@@ -101,6 +101,11 @@ class Instance:
         return self.state is State.READY
 
     @property
+    def is_http2(self) -> bool:
+        """Whether the instance's protocol is HTTP/2 without TLS."""
+        return self.protocol.lower() in ("h2c", "h2", "http2", "grpc")
+
+    @property
     def is_serving(self) -> bool:
         """Whether the instance receives requests or is finishing requests in progress."""
         return self.state in (State.READY, State.DRAINING)

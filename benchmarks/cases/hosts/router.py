@@ -16,35 +16,32 @@ import time
 import uvloop
 
 from kvstore.client import Client, Tls
-from kvstore.services.routing.instance_watcher import InstanceWatcher
+from kvstore.services.routing.directory import DirectoryWatcher
 
 
 class Counted:
     """An updater that only counts what a proxy would get."""
 
-    def __init__(self, counts, service, target):
-        self._counts = counts
-        self._service = service
+    def __init__(self, target):
+        self._counts = {}
         self._target = target
 
-    def update(self, instances):
-        self._counts[self._service] = sum(each.is_ready for each in instances)
+    def update(self, directory, changed):
+        for service in changed:
+            self._counts[service] = sum(each.is_ready for each in directory.services.get(service, ()))
         if sum(self._counts.values()) == self._target:
             print(time.monotonic(), flush=True)
 
 
 async def main(endpoints, target, services):
-    counts = {}
     asyncio.get_running_loop().add_reader(sys.stdin.fileno(), os._exit, 0)  # nothing is ever written to it
     # Members with --auto-tls sign their certificate themselves.
     tls = Tls(insecure_skip_verify=True) if endpoints.startswith("https") else None
     async with Client(endpoints, tls=tls) as client:
-        watchers = [InstanceWatcher(client, name, Counted(counts, name, target).update) for name in services]
+        watcher = DirectoryWatcher(client, Counted(target).update, services)
         async with asyncio.TaskGroup() as group:
-            for watcher in watchers:
-                group.create_task(watcher.run())
-            for watcher in watchers:
-                await watcher.listed.wait()
+            group.create_task(watcher.run())
+            await watcher.listed.wait()
             print("listed", flush=True)
 
 

@@ -46,7 +46,6 @@ from kvstore.member.server.fatal import MemberFailed
 from kvstore.member.server.monitoring import Monitoring, open_call_metrics
 from kvstore.member.server.peer_address import PeerAddress
 from kvstore.member.server.process.allocator import tune_allocator
-from kvstore.member.server.process.open_files import raise_limit
 from kvstore.member.server.process.systemd import STOPPING, Watchdog, notify
 from kvstore.member.server.publish import MemberPublisher
 from kvstore.member.server.replica import Replica
@@ -67,6 +66,7 @@ from kvstore.member.wal.disk import Disk, RealDisk
 from kvstore.member.wal.log import Wal, WalError, WalMetadata
 from kvstore.pb.etcdserverpb_pb2 import CompactionRequest, Member
 from kvstore.shared.memory_budget import MemoryBudget
+from kvstore.shared.open_files import raise_limit
 from kvstore.shared.scheduler import Scheduler
 from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.wire.protocol import ReadQueue, WriteScheduler

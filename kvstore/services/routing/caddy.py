@@ -18,15 +18,16 @@ leaves the rest of the configuration alone. Besides, aiohttp cannot read the ETa
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from typing import TYPE_CHECKING, Any
 
 import aiohttp
 
+from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater
+from kvstore.services.routing.setting_warnings import Setting
 from kvstore.shared.instance import Instance
 from kvstore.transport.tls.verification import https_context
 
@@ -70,10 +71,10 @@ class CaddyUpdater(ProxyUpdater):
         self._url = f"{base}/id/{name}"
         self._lookups: CaddyLookups | None = None  # set once Caddy has "dynamic_upstreams"
 
-    def update(self, instances: Sequence[Instance]) -> None:
+    def update(self, directory: Directory, changed: Set[str]) -> None:
         if self._lookups is not None:
-            self._lookups.update(instances)
-        super().update(instances)
+            self._lookups.update(directory.instances)
+        super().update(directory, changed)
 
     async def run(self) -> None:
         is_unix = self._admin.startswith(UNIX)
@@ -90,25 +91,26 @@ class CaddyUpdater(ProxyUpdater):
                 if self._lookups is not None:
                     await self._lookups.stop()
 
-    async def converge(self, instances: Sequence[Instance]) -> float:
+    async def converge(self, directory: Directory) -> float:
         handler = await self._request("GET", self._url)
         if not isinstance(handler, dict) or handler.get("handler") != "reverse_proxy":
             raise ProxyError(f"{self._url}: {str(handler)[:MAX_LOGGED_CHARACTERS]!r} is not a reverse_proxy")
-        if handler.get("dynamic_upstreams"):  # no on_settled(): only Caddy knows when it does its lookups
-            await self._serve_lookups(handler["dynamic_upstreams"])
+        if handler.get("dynamic_upstreams"):  # no settled(): only Caddy knows when it does its lookups
+            await self._serve_lookups(handler["dynamic_upstreams"], directory)
         else:
-            await self._update_list(handler.get("upstreams"), instances)
-            if not self.changed.is_set():
-                self.on_settled(asyncio.get_running_loop().time())
+            await self._update_list(handler.get("upstreams"), directory.instances)
+            self.settled()
+        self.warnings.limitations = _limitations(handler)
+        self.warnings.update(directory)
         self.all_is_well()
         return self.interval_s
 
-    async def _serve_lookups(self, source: dict[str, Any]) -> None:
+    async def _serve_lookups(self, source: dict[str, Any], directory: Directory) -> None:
         from kvstore.services.routing.caddy_lookups import CaddyLookups, UnsupportedLookup
 
         if self._lookups is None:
             self._lookups = CaddyLookups(self._service)
-            self._lookups.update(self.instances or ())  # the set may have changed during the request
+            self._lookups.update(directory.instances)
         try:
             await self._lookups.listen(source)
         except UnsupportedLookup as error:
@@ -138,6 +140,17 @@ class CaddyUpdater(ProxyUpdater):
             return json.loads(text)
         except ValueError:
             raise ProxyError(f"{url}: the answer is not JSON; is it Caddy's admin address?") from None
+
+
+def _limitations(handler: dict[str, Any]) -> dict[Setting, str]:
+    """Returns the settings of instances that a reverse_proxy handler ignores."""
+    limitations = {}
+    if not handler.get("dynamic_upstreams"):
+        limitations[Setting.WEIGHTS] = 'Caddy\'s "upstreams" have no weights; use "dynamic_upstreams"'
+    if not handler.get("transport"):
+        reason = 'Caddy uses plain HTTP/1.1, because the reverse_proxy has no "transport"'
+        limitations |= {Setting.TLS: reason, Setting.HTTP2: reason}
+    return limitations
 
 
 def _reason(text: str) -> str:

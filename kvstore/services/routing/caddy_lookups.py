@@ -15,7 +15,7 @@ from typing import Any
 
 from kvstore.services.routing.dns_server import DnsServer
 from kvstore.services.routing.dns_zone import Zone
-from kvstore.services.routing.host_names import ResolvedAddresses
+from kvstore.services.routing.host_names import with_ip_addresses
 from kvstore.shared.instance import Instance, InvalidInstance, split_address
 
 DNS_PORT = 53
@@ -33,7 +33,7 @@ class CaddyLookups:
     def __init__(self, service: str) -> None:
         self._service = service
         self._instances: Sequence[Instance] | None = None
-        self.update = ResolvedAddresses(self._update_zone).update
+        self.update = with_ip_addresses(self._update_zone)
         self._zone: Zone | None = None
         self._servers: list[DnsServer] = []
         self._source: Mapping[str, Any] = {}  # the "dynamic_upstreams" that are served

@@ -1,4 +1,4 @@
-"""The DNS zone of all services. It has the names that dns_zone.py describes, and these:
+"""The DNS zone of a directory. It has the names that dns_zone.py describes, and without --service also these:
 
     IDENTIFIER._id.zone      SRV, A, AAAA    one service, whatever its name; see host_names.identifier()
     ns._id.zone              A, AAAA         this server, because a service may be named ns
@@ -15,15 +15,12 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
 
+from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.dns_zone import Zone
 from kvstore.services.routing.host_names import identifier, numeric, with_resolved
-from kvstore.services.routing.proxy_updater import Update
+from kvstore.services.routing.service_feed import Update
 from kvstore.shared.instance import Instance
-
-if TYPE_CHECKING:
-    from kvstore.services.routing.directory import Directory
 
 ID_SUFFIX = "._id"
 
@@ -31,19 +28,23 @@ log = logging.getLogger(__name__)
 
 
 class DirectoryZone(Zone):
-    """A zone in which a service exists while it has ready or draining instances."""
+    """A zone in which a service exists while it has ready or draining instances. The services in `only` always exist,
+    and are then the only ones."""
 
-    def __init__(self, origin: str, *, ttl_s: int, random: Random) -> None:
-        """Raises ValueError if the zone's name is invalid, or too long to hold the names of services."""
-        super().__init__(origin, (), ttl_s=ttl_s, random=random)
-        longest = identifier("x" * 128) + ID_SUFFIX
+    def __init__(self, origin: str, only: Sequence[str] = (), *, ttl_s: int, random: Random) -> None:
+        """Raises ValueError if a name is invalid, or if the zone's name is too long to hold the names of services."""
+        self._only = only
+        super().__init__(origin, only, ttl_s=ttl_s, random=random)
         try:
-            self.add(longest)
+            if not only:
+                self.add(longest := identifier("x" * 128) + ID_SUFFIX)
+                self.remove(longest)
         except ValueError:
             raise ValueError(f"{origin!r} is too long for a zone name: use at most 160 characters") from None
-        self.remove(longest)
         self._is_known = False
-        self._updates: dict[str, Update] = {}
+        self._updates: dict[str, Update] = {
+            name: with_resolved(self.services[name.lower()].update) for name in only
+        }
         # The arguments of ServiceRecords.update(), by lowercase name and then by the exact name of the service.
         self._spellings: dict[str, dict[str, tuple[Sequence[Instance], Mapping[str, str]]]] = {}
 
@@ -53,7 +54,7 @@ class DirectoryZone(Zone):
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
         for service in changed:
-            if instances := directory.services.get(service):
+            if (instances := directory.services.get(service, ())) or self._only:
                 if service not in self._updates:
                     self._add_service(service)
                 self._updates[service](instances)
@@ -109,4 +110,4 @@ class DirectoryZone(Zone):
             self.services[name].update(*spellings[max(spellings)])
 
     def _name_server_label(self) -> str:
-        return "ns" + ID_SUFFIX
+        return super()._name_server_label() if self._only else "ns" + ID_SUFFIX

@@ -1,6 +1,6 @@
 """Resolves the host names of instances, for proxies that accept only IP addresses.
 
-ResolvedAddresses wraps a proxy's update(), which then receives only IP addresses. A name is looked up when its
+with_ip_addresses() wraps an update function, which then receives only IP addresses. A name is looked up when its
 instance appears, and every LOOKUP_INTERVAL_S. Lookups are independent, so an unresponsive name server does not delay
 other names.
 
@@ -19,11 +19,11 @@ import logging
 import re
 import socket
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 
-from kvstore.services.routing.proxy_updater import Update
+from kvstore.services.routing.service_feed import Update
 from kvstore.shared.instance import Instance, join_address, split_address
 
 LOOKUP_INTERVAL_S, RETRY_S = 10.0, 1.0
@@ -36,40 +36,30 @@ log = logging.getLogger(__name__)
 LookUp = Callable[[str], list[str]]  # host name -> IP addresses; exceptions are logged
 
 
-class ResolvedAddresses:
-    """Passes the instances on, with IP addresses in place of host names.
+def _at_address(instance: Instance, address: str) -> Instance:
+    return instance if address == instance.address else replace(instance, address=address)
+
+
+def with_ip_addresses(
+    pass_on: Update, look_up: LookUp | None = None, convert: Callable[[Instance, str], Instance] = _at_address
+) -> Update:
+    """Returns an update function that passes the instances on with IP addresses in place of host names. `convert`
+    combines an instance with its IP:PORT.
 
     An instance whose name is not resolved yet is left out. If no ready instance would remain, or if this is the first
     update, the update is delayed until the lookups finish, for at most LOOKUP_TIMEOUT_S. Meanwhile the proxy keeps its
     previous instances.
     """
+    is_first = True
 
-    def __init__(self, pass_on: Update, look_up: LookUp | None = None) -> None:
-        self._pass_on = pass_on
-        self._names = HostNames(self._resolve_all, look_up or ip_addresses)
-        self._instances: Sequence[Instance] = ()
-        self._has_passed_on = False
+    def resolve(instances: Sequence[Instance], names: HostNames) -> None:
+        nonlocal is_first
+        resolved = [convert(one, address) for one in instances if (address := names.ip_address(one))]
+        if not names.is_waiting or (not is_first and any(one.is_ready for one in resolved)):
+            is_first = False
+            pass_on(resolved)
 
-    def update(self, instances: Sequence[Instance]) -> None:
-        self._instances = instances
-        self._names.set_addresses(one.address for one in instances if not numeric(one.address))
-        self._resolve_all()
-
-    def _resolve_all(self) -> None:
-        if self._names.is_waiting and not self._has_passed_on:
-            return
-        resolved = [found for one in self._instances if (found := self._resolve(one)) is not None]
-        if self._names.is_waiting and not any(one.is_ready for one in resolved):
-            return
-        self._has_passed_on = True
-        self._pass_on(resolved)
-
-    def _resolve(self, instance: Instance) -> Instance | None:
-        """Returns the instance with an IP address, or None if its host name has not been resolved yet."""
-        address = numeric(instance.address) or self._names.found.get(instance.address)
-        if address == instance.address:
-            return instance
-        return replace(instance, address=address) if address else None
+    return HostNames(resolve, look_up).update
 
 
 def with_resolved(
@@ -77,25 +67,20 @@ def with_resolved(
 ) -> Update:
     """Returns an update function that immediately calls `pass_on` with the unchanged instances and a mapping from each
     resolved HOST:PORT to its IP:PORT. `pass_on` is called again whenever a lookup changes the mapping."""
-    latest: Sequence[Instance] = ()
-    names: HostNames = HostNames(lambda: pass_on(latest, names.found), look_up or ip_addresses)
-
-    def update(instances: Sequence[Instance]) -> None:
-        nonlocal latest
-        latest = instances
-        names.set_addresses(one.address for one in instances if not numeric(one.address))
-        pass_on(instances, names.found)
-
-    return update
+    return HostNames(lambda instances, names: pass_on(instances, names.found), look_up).update
 
 
 class HostNames:
-    """Keeps the IP addresses of host names up to date. Calls changed() when `found` or is_waiting has changed."""
+    """Keeps the IP addresses of one service's host names up to date. Calls changed() when the instances, `found` or
+    is_waiting have changed."""
 
-    def __init__(self, changed: Callable[[], None], look_up: LookUp) -> None:
+    def __init__(
+        self, changed: Callable[[Sequence[Instance], HostNames], None], look_up: LookUp | None
+    ) -> None:
+        self._instances: Sequence[Instance] = ()
         self.found: dict[str, str] = {}  # announced HOST:PORT -> IP:PORT, without names that have no address
         self._changed = changed
-        self._look_up = look_up
+        self._look_up = look_up or ip_addresses
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._first_lookups: set[str] = set()  # addresses whose first lookup is in progress
         self._lookups: dict[str, asyncio.Future[list[str] | Exception]] = {}
@@ -107,9 +92,13 @@ class HostNames:
         """Whether the first lookup of any name is in progress and has not yet exceeded LOOKUP_TIMEOUT_S."""
         return bool(self._first_lookups)
 
-    def set_addresses(self, addresses: Iterable[str]) -> None:
-        """Sets the HOST:PORT addresses to resolve, and stops resolving all others."""
-        wanted = set(addresses)
+    def ip_address(self, instance: Instance) -> str | None:
+        """Returns the instance's IP:PORT, or None if its host name has not been resolved."""
+        return numeric(instance.address) or self.found.get(instance.address)
+
+    def update(self, instances: Sequence[Instance]) -> None:
+        """Resolves the host names of these instances, and stops resolving all others."""
+        self._instances, wanted = instances, {one.address for one in instances if not numeric(one.address)}
         for address in self._tasks.keys() - wanted:
             self._tasks.pop(address).cancel()
             self.found.pop(address, None)
@@ -117,6 +106,7 @@ class HostNames:
         for address in sorted(wanted - self._tasks.keys()):
             self._first_lookups.add(address)
             self._tasks[address] = asyncio.ensure_future(self._follow(address))
+        self._changed(instances, self)
 
     async def _follow(self, address: str) -> None:
         while True:
@@ -183,7 +173,7 @@ class HostNames:
     def _report_change(self) -> None:
         self._is_report_scheduled = False
         if self._tasks:  # otherwise the names were removed meanwhile, and the owner may have been replaced
-            self._changed()
+            self._changed(self._instances, self)
 
 
 def identifier(service: str) -> str:

@@ -31,9 +31,8 @@ class PrefixFollower(Follower):
 
     client: Client
 
-    def __init__(self, client: Client, prefix: bytes, resync_s: float = RESYNC_S) -> None:
-        super().__init__(client, prefix, resync_s)
-        self.listed = asyncio.Event()  # set once the first list has been processed
+    def __init__(self, client: Client, prefix: bytes) -> None:
+        super().__init__(client, prefix, RESYNC_S)
         self._has_resumed = asyncio.Event()
         self._backoff = RetryBackoff("routing to the last known instances, and trying again")
 
@@ -49,7 +48,6 @@ class PrefixFollower(Follower):
                 try:
                     await self.client.prefer_leader()  # The leader is the first to apply a change.
                     await self.list_keys(serializable=True)
-                    self.listed.set()
                     self._backoff.succeeded()
                     await self.follow()
                 except StoreReplaced:

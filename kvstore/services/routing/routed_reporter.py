@@ -1,7 +1,7 @@
 """Reports to the store how long each instance took from becoming ready to being routed, for the console and metrics.
 
-    instances ─► RoutedReporter.update() ─► the proxy's update()
-                 RoutedReporter.settled() ◄── once the proxy has them ─► Overview/Routed, at most once per second
+    directory ─► the proxy's update() ─► RoutedReporter.update()
+    once the proxy has applied it ─► RoutedReporter.settled() ─► Overview/Routed, at most once per second
 
 The interval starts on the announcer's clock and ends on this host's, so its accuracy depends on clock synchronization.
 """
@@ -13,14 +13,14 @@ import logging
 import socket
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Set
 from typing import Final
 
 from kvstore.client import Client
 from kvstore.client.errors import PermissionDenied, Unimplemented
 from kvstore.client.rpc.methods import Method
 from kvstore.pb.overview_pb2 import RoutedInstance, RoutedRequest, RoutedResponse
-from kvstore.services.routing.proxy_updater import Update
+from kvstore.services.routing.directory import Directory
 from kvstore.shared.instance import Instance
 
 ROUTED: Final = Method("/kvstore.v1.Overview/Routed", RoutedRequest, RoutedResponse)
@@ -32,42 +32,31 @@ log = logging.getLogger(__name__)
 
 
 class RoutedReporter:
-    """Wraps a proxy's Update function to measure routing delays. run() sends the reports until it is canceled."""
+    """Measures routing delays. run() sends the reports until it is canceled."""
 
-    def __init__(self, pass_on: Update = lambda instances: None, *, settles_at_once: bool = False) -> None:
-        """Set `settles_at_once` if `pass_on` updates the proxy synchronously. Otherwise the caller must call
-        settled()."""
-        self._pass_on = pass_on
-        self._settles_at_once = settles_at_once
-        # When the current instances became ready, by service and key; None before the first update. update() files
-        # all instances under "".
+    def __init__(self) -> None:
+        # When the current instances became ready, by service and key; None before the first update.
         self._since_ms: dict[str, dict[bytes, int]] | None = None
         self._pending: deque[Instance] = deque(maxlen=MAX_INSTANCES)  # the proxy does not have them yet
         self._unreported: deque[RoutedInstance] = deque(maxlen=MAX_INSTANCES)
         self._added = asyncio.Event()
 
-    def update(self, instances: Sequence[Instance]) -> None:
-        self._pass_on(instances)
-        self.record({"": instances})
-
-    def record(self, changed: Mapping[str, Sequence[Instance]]) -> None:
-        """Notes the new sets of some services, which the caller has just passed to the proxy."""
+    def update(self, directory: Directory, changed: Set[str]) -> None:
+        """Notes a change that the caller has just passed to the proxy."""
         is_first = self._since_ms is None  # these instances were ready before this router started
         known = self._since_ms = self._since_ms or {}
-        for service, instances in changed.items():
-            before = known.pop(service, {})
+        for service in changed:
+            before, instances = known.pop(service, {}), directory.services.get(service, ())
             if instances:
                 known[service] = {one.key: one.since_ms for one in instances}
             if not is_first:
                 self._pending.extend(
                     one for one in instances if one.is_ready and before.get(one.key) != one.since_ms
                 )
-        if self._settles_at_once:
-            self.settled(asyncio.get_running_loop().time())
 
-    def settled(self, at: float) -> None:
-        """Records that the proxy applied the latest update at the event loop time `at`."""
-        at_ms = 1000 * (time.time() - (asyncio.get_running_loop().time() - at))
+    def settled(self, at: float | None = None) -> None:
+        """Records that the proxy applied the latest update at the event loop time `at` (by default, now)."""
+        at_ms = 1000 * (time.time() - (0 if at is None else asyncio.get_running_loop().time() - at))
         for instance in self._pending:
             after_ms = at_ms - instance.since_ms
             if after_ms <= MAX_MS:

@@ -19,114 +19,35 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import logging
 import math
 import os
 import shlex
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence, Set
 
-import jinja2
+from kvstore.services.routing.directory import Directory
+from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater
+from kvstore.services.routing.setting_warnings import Setting
+from kvstore.services.routing.template_rendering import (
+    INSTANCE_VARIABLES,
+    TemplateFailed,
+    load,
+    unused_names,
+    variables,
+)
 
-from kvstore.services.routing.host_names import ResolvedAddresses, identifier
-from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater, Reconciler, State, Update
-from kvstore.shared.instance import Instance, split_address
-from kvstore.shared.text_files import InvalidText, decode_text
-
+FIELDS = {Setting.WEIGHTS: "weight", Setting.TLS: "protocol", Setting.HTTP2: "protocol"}
+"""The field of an instance that a template must read to honor each setting."""
 COMMAND_S = 300.0  # a program may take minutes to restart
 MAX_LOGGED_CHARACTERS = 2000  # limit for a command's output in the log
 
 log = logging.getLogger(__name__)
 
 
-class TemplateFailed(Exception):
-    """The template cannot be read or rendered. The text names the file, the line if it is known, and the reason."""
-
-
-@dataclass(frozen=True, slots=True)
-class TemplateInstance(Instance):
-    """An instance as it is passed to templates. `address` is the announced address, which may contain a host name."""
-
-    ip_address: str = ""  # IP:PORT, for proxies that look up host names only when they start
-
-
-def with_ip_addresses(pass_on: Update) -> Update:
-    """Returns an update function that passes the instances on as TemplateInstances. Instances whose host name cannot be
-    resolved are left out, because many proxies reject the entire file for one such name."""
-    announced: dict[bytes, Instance] = {}
-
-    def set_resolved(resolved: Sequence[Instance]) -> None:
-        pass_on([TemplateInstance(**asdict(announced[one.key]), ip_address=one.address) for one in resolved])
-
-    resolver = ResolvedAddresses(set_resolved)
-
-    def update(instances: Sequence[Instance]) -> None:
-        nonlocal announced
-        announced = {one.key: one for one in instances}
-        resolver.update(instances)
-
-    return update
-
-
-class _Loader(jinja2.FileSystemLoader):
-    """Reads templates, and those that they include, in any encoding that decode_text() supports."""
-
-    def get_source(
-        self, environment: jinja2.Environment, template: str
-    ) -> tuple[str, str, Callable[[], bool]]:
-        _, path, is_current = super().get_source(environment, template)
-        try:
-            with open(path, "rb") as file:
-                return decode_text(file.read()), path, is_current
-        except InvalidText as error:
-            raise TemplateFailed(f"{path}, {error}") from None
-
-
-def load(path: str) -> jinja2.Template:
-    """Reads and compiles the template. Raises TemplateFailed."""
-    folder, name = os.path.split(os.path.abspath(path))
-    environment = jinja2.Environment(
-        loader=_Loader(folder, encoding="latin-1"),  # never fails, so _Loader gets to decode the file
-        undefined=jinja2.StrictUndefined,
-        keep_trailing_newline=True,
-        trim_blocks=True,
-        lstrip_blocks=True,
-    )
-    environment.filters["host"] = lambda address: split_address(address)[0]
-    environment.filters["port"] = lambda address: split_address(address)[1]
-    environment.filters["parse_json"] = json.loads
-    environment.filters["identifier"] = identifier
-    try:
-        return environment.get_template(name)
-    except jinja2.TemplateNotFound:
-        what = "is a directory" if os.path.isdir(path) else "no such file"
-        raise TemplateFailed(f"{path}: {what}") from None
-    except jinja2.TemplateSyntaxError as error:
-        raise TemplateFailed(f"{path}, line {error.lineno}: {error.message}") from None
-    except OSError as error:
-        raise TemplateFailed(f"{path}: {error}") from None
-
-
-def instance_variables(services: Sequence[str], serving: Sequence[Instance]) -> dict[str, Any]:
-    """Returns the variables `instances` (the ready instances), `draining` and `services` (the ready instances by
-    service)."""
-    ready = [one for one in serving if one.is_ready]
-    by_service: dict[str, list[Instance]] = {name: [] for name in services}
-    for one in ready:
-        by_service[one.service].append(one)
-    return {
-        "instances": ready,
-        "draining": [one for one in serving if not one.is_ready],
-        "services": by_service,
-    }
-
-
-class TemplateWriter(Reconciler[State]):
-    """Keeps a configuration file up to date from a template. A subclass supplies the variables other than `keys`."""
+class TemplateUpdater(ProxyUpdater):
+    """Keeps a configuration file up to date from a template. The instances must be TemplateInstances."""
 
     retry_max_s = 30.0
     look_s = 1.0
@@ -136,48 +57,60 @@ class TemplateWriter(Reconciler[State]):
         self,
         template: str,
         output: str,
+        only: Sequence[str] = (),
         prefixes: Sequence[str] = (),
         *,
+        has_services: bool = True,
         check: str = "",
         reload: str = "",
         debounce: float = 0.05,
     ) -> None:
         """Loads the template. Raises TemplateFailed.
 
-        `template` and `output` are paths. `prefixes` select the keys that the template receives. `check` and `reload`
-        are optional shell commands. `debounce` is the minimum time between two writes, in seconds.
+        `template` and `output` are paths. `only` restricts the services, and `prefixes` select the keys that the
+        template receives. Without `has_services`, it receives only keys, and update() is not called. `check` and
+        `reload` are optional shell commands. `debounce` is the minimum time between two writes, in seconds.
         """
         super().__init__(math.inf)  # the file needs no periodic rewrite
         self._path = template
         self._shown_output = output
         self._output = os.path.realpath(output)  # a symbolic link is kept, and its target replaced
+        self._only = only
         self._prefixes = prefixes
         self._check = check
         self._reload = reload
         self._debounce_s = debounce
         self._next_write_at = 0.0
-        self._template = load(template)
         self._keys: dict[str, Mapping[str, str]] = {}  # the keys received so far, by prefix
         self._needs_reload = True
+        self._empty = Directory(is_restricted=bool(only) or not has_services)
+        self._routes = self._empty.routes  # at the last update that caused a write
+        self.directory = None if has_services else self._empty
+        self._load()
 
-    def variables(self) -> dict[str, Any]:
-        """Returns the template's variables. Before the instances are known, the lists are empty."""
-        raise NotImplementedError
+    def _load(self) -> None:
+        """Loads the template. Raises TemplateFailed."""
+        self._template = load(self._path)
+        unused = unused_names(self._template, {*INSTANCE_VARIABLES, *FIELDS.values()})
+        self._uses_instances = not unused >= INSTANCE_VARIABLES
+        self.warnings.limitations = {
+            setting: f"the template does not use `{name}`"
+            for setting, name in FIELDS.items()
+            if name in unused
+        }
 
-    def set_empty(self) -> None:
-        """Sets a state without instances, which is written until the real state is known."""
-        raise NotImplementedError
-
-    def settled(self, at: float) -> None:
-        """Reports that the file has the latest instances at the event loop time `at`."""
-        self.on_settled(at)
+    def update(self, directory: Directory, changed: Set[str]) -> None:
+        if self._uses_instances or directory.routes is not self._routes:
+            self._routes = directory.routes
+            super().update(directory, changed)
+        else:
+            self.warnings.update(directory, changed)
 
     def render(self) -> str:
-        """Renders the template with the current variables. Raises TemplateFailed."""
+        """Renders the template, without instances if they are not known yet. Raises TemplateFailed."""
         keys = {key: value for found in self._keys.values() for key, value in found.items()}
-        variables = self.variables()
         try:
-            return self._template.render(variables, keys=keys)
+            return self._template.render(variables(self.directory or self._empty, self._only), keys=keys)
         except Exception as error:  # a template can call methods, which may raise anything
             raise TemplateFailed(f"{self._template.name}: {error}") from None
 
@@ -188,17 +121,17 @@ class TemplateWriter(Reconciler[State]):
     @property
     def _is_known(self) -> bool:
         """Whether all instances and keys that the template needs have been received."""
-        return self.desired is not None and len(self._keys) >= len(self._prefixes)
+        return self.directory is not None and len(self._keys) >= len(self._prefixes)
 
     async def run(self) -> None:
-        if self.desired is None and not self._prefixes and not os.path.exists(self._output):
+        if self.directory is None and not self._prefixes and not os.path.exists(self._output):
             log.warning(
                 "%s does not exist; writing it without instances until they are known", self._shown_output
             )
-            self.set_empty()  # many proxies do not start without the file
+            self.directory = self._empty  # many proxies do not start without the file
         await super().run()
 
-    async def converge(self, state: State, /) -> float:
+    async def converge(self, directory: Directory) -> float:
         if self._is_known:  # otherwise the missing data sets `changed` when it arrives
             loop = asyncio.get_running_loop()
             # The first change is written immediately. Further changes within debounce_s are combined.
@@ -207,8 +140,9 @@ class TemplateWriter(Reconciler[State]):
             self.changed.clear()
             await self._write()
             self.all_is_well()
-            if not self.changed.is_set():
-                self.settled(loop.time())
+            self.warnings.update(directory)
+            if self._uses_instances:  # otherwise the proxy learns of instances in another way
+                self.settled()
         return self.interval_s
 
     async def write_once(self) -> bool:
@@ -228,7 +162,7 @@ class TemplateWriter(Reconciler[State]):
         if self._template.is_up_to_date:
             return False
         try:
-            self._template = load(self._path)
+            self._load()
         except TemplateFailed as mistake:
             self.warn_once(f"{mistake}; continuing with the previous template")
             return False
@@ -290,40 +224,6 @@ class TemplateWriter(Reconciler[State]):
             text = " / ".join((captured or b"").decode(errors="replace").split("\n")).strip(" /")
             reason = f": {text[-MAX_LOGGED_CHARACTERS:]}" if text else ""
             raise ProxyError(f"{what} {command!r} failed with status {process.returncode}{reason}")
-
-
-class TemplateUpdater(TemplateWriter[Sequence[Instance]], ProxyUpdater):
-    """Writes a file from the services that were named on the command line, or only from keys."""
-
-    def __init__(
-        self,
-        template: str,
-        output: str,
-        services: Sequence[str] = (),
-        prefixes: Sequence[str] = (),
-        **options: Any,
-    ) -> None:
-        """See TemplateWriter for the arguments other than `services`."""
-        super().__init__(template, output, prefixes, **options)
-        self._services = services
-        self._resolve = with_ip_addresses(self.set_desired)
-        if not services:
-            self.desired = ()  # there are no services to wait for
-
-    def update(self, instances: Sequence[Instance]) -> None:
-        self._resolve(instances)
-
-    def set_empty(self) -> None:
-        self.set_desired([])
-
-    def variables(self) -> dict[str, Any]:
-        variables = instance_variables(self._services, self.instances or ())
-        for name in ("routes", "hosts"):
-            hint = (
-                f"{name!r} is defined only for all services: omit --service, and add --all-services to --keys"
-            )
-            variables[name] = jinja2.StrictUndefined(hint)
-        return {**variables, "service": next(iter(self._services), "")}
 
 
 def _read(path: str) -> bytes | None:

@@ -17,8 +17,8 @@ from kvstore.client import Client, ClientError
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import LeaseNotFound, PermissionDenied, TooManyOperations
 from kvstore.services.readiness.traefik_schema import ROOT
-from kvstore.services.routing.directory import Directory, DirectoryUpdater
-from kvstore.services.routing.proxy_updater import ProxyError
+from kvstore.services.routing.directory import Directory
+from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater
 from kvstore.services.routing.traefik_plan import (
     PREFIXES,
     Change,
@@ -43,7 +43,7 @@ MAX_TXN_OPS = (
 log = logging.getLogger(__name__)
 
 
-class TraefikUpdater(DirectoryUpdater):
+class TraefikUpdater(ProxyUpdater):
     """Writes Traefik's keys. use_client() must run concurrently with run()."""
 
     works_again = "Traefik's keys can be written again"
@@ -98,8 +98,7 @@ class TraefikUpdater(DirectoryUpdater):
             raise ProxyError(f"cannot write Traefik's keys: {error}") from None
         self._routes = routes
         self.all_is_well()
-        if not self.changed.is_set():
-            self.on_settled(loop.time())
+        self.settled()
         return self._renew_at - loop.time()
 
     async def _campaign(self, client: Client) -> None:

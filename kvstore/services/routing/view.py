@@ -6,7 +6,8 @@ keep_s seconds, as Eureka does in its self-preservation mode. Each one that is a
 A step is one batch of watch events, or a list taken because the watch could not be resumed.
 
 Instances that vanish in separate steps are dropped immediately, and so is a single last one. An instance that was set
-to draining or failed has not vanished, and neither has one that asked to be withdrawn.
+to draining or failed has not vanished, and neither has one that asked to be withdrawn. If the store is known to have
+been replaced or restored, an instance's absence says nothing about its health, so every vanished instance is kept.
 
 Hints. An announcement or withdrawal counts as soon as a member has received it (kvstore/member/api/services/hints.py),
 until a later event for its key confirms or replaces it, and for HINT_TTL_S at most.
@@ -89,13 +90,14 @@ class View:
         deadlines = [hint.expires_at for hint in self._hinted.values()]
         return min([self._kept_until, *deadlines] if self._kept else deadlines, default=None)
 
-    def load(self, items: Iterable[Item], revision: int, now: float) -> None:
-        """Replaces the stored instances by a list of all keys at this revision."""
+    def load(self, items: Iterable[Item], revision: int, now: float, *, is_replaced: bool = False) -> None:
+        """Replaces the stored instances by a list of all keys at this revision. `is_replaced` means that the list comes
+        from a store with another history."""
         before = {key: instance for key, instance in self._stored if instance.is_ready}
         listed = list(items)
         self._hinted = {key: hint for key, hint in self._hinted.items() if hint.revision >= revision}
         self._stored.replace(listed)
-        self._keep_after_mass_loss(before, listed, now)
+        self._keep_after_mass_loss(before, listed, now, is_replaced=is_replaced)
         self.revision = revision
 
     def apply(self, items: Iterable[Item], revision: int, now: float) -> None:
@@ -139,7 +141,9 @@ class View:
         if self._hinted:
             self._hinted = {key: hint for key, hint in self._hinted.items() if now < hint.expires_at}
 
-    def _keep_after_mass_loss(self, before: dict[bytes, Instance], step: Iterable[Item], now: float) -> None:
+    def _keep_after_mass_loss(
+        self, before: dict[bytes, Instance], step: Iterable[Item], now: float, *, is_replaced: bool = False
+    ) -> None:
         """Keeps the vanished instances if this step was a mass loss. `before` holds the instances that were ready
         before the step, except those that asked to be withdrawn."""
         for item in step:
@@ -147,8 +151,8 @@ class View:
                 self._kept.pop(item.key, None)
         stored = self._stored
         vanished = {key: instance for key, instance in before.items() if key not in stored}
-        if len(vanished) < MASS_LOSS_MIN or self.keep_s <= 0:
+        if not vanished or self.keep_s <= 0:
             return
-        if not any(instance.is_ready for _, instance in stored):
+        if is_replaced or (len(vanished) >= MASS_LOSS_MIN and not any(one.is_ready for _, one in stored)):
             self._kept.update(vanished)
             self._kept_until = now + self.keep_s

@@ -8,7 +8,8 @@ from kvstore.client import Client, ClientError
 from kvstore.client.rpc.methods import ANNOUNCE
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse
 from kvstore.services.readiness.registration import Registration
-from kvstore.services.routing.instance_watcher import InstanceWatcher
+from kvstore.services.routing.directory import DirectoryWatcher
+from kvstore.services.routing.view import HINT_TTL_S
 from kvstore.shared.instance import Instance, encode, prefix
 from tests.support.metrics import scrape
 from tools.launcher.cluster import running_cluster
@@ -86,7 +87,9 @@ async def test_hinted_instance_gets_requests_before_its_announcement_is_applied(
         async with Client(cluster.endpoints) as client:
             leader = cluster.leader()
             followers = [member for member in cluster.members if member is not leader]
-            follower = InstanceWatcher(client, "web", sets.append)
+            follower = DirectoryWatcher(
+                client, lambda directory, _: sets.append(directory.instances), ["web"]
+            )
             following = asyncio.create_task(follower.run())
             await follower.listed.wait()
             await client.prefer_leader(timeout_s=10)
@@ -94,7 +97,6 @@ async def test_hinted_instance_gets_requests_before_its_announcement_is_applied(
             await client.caller.connect(endpoint, 2.0)
             await until(lambda: has_hint_stream(leader), "the router to open its stream of hints")
             stream = client.caller.open_stream(endpoint, ANNOUNCE)
-            before = (await client.get("x")).revision
 
             for member in followers:
                 member.pause()
@@ -102,11 +104,12 @@ async def test_hinted_instance_gets_requests_before_its_announcement_is_applied(
                 request = Announcement(key=one.key, value=encode(one), lease_id=7)
                 await stream.write(AnnounceRequest(announce=request))
                 await until(lambda: sets[-1] == [one], "the hint to reach the router")
-                assert follower.revision <= before, "it was replicated already"
+                stored = await client.get(one.key, serializable=True)
+                assert not stored.kvs, "the announcement was applied without a quorum"
             finally:
                 for member in followers:
                     member.resume()
             assert (await stream.read(10.0)).kind == AnnounceResponse.ANNOUNCED
-            await until(lambda: follower.revision > before, "the store has confirmed it")
+            await asyncio.sleep(1.5 * HINT_TTL_S)  # Only the stored instance outlasts the hint.
             assert sets == [[], [one]]
             following.cancel()

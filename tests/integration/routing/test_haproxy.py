@@ -8,12 +8,13 @@ import aiohttp
 import pytest
 
 from kvstore.client.compare import Op
-from kvstore.services.routing.haproxy.backend import HaproxyUpdater
+from kvstore.services.routing.haproxy.backend import BackendUpdater
 from kvstore.services.routing.haproxy.plan import parse_state
 from kvstore.services.routing.haproxy.runtime_api import ask
 from kvstore.shared.instance import encode
 from tests.support.routing.backends import Backend
 from tests.support.routing.clients import sending_requests, several_clients
+from tests.support.routing.directories import set_instances
 from tests.support.routing.instances import echo, instance
 from tools.launcher.ports import free_ports
 from tools.launcher.proxies import Haproxy
@@ -84,14 +85,14 @@ def enabled_now(haproxy):
 async def test_haproxy_is_updated_without_waiting_for_the_event_loop(env, tmp_path):
     haproxy = Haproxy(env, tmp_path)
     await haproxy.start()
-    updater = HaproxyUpdater(haproxy.socket, "web")
+    updater = BackendUpdater(haproxy.socket, "web")
     running = asyncio.create_task(updater.run())
     a, b, c = (instance(name, f"127.0.0.1:{port}") for port, name in enumerate("abc", 1))
 
-    updater.update([a])
+    set_instances(updater, [a])
     for instances in ([a, b], [b], [b, c]):
         await until(lambda: updater.is_settled, "HAProxy is as it was wanted")
-        updater.update(instances)
+        set_instances(updater, instances)
         wanted, deadline = {one.address for one in instances}, time.monotonic() + 5
         while enabled_now(haproxy) != wanted:
             assert time.monotonic() < deadline, f"HAProxy has {enabled_now(haproxy)}, not {wanted}"
@@ -103,7 +104,7 @@ async def test_a_websocket_outlives_silence_and_its_instance_and_checks_are_made
     next instance's address."""
     haproxy = Haproxy(env, tmp_path, timeout="1s")
     await haproxy.start()
-    updater = HaproxyUpdater(haproxy.socket, "web", server_options="check inter 100ms")
+    updater = BackendUpdater(haproxy.socket, "web", server_options="check inter 100ms")
     running = asyncio.create_task(updater.run())
 
     async def is_down():
@@ -114,11 +115,11 @@ async def test_a_websocket_outlives_silence_and_its_instance_and_checks_are_made
         return await haproxy.servers() == ["kv:127.0.0.1:1"]
 
     async with http_server(echo) as there, aiohttp.ClientSession() as client:
-        updater.update([instance("a", there)])
+        set_instances(updater, [instance("a", there)])
         await until(lambda: updater.is_settled, "HAProxy has a")
         async with client.ws_connect(haproxy.url) as websocket:
             silent_since = time.monotonic()
-            updater.update([instance("nobody", "127.0.0.1:1")])
+            set_instances(updater, [instance("nobody", "127.0.0.1:1")])
             await until(is_down, "HAProxy's check has failed")
             await until(lambda: time.monotonic() - silent_since > 1.4, "it has been silent")
             await websocket.send_str("still here")

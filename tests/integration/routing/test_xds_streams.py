@@ -10,6 +10,7 @@ from kvstore.services.routing.xds.catalogue import Catalogue
 from kvstore.services.routing.xds.kinds import Kind
 from kvstore.services.routing.xds.server import SERVICE, XdsServer
 from kvstore.shared.instance import Instance
+from tests.support.routing.directories import set_instances
 
 METHODS = ("StreamAggregatedResources", "DeltaAggregatedResources")
 PATIENCE_S = 20.0
@@ -23,7 +24,7 @@ def announced(port):
 @pytest.fixture
 def plane():
     made = Catalogue(["web"])
-    made.put("web", announced(1))
+    set_instances(made, announced(1))
     return made
 
 
@@ -110,7 +111,7 @@ async def test_broken_streams_do_not_delay_others(channel, plane):
     for call in calls:
         if call not in staying:
             call.cancel()
-    plane.put("web", announced(2))
+    set_instances(plane, announced(2))
     assert {(await next_reply(call)).nonce for call in staying} == {"2"}
 
 
@@ -119,12 +120,12 @@ async def test_slow_client_gets_only_the_latest_version(channel, plane):
     await call.write(request())
     await next_reply(call)
     for port in range(2, 1000):
-        plane.put("web", announced(port))  # all in one turn of the loop
+        set_instances(plane, announced(port))  # all in one turn of the loop
     reply = await next_reply(call)
     assert reply.nonce == "2"
     assert b"10.0.0.1" in reply.resources[0].value
-    plane.put("web", announced(999))  # nothing new, and nothing said
-    plane.put("web", announced(1000))
+    set_instances(plane, announced(999))  # nothing new, and nothing said
+    set_instances(plane, announced(1000))
     await asyncio.sleep(0)
     assert (await next_reply(call)).nonce == "3"
 

@@ -79,7 +79,7 @@ async def test_an_updater_that_fails_is_run_again(monkeypatch):
     updater = Updater(1.0)
 
     @contextlib.asynccontextmanager
-    async def following(*_):
+    async def following(*_, **__):
         yield updater.changed
 
     monkeypatch.setattr(shared, "following", following)

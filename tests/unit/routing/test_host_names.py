@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from kvstore.services.routing import host_names
-from kvstore.services.routing.host_names import ResolvedAddresses, numeric
+from kvstore.services.routing.host_names import numeric, with_ip_addresses
 from kvstore.shared.instance import Instance
 from tools.launcher.waiting import until
 
@@ -66,9 +66,9 @@ def test_addresses_are_written_in_one_way(address, expected):
 
 async def test_unresolvable_name_does_not_delay_others(caplog):
     proxy, name_server = Proxy(), NameServer(known=["10.0.0.9"], silent=["10.0.0.8"])
-    resolved = ResolvedAddresses(proxy.update, name_server)
-    resolved.update([])
-    resolved.update(at("10.0.0.1:80", "known:80", "silent:80", "unknown:80"))
+    update = with_ip_addresses(proxy.update, name_server)
+    update([])
+    update(at("10.0.0.1:80", "known:80", "silent:80", "unknown:80"))
     assert proxy.told == [[], ["10.0.0.1:80"]]
     await proxy.has("10.0.0.1:80", "10.0.0.9:80")
     name_server.released.set()
@@ -82,11 +82,11 @@ async def test_unresolvable_name_does_not_delay_others(caplog):
 async def test_proxy_is_not_updated_before_names_are_resolved(monkeypatch):
     monkeypatch.setattr(host_names, "LOOKUP_TIMEOUT_S", 0.05)
     proxy, name_server = Proxy(), NameServer(known=["10.0.0.9"])
-    resolved = ResolvedAddresses(proxy.update, name_server)
-    resolved.update(at("10.0.0.1:80", "known:80"))  # a router that starts again: its proxy has both
+    update = with_ip_addresses(proxy.update, name_server)
+    update(at("10.0.0.1:80", "known:80"))  # a router that starts again: its proxy has both
     assert proxy.told == []
     await proxy.has("10.0.0.1:80", "10.0.0.9:80")
-    resolved.update(at("silent:80"))  # a replacement that nobody can reach yet
+    update(at("silent:80"))  # a replacement that nobody can reach yet
     assert len(proxy.told) == 1
     await proxy.has()
     name_server.released.set()
@@ -98,8 +98,8 @@ async def test_first_reachable_address_is_used(monkeypatch):
     port = server.sockets[0].getsockname()[1]
     name_server = NameServer(several=["127.0.0.2", "127.0.0.3"], nobody=["127.0.0.2", "127.0.0.4"])
     proxy = Proxy()
-    resolved = ResolvedAddresses(proxy.update, name_server)
-    resolved.update(at(f"several:{port}", f"nobody:{port}"))
+    update = with_ip_addresses(proxy.update, name_server)
+    update(at(f"several:{port}", f"nobody:{port}"))
     await proxy.has(f"127.0.0.3:{port}", f"127.0.0.2:{port}")
     for ips in name_server.names.values():
         ips.reverse()
@@ -108,7 +108,7 @@ async def test_first_reachable_address_is_used(monkeypatch):
     assert len(proxy.told) == 1
     name_server.names["nobody"] = ["127.0.0.4"]
     await proxy.has(f"127.0.0.3:{port}", f"127.0.0.4:{port}")
-    resolved.update([])
+    update([])
     server.close()
 
 
@@ -118,6 +118,6 @@ def test_localhost_is_found_with_ipv4_first():
 
 async def test_a_name_without_addresses_keeps_nobody_waiting():
     proxy = Proxy()
-    resolved = ResolvedAddresses(proxy.update, NameServer(empty=[]))
-    resolved.update(at("10.0.0.1:80", "empty:80"))
+    update = with_ip_addresses(proxy.update, NameServer(empty=[]))
+    update(at("10.0.0.1:80", "empty:80"))
     await proxy.has("10.0.0.1:80")

@@ -10,8 +10,11 @@ import pytest
 
 from kvstore.services.routing import caddy_lookups, host_names
 from kvstore.services.routing.caddy import CaddyUpdater, updated_upstreams
+from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.template import TemplateUpdater
+from kvstore.services.routing.template_rendering import as_template_instances
 from kvstore.shared.instance import Instance, State
+from tests.support.routing.directories import set_instances
 from tools.launcher.waiting import until
 
 
@@ -21,12 +24,12 @@ def web(name, address):
 
 @contextlib.asynccontextmanager
 async def updating(output, *instances, text="{{ instances | length }}", reload="", is_known=True):
-    """is_known: the store has answered."""
+    """Runs an updater. `is_known` says whether the store has answered."""
     template = output.parent / "template"
     await asyncio.to_thread(template.write_text, text)
     updater = TemplateUpdater(str(template), str(output), ("web",), reload=reload)
     if is_known:
-        updater.update(instances)
+        as_template_instances(lambda resolved: set_instances(updater, resolved))(instances)
     running = asyncio.ensure_future(updater.run())
     try:
         yield
@@ -129,7 +132,7 @@ async def test_a_run_after_one_that_failed_writes_the_last_set(tmp_path, monkeyp
     output, template = tmp_path / "file", tmp_path / "template"
     template.write_text("{{ instances | length }}")
     updater = TemplateUpdater(str(template), str(output), ("web",))
-    updater.update([web("a", "10.0.0.1:80")])
+    set_instances(updater, [web("a", "10.0.0.1:80")])
     with monkeypatch.context() as failing:
         failing.setattr(os, "replace", fail)
         with pytest.raises(KeyError):
@@ -173,13 +176,13 @@ async def test_lookups_begin_with_the_set_that_came_while_caddy_was_asked(monkey
             answered.append(self._instances)
 
     async def answer(method, url):
-        updater.update([A])
+        directory.services["web"] = [A]
+        updater.update(directory, {"web"})
         return {"handler": "reverse_proxy", "dynamic_upstreams": {"source": "srv"}}
 
-    answered = []
+    answered, directory = [], Directory(is_restricted=True)
     monkeypatch.setattr(caddy_lookups, "CaddyLookups", Lookups)
     updater = CaddyUpdater("web", "http://127.0.0.1:1", "name")
     monkeypatch.setattr(updater, "_request", answer)
-    updater.update([])
-    await updater.converge([])
+    await updater.converge(directory)
     assert answered == [[A]]

@@ -9,7 +9,6 @@ import click
 from kvstore.cli.commands.route.shared import (
     check_key_pair,
     following,
-    following_all,
     keep_empty_option,
     listen_address,
     optional_service_option,
@@ -135,6 +134,7 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
     from kvstore.services.routing.builtin.status import StatusServer
     from kvstore.services.routing.builtin.upstreams import Timeouts
     from kvstore.services.routing.routed_reporter import RoutedReporter
+    from kvstore.services.routing.setting_warnings import Setting, SettingWarnings
     from kvstore.transport.tls.errors import TlsError
 
     listen, status_listen = options["listen"], options["status_listen"]
@@ -177,15 +177,21 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
         proxy, *address, options["stop_timeout"], tls, options["max_header"], options["take_over"]
     )
     status = StatusServer(proxy, *status_address) if status_address else None
-    reporter = RoutedReporter(proxy.update, settles_at_once=True)
-    if proxy.only_service:
-        followed = following(
-            settings, {proxy.only_service: reporter.update}, options["keep_empty"], reporter.run
-        )
-    else:
-        followed = following_all(settings, proxy.update_directory, options["keep_empty"], reporter=reporter)
+    reporter = RoutedReporter()
+    reason = "the built-in proxy uses only plain HTTP/1.1"
+    warnings = SettingWarnings({Setting.TLS: reason, Setting.HTTP2: reason})
+    followed = following(
+        settings,
+        (proxy.update_directory, reporter.update, lambda *_: reporter.settled(), warnings.update),
+        reporter.run,
+        service=options["service"],
+        keep_empty=options["keep_empty"],
+        must_be_known=options["take_over"],  # the kernel shares new connections among all who listen
+    )
     try:
         async with followed as stopped:
+            if stopped.is_set():
+                return 0
             if status is not None:
                 await start_server(status, status_listen, "status on")
             await start_server(listener, listen)

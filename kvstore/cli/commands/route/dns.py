@@ -8,7 +8,6 @@ import click
 
 from kvstore.cli.commands.route.shared import (
     following,
-    following_all,
     keep_empty_option,
     listen_address,
     optional_services_option,
@@ -51,23 +50,15 @@ async def dns(
     """
     from kvstore.services.routing.dns_directory import DirectoryZone
     from kvstore.services.routing.dns_server import DnsServer
-    from kvstore.services.routing.dns_zone import Zone
-    from kvstore.services.routing.host_names import with_resolved
 
     host, port = listen_address("--listen", listen)
     try:
-        if service:
-            served = Zone(zone, service, ttl_s=ttl, random=random.SystemRandom())
-            updates = {name: with_resolved(served.services[name.lower()].update) for name in service}
-            followed = following(settings, updates, keep_empty)
-        else:
-            served = DirectoryZone(zone, ttl_s=ttl, random=random.SystemRandom())
-            followed = following_all(settings, served.update, keep_empty)
+        served = DirectoryZone(zone, service, ttl_s=ttl, random=random.SystemRandom())
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     server = DnsServer(served.answer, host, port)
     try:
-        async with followed as stopped:
+        async with following(settings, [served.update], service=service, keep_empty=keep_empty) as stopped:
             await start_server(server, listen)
             await stopped.wait()
         return 0

@@ -10,7 +10,6 @@ from kvstore.cli.commands.route.shared import (
     keep_empty_option,
     optional_service_option,
     route_command,
-    run_directory_updater,
     run_updater,
     zone_option,
 )
@@ -45,20 +44,19 @@ from kvstore.cli.options import DURATION, Settings, duration, flag, setting
 @setting("--slots PREFIX", str, "kv", "Use the slots of `server-template PREFIX` before adding servers.")
 async def haproxy(settings: Settings, /, service: str, zone: str, keep_empty: float, **options: Any) -> int:
     """Update the servers of a running HAProxy (2.4 or later) through its stats socket, without a reload."""
-    from kvstore.services.routing.haproxy.backend import HaproxyUpdater
+    from kvstore.services.routing.haproxy.backend import BackendUpdater
     from kvstore.services.routing.haproxy.plan import DEFAULT_SLOTS
     from kvstore.services.routing.haproxy.pool import PoolUpdater
+    from kvstore.services.routing.host_names import with_ip_addresses
 
     if not service:
         if options.pop("backend") or options.pop("slots") != DEFAULT_SLOTS:
             raise click.UsageError(
                 "--backend and --slots are for one service: add --service, or omit them to serve all services"
             )
-        pool = PoolUpdater(**options)
-        return await run_directory_updater(settings, pool, zone=zone, keep_empty=keep_empty, needs_ip=True)
-    if not options["backend"]:
+    elif not options["backend"]:
         raise click.MissingParameter(param_hint="'--backend'", param_type="option")
-    updater = HaproxyUpdater(**options)
+    updater = BackendUpdater(**options) if service else PoolUpdater(**options)
     return await run_updater(
-        settings, updater, service=service, zone=zone, keep_empty=keep_empty, needs_ip=True
+        settings, updater, service=service, zone=zone, keep_empty=keep_empty, resolve=with_ip_addresses
     )

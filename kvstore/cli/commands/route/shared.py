@@ -16,15 +16,14 @@ from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Command, Settings, all_of, duration, flag
 from kvstore.cli.signals import Stop, stopping, until_any
 from kvstore.services.readiness import console
-from kvstore.services.routing.proxy_updater import ProxyUpdater, Reconciler, Update, in_zone, merged
 from kvstore.services.routing.view import DEFAULT_KEEP_S
 from kvstore.shared.instance import InvalidInstance, check_name
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.services.routing.directory import DirectoryUpdate, DirectoryUpdater, DirectoryWatcher
-    from kvstore.services.routing.instance_watcher import InstanceWatcher
-    from kvstore.services.routing.routed_reporter import RoutedReporter
+    from kvstore.services.routing.directory import Directory, DirectoryUpdate, Filter
+    from kvstore.services.routing.proxy_updater import ProxyUpdater
+    from kvstore.services.routing.service_feed import Update
 
 Work = Callable[["Client"], Coroutine[Any, Any, None]]
 
@@ -45,8 +44,11 @@ def route_command(
         def run(settings: Settings, /, **options: Any) -> int:
             import uvloop  # reduces the CPU time per request of the built-in proxy by a fifth
 
+            from kvstore.shared.open_files import raise_limit
+
             # `kvctl announce` cannot use it: uvloop handles SIGCHLD itself, and announce has to reap its children.
             console.configure(settings.debug)
+            raise_limit()
             with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
                 return runner.run(route(settings, **options))
 
@@ -80,7 +82,8 @@ def _check_only_service(context: click.Context, parameter: click.Parameter, valu
 keep_empty_option = duration(
     "--keep-empty",
     f"{DEFAULT_KEEP_S:g}s",
-    "If all remaining instances (two or more) disappear at the same time, keep routing to them for this long; 0: off.",
+    "If a service's remaining instances (two or more) disappear at the same time, or the store loses instances or "
+    "routes because it was replaced, keep routing to them for this long; 0: off.",
 )
 service_option = flag(
     "--service", "Service to route to.", required=True, multiple=True, callback=_check_only_service
@@ -145,50 +148,19 @@ async def start_server(server: Server, where: str, label: str = "listening on") 
     click.echo(f"{label} {server.address}")
 
 
-async def run_updater(
-    settings: Settings,
-    updater: ProxyUpdater,
-    *others: Work,
-    service: str | tuple[str, ...],
-    zone: str,
-    keep_empty: float,
-    needs_ip: bool = False,
-) -> int:
-    """Keeps a proxy up to date until a signal arrives. `others` is passed to following(). `service`, `zone` and
-    `keep_empty` are the values of proxy_options. `needs_ip` means that the proxy does not accept host names."""
-    from kvstore.services.routing.host_names import ResolvedAddresses
-    from kvstore.services.routing.routed_reporter import RoutedReporter
-
-    reporter = RoutedReporter(updater.update)
-    updater.on_settled = reporter.settled
-    update = ResolvedAddresses(reporter.update).update if needs_ip else reporter.update
-    updates = merged(update, (service,) if isinstance(service, str) else service, zone)
-    async with following(settings, updates, keep_empty, reporter.run, *others) as stopped:
-        await until_any(_keep_updating(updater), stopped)
-    return 0
-
-
-async def run_directory_updater(
-    settings: Settings,
-    updater: DirectoryUpdater,
-    *others: Work,
-    zone: str,
-    keep_empty: float,
-    needs_ip: bool = False,
-) -> int:
-    """Keeps a proxy up to date with all services and routes until a signal arrives. See run_updater()."""
+async def run_updater(settings: Settings, updater: ProxyUpdater, *others: Work, **options: Any) -> int:
+    """Keeps a proxy up to date until a signal arrives. See following() for the arguments."""
     from kvstore.services.routing.routed_reporter import RoutedReporter
 
     reporter = RoutedReporter()
     updater.on_settled = reporter.settled
-    async with following_all(
-        settings, updater.update, keep_empty, *others, zone=zone, needs_ip=needs_ip, reporter=reporter
-    ) as stopped:
+    updates = (updater.update, reporter.update)
+    async with following(settings, updates, reporter.run, *others, **options) as stopped:
         await until_any(_keep_updating(updater), stopped)
     return 0
 
 
-async def _keep_updating(updater: Reconciler[Any]) -> None:
+async def _keep_updating(updater: ProxyUpdater) -> None:
     while True:
         try:
             await updater.run()
@@ -197,69 +169,47 @@ async def _keep_updating(updater: Reconciler[Any]) -> None:
         await asyncio.sleep(RESTART_S)
 
 
-def following(
-    settings: Settings, updates: Mapping[str, Update], keep_s: float, *others: Work
-) -> contextlib.AbstractAsyncContextManager[Stop]:
-    """Passes the instances of each service to its update function while the block runs.
-
-    The block starts when every service has its first set of instances, or after FIRST_SET_TIMEOUT_S. Yields an event
-    that is set by SIGINT or SIGTERM. `keep_s` is the value of --keep-empty. `others` are further tasks that run
-    concurrently with the same client.
-    """
-    from kvstore.services.routing.instance_watcher import InstanceWatcher
-
-    def watchers(client: Client) -> list[InstanceWatcher]:
-        return [InstanceWatcher(client, name, update, keep_s=keep_s) for name, update in updates.items()]
-
-    return _running(settings, watchers, others)
-
-
-def following_all(
+@contextlib.asynccontextmanager
+async def following(
     settings: Settings,
-    update: DirectoryUpdate,
-    keep_s: float,
+    updates: Sequence[DirectoryUpdate],
     *others: Work,
+    service: str | Sequence[str] | None = (),
+    keep_empty: float,
     zone: str = "",
-    needs_ip: bool = False,
-    reporter: RoutedReporter | None = None,
-) -> contextlib.AbstractAsyncContextManager[Stop]:
-    """Like following(), but passes all services and routes to `update`. `zone` and `needs_ip` are as in run_updater().
-    If `reporter` is given, it is told of every change and runs concurrently."""
-    from kvstore.services.routing.directory import Directory, DirectoryWatcher
-    from kvstore.services.routing.host_names import ResolvedAddresses
+    resolve: Filter = lambda update: update,
+    must_be_known: bool = False,
+) -> AsyncIterator[Stop]:
+    """Passes every change of the directory to each function in `updates` while the block runs. Yields an event that is
+    set by SIGINT or SIGTERM. `others` are further tasks that run concurrently with the same client.
+
+    `service`, `keep_empty` and `zone` are the values of the flags; if `service` is None, only `others` run. `resolve`
+    handles the host names of instances. The block starts when the directory is known or a signal has arrived, and
+    unless `must_be_known` is true, after FIRST_SET_TIMEOUT_S at the latest.
+    """
+    from kvstore.services.routing.directory import DirectoryWatcher
+    from kvstore.services.routing.proxy_updater import in_zone
 
     def filtered(store: Update) -> Update:
-        resolved = ResolvedAddresses(store).update if needs_ip else store
+        resolved = resolve(store)
         return (lambda instances: resolved(in_zone(instances, zone))) if zone else resolved
 
     def pass_on(directory: Directory, changed: Set[str]) -> None:
-        update(directory, changed)
-        if reporter is not None:
-            reporter.record({service: directory.services.get(service, ()) for service in changed})
+        for update in updates:
+            update(directory, changed)
 
-    return _running(
-        settings,
-        lambda client: [DirectoryWatcher(client, pass_on, keep_s=keep_s, filtered=filtered)],
-        others if reporter is None else (reporter.run, *others),
-    )
-
-
-@contextlib.asynccontextmanager
-async def _running(
-    settings: Settings,
-    make_watchers: Callable[[Client], Sequence[InstanceWatcher | DirectoryWatcher]],
-    others: Sequence[Work],
-) -> AsyncIterator[Stop]:
     async with stopping() as stopped:
         try:
             async with client_maker(settings)() as client, asyncio.TaskGroup() as group:
-                watchers = make_watchers(client)
-                tasks = [group.create_task(watcher.run(), name="instances") for watcher in watchers]
-                tasks += [group.create_task(work(client)) for work in others]
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(FIRST_SET_TIMEOUT_S):
-                        for watcher in watchers:
-                            await watcher.listed.wait()
+                tasks = [group.create_task(work(client)) for work in others]
+                if service is not None:
+                    only = [service] if service and isinstance(service, str) else service
+                    watcher = DirectoryWatcher(client, pass_on, only, keep_s=keep_empty, filtered=filtered)
+                    tasks.append(group.create_task(watcher.run(), name="directory"))
+                    await until_any(asyncio.sleep(FIRST_SET_TIMEOUT_S), watcher.listed, stopped)
+                    if must_be_known and not (watcher.listed.is_set() or stopped.is_set()):
+                        log.warning("not accepting connections until the store has answered")
+                        await until_any(watcher.listed.wait(), stopped)
                 yield stopped
                 for task in tasks:
                     task.cancel()

@@ -13,17 +13,14 @@ import click
 from kvstore.cli.commands.route.shared import (
     check_services,
     following,
-    following_all,
     keep_empty_option,
     route_command,
-    run_directory_updater,
     run_updater,
     zone_option,
 )
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Settings, duration, flag, switch
 from kvstore.cli.signals import until_any
-from kvstore.services.routing.proxy_updater import merged
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -114,8 +111,8 @@ async def template(
     if service and all_services:
         raise click.UsageError("--service and --all-services cannot be used together: give one of them")
     try:
-        from kvstore.services.routing.template import TemplateFailed, TemplateUpdater
-        from kvstore.services.routing.template_directory import DirectoryTemplateUpdater
+        from kvstore.services.routing.template import TemplateUpdater
+        from kvstore.services.routing.template_rendering import TemplateFailed, as_template_instances
     except ImportError:
         raise CommandFailed("templates need Jinja2: pip install Jinja2") from None
     from kvstore.services.readiness.retry_backoff import RetryBackoff
@@ -126,12 +123,11 @@ async def template(
         raise CommandFailed(f"{output}: the directory {directory} does not exist")
     if not os.access(directory, os.W_OK) and not os.access(path, os.W_OK):
         raise CommandFailed(f"{output}: no permission to write it")
-    updater: TemplateUpdater | DirectoryTemplateUpdater
+    has_services = bool(service or all_services or not prefixes)
     try:
-        if all_services or not (service or prefixes):
-            updater = DirectoryTemplateUpdater(template_path, output, prefixes, **options)
-        else:
-            updater = TemplateUpdater(template_path, output, service, prefixes, **options)
+        updater = TemplateUpdater(
+            template_path, output, service, prefixes, has_services=has_services, **options
+        )
         if not prefixes:  # with --keys, a trial rendering would fail on the missing keys
             updater.render()  # reports template errors at startup
     except TemplateFailed as error:
@@ -150,15 +146,15 @@ async def template(
                 await backoff.failed(error)
 
     keys = [partial(follow_keys, prefix=prefix) for prefix in prefixes]
-    if isinstance(updater, DirectoryTemplateUpdater):
-        if not once:
-            return await run_directory_updater(settings, updater, *keys, zone=zone, keep_empty=keep_empty)
-        followed = following_all(settings, updater.update, keep_empty, *keys, zone=zone)
-    elif not once:
-        return await run_updater(settings, updater, *keys, service=service, zone=zone, keep_empty=keep_empty)
-    else:
-        followed = following(settings, merged(updater.update, service, zone), keep_empty, *keys)
-    async with followed as stopped:
+    source: dict[str, Any] = {
+        "service": service if has_services else None,
+        "keep_empty": keep_empty,
+        "zone": zone,
+        "resolve": as_template_instances,
+    }
+    if not once:
+        return await run_updater(settings, updater, *keys, **source)
+    async with following(settings, [updater.update], *keys, **source) as stopped:
         writing = asyncio.create_task(updater.write_once())
         return 0 if await until_any(writing, stopped) and writing.result() else 1
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.cli.commands.route.shared import keep_empty_option, refuse, route_command, run_directory_updater
+from kvstore.cli.commands.route.shared import keep_empty_option, refuse, route_command, run_updater
 from kvstore.cli.options import Settings, flag
 
 
@@ -30,4 +30,4 @@ async def traefik(settings: Settings, /, keep_empty: float, entrypoints: tuple[s
     if "" in entrypoints:
         refuse("--entrypoint", "the name is empty; expected the name of an entry point, such as web")
     updater = TraefikUpdater(entrypoints)
-    return await run_directory_updater(settings, updater, updater.use_client, zone="", keep_empty=keep_empty)
+    return await run_updater(settings, updater, updater.use_client, keep_empty=keep_empty)

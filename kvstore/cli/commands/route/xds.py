@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -11,7 +10,6 @@ import click
 from kvstore.cli.commands.route.shared import (
     check_key_pair,
     following,
-    following_all,
     keep_empty_option,
     listen_address,
     optional_services_option,
@@ -74,16 +72,17 @@ async def xds(settings: Settings, /, **options: Any) -> int:
         from kvstore.services.routing.xds.catalogue import Catalogue
     except ImportError:
         raise CommandFailed(MISSING) from None
-    from kvstore.services.routing.host_names import ResolvedAddresses
-    from kvstore.services.routing.xds.directory_catalogue import DirectoryCatalogue
+    from kvstore.services.routing.host_names import with_ip_addresses
+    from kvstore.services.routing.setting_warnings import Setting, SettingWarnings
     from kvstore.services.routing.xds.server import Tls, XdsServer
 
     names = options["service"]
-    listeners, prefers_zone = _listeners(options, names), options["prefer_zone"]
-    catalogue = (
-        Catalogue(names, listeners, prefers_zone=prefers_zone)
-        if names
-        else DirectoryCatalogue(listeners, prefers_zone=prefers_zone)
+    catalogue = Catalogue(names, _listeners(options, names), prefers_zone=options["prefer_zone"])
+    warnings = SettingWarnings(
+        {
+            Setting.TLS: "its cluster does not use TLS, so only a tcp:// listener can reach them",
+            Setting.MIXED_PROTOCOLS: "a cluster has one protocol, so Envoy uses HTTP/1.1 for all of them",
+        }
     )
     tls = None
     if options["cert_file"]:
@@ -92,19 +91,18 @@ async def xds(settings: Settings, /, **options: Any) -> int:
     # The server starts first, so that clients can connect while the store is unreachable.
     await start_server(server, options["listen"])
     try:
-        if isinstance(catalogue, Catalogue):
-            updates = {name: ResolvedAddresses(partial(catalogue.put, name)).update for name in names}
-            followed = following(settings, updates, options["keep_empty"])
-        else:
-            followed = following_all(settings, catalogue.update, options["keep_empty"], needs_ip=True)
-        async with followed as stopped:
+        async with following(
+            settings,
+            (catalogue.update, warnings.update),
+            service=names,
+            keep_empty=options["keep_empty"],
+            resolve=with_ip_addresses,
+        ) as stopped:
             if catalogue.snapshot() is None:
                 log.warning(
                     "the instances of %s are not known yet; until then clients get no response and keep their "
                     "current configuration",
-                    ", ".join(catalogue.unknown_services)
-                    if isinstance(catalogue, Catalogue)
-                    else "the services",
+                    ", ".join(names) or "the services",
                 )
             await stopped.wait()
         return 0

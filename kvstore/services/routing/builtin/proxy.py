@@ -26,8 +26,7 @@ class BuiltinProxy:
     """Passes each request to its service. Updates may come at any time, and take effect before they return."""
 
     def __init__(self, only_service: str, options: Options, access_log: AccessLog | None = None) -> None:
-        """If `only_service` is given, it receives every request, and update() supplies its instances. Otherwise
-        requests are matched against the routes, which update_directory() supplies."""
+        """If `only_service` is given, it receives every request. Otherwise requests are matched against the routes."""
         self.only_service = only_service
         self.services: dict[
             str, ServiceProxy
@@ -54,7 +53,7 @@ class BuiltinProxy:
             unused |= self._owners
             self.routes, self._owners = directory.routes, set(directory.routes.owners.values())
         self._leaving = set()
-        for name in unused - self._owners:
+        for name in unused - self._owners - {self.only_service}:
             if name in self.services and name not in directory.services:
                 if self.services[name].is_closed:
                     del self.services[name]

@@ -1,4 +1,4 @@
-"""Updates the servers of a running HAProxy through its runtime API, without a reload.
+"""Updates the servers of the one HAProxy backend that --backend names.
 
 HAProxy's state is compared with the desired set:
 
@@ -14,86 +14,65 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence, Set
 from dataclasses import replace
+from typing import Any
 
+from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.haproxy.plan import (
     DEFAULT_SLOTS,
     IN_USE,
     Server,
-    Target,
     UnreadableState,
     parse_state,
     parse_used_connections,
-    plan,
-    refusal,
     slot_given_address,
     targets,
-    unwanted,
 )
-from kvstore.services.routing.haproxy.runtime_api import Exchange, ask, socket_identity
-from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater
-from kvstore.shared.instance import Instance
+from kvstore.services.routing.haproxy.runtime_api import COMMANDS_PER_WRITE, Connection
+from kvstore.services.routing.haproxy.updater import HaproxyUpdater
+from kvstore.services.routing.proxy_updater import ProxyError
+from kvstore.services.routing.setting_warnings import Setting
 
 MAX_PLANS = 4  # rounds of planning before converge() pauses
 # HAProxy 3 responds before a slot has its new address, so the first state query may still show the old address.
 MAX_ADDRESS_ATTEMPTS = 2
 DELETE_RETRY_S = 0.02  # doubles up to interval_s
-COMMANDS_PER_CONNECTION = 100
 ANSWER_DELAY_S = 0.01
 """Seconds to wait before reading responses to early commands. HAProxy writes each response separately. A reader that
 woke up for each response would take CPU time from HAProxy between the commands, and so delay the first requests to a
 new server."""
 
-log = logging.getLogger(__name__)
 
+class BackendUpdater(HaproxyUpdater):
+    """Keeps one HAProxy backend in sync with the instances of a directory."""
 
-class HaproxyUpdater(ProxyUpdater):
-    """Keeps one HAProxy backend in sync with a set of instances, which must have IP addresses."""
-
-    look_s = 0.1
-    works_again = "HAProxy answers again"
-
-    def __init__(
-        self,
-        socket_path: str,
-        backend: str,
-        *,
-        interval: float = 1.0,
-        drain: float | None = None,
-        server_options: str = "",
-        slots: str = DEFAULT_SLOTS,
-    ) -> None:
-        """`interval` and `drain` are in seconds. Connections to a withdrawn instance are closed after `drain`, or never
-        if `drain` is None. `server_options` are appended to `add server`, and `slots` is the `server-template`
-        prefix."""
-        super().__init__(interval)
-        self._socket_path = socket_path
+    def __init__(self, socket_path: str, backend: str, *, slots: str = DEFAULT_SLOTS, **options: Any) -> None:
+        """`slots` is the `server-template` prefix. See HaproxyUpdater for the other arguments."""
+        super().__init__(socket_path, **options)
         self._backend = backend
-        self._drain_s = drain
-        self._server_options = server_options
         self._slots = slots
-        self._unwanted_since: dict[str, float] = {}  # servers to remove, by name
         self._unusable: set[str] = set()  # slots that did not accept an address
         self._settled_state: dict[str, Server] | None = None  # HAProxy's state once it has converged
-        self._early: tuple[Sequence[str], Exchange] | None = None  # commands that update() has sent
+        self._early: tuple[Sequence[str], Connection] | None = None  # commands that update() has sent
         self._early_at: float | None = None  # when update() sent those commands
-        self._identity: tuple[int, ...] = ()  # the last result of socket_identity()
         self._delete_retry_s = DELETE_RETRY_S
+        if "h2" not in self._server_options:
+            reason = "a backend in HTTP mode uses HTTP/2 only if --server-options includes `proto h2`"
+            self.warnings.limitations = {**self.warnings.limitations, Setting.HTTP2: reason}
 
     @property
     def is_settled(self) -> bool:
         """Whether HAProxy is in the desired state, except for servers that cannot be deleted yet."""
         return self._settled_state is not None
 
-    def update(self, instances: Sequence[Instance]) -> None:
-        self._send_early(instances)
+    def update(self, directory: Directory, changed: Set[str]) -> None:
+        self._send_early(directory)
         self._delete_retry_s = DELETE_RETRY_S
-        super().update(instances)
+        super().update(directory, changed)
 
-    def _send_early(self, instances: Sequence[Instance]) -> None:
+    def _send_early(self, directory: Directory) -> None:
         """Sends the commands that follow from the last known state. Querying the state first would take as long as the
         rest of the update, and run() may have to wait for other tasks. If the known state was outdated, the next
         comparison corrects the result.
@@ -103,11 +82,12 @@ class HaproxyUpdater(ProxyUpdater):
         known = self._settled_state
         if known is None or any(server.is_slot for server in known.values()):
             return
-        commands = self._plan(known, targets(instances))[:COMMANDS_PER_CONNECTION]
+        commands = self._plan(self._backend, known, targets(directory.instances))[:COMMANDS_PER_WRITE]
         if commands:
             with contextlib.suppress(ProxyError):  # run() will get the same error
-                self._early = commands, Exchange(self._socket_path, commands)
-                self._settled_state = None
+                haproxy = Connection(self._socket_path)
+                haproxy.send(commands)
+                self._early, self._settled_state = (commands, haproxy), None
                 self._early_at = asyncio.get_running_loop().time()
 
     async def run(self) -> None:
@@ -117,60 +97,59 @@ class HaproxyUpdater(ProxyUpdater):
             if self._early is not None:
                 self._early[1].close()
 
-    async def converge(self, instances: Sequence[Instance]) -> float:
-        """Repeatedly queries HAProxy's state and sends the commands planned from it, until no more are needed."""
-        if (identity := socket_identity(self._socket_path)) != self._identity:
-            self._identity, self.failures = identity, 0
+    async def converge(self, directory: Directory) -> float:
+        if self._notice_restart():
             self._unusable.clear()
         self._settled_state = None
         early_at, self._early_at = self._early_at, None
         if self._early is not None:
-            (commands, exchange), self._early = self._early, None
-            await self.wait(ANSWER_DELAY_S)
-            self.changed.clear()
-            self._check_answers(commands, await exchange.answers(), is_early=True)
-        desired = targets(self.instances or ())
+            (commands, haproxy), self._early = self._early, None
+            with haproxy:
+                await self.wait(ANSWER_DELAY_S)
+                self.changed.clear()
+                # The commands were planned from an older state, so rejections are expected.
+                self._check_answers(commands, await haproxy.receive(len(commands)), warns=False)
+        with Connection(self._socket_path) as haproxy:
+            if await self._compare(haproxy, directory, early_at):
+                return self.interval_s
+        pause_s, self._delete_retry_s = self._delete_retry_s, 2 * self._delete_retry_s
+        return min(self.interval_s, pause_s)  # the connections that prevent a deletion may last long
+
+    async def _compare(self, haproxy: Connection, directory: Directory, early_at: float | None) -> bool:
+        """Repeatedly queries HAProxy's state and sends the commands planned from it. Returns whether no more are
+        needed. `early_at` is when the early commands were sent, if any."""
+        desired = targets(directory.instances)
         attempts: Counter[str] = Counter()
         for _ in range(MAX_PLANS):
-            current = await self._query_state()
-            commands = self._plan(current, desired)
+            current = await self._query_state(haproxy)
+            commands = self._plan(self._backend, current, desired, self._unusable)
             if not commands:
                 self.all_is_well()
-                self._settled(current, early_at)
-                return self.interval_s
+                self._settled_state = current
+                self.settled(early_at)
+                return True
             early_at = None  # the early commands were not sufficient
             attempts.update(slot for command in commands if (slot := slot_given_address(command)))
             # HAProxy accepted the address, but the slot still has another one.
             self._unusable |= {slot for slot, count in attempts.items() if count > MAX_ADDRESS_ATTEMPTS}
-            is_done = await self._send(commands)
-            if not is_done and all(command.startswith(("del ", "shutdown ")) for command in commands):
-                self._settled(current, None)
+            answers = await haproxy.ask(commands)
+            if refused := self._check_answers(commands, answers):
+                self._unusable.update(slot for command in refused if (slot := slot_given_address(command)))
+            else:
+                self.all_is_well()
+            is_in_use = any(IN_USE in answer for answer in answers)
+            if is_in_use and all(command.startswith(("del ", "shutdown ")) for command in commands):
+                self._settled_state = current
+                self.settled()
                 break
-        pause_s, self._delete_retry_s = self._delete_retry_s, 2 * self._delete_retry_s
-        return min(self.interval_s, pause_s)  # the connections that prevent a deletion may last long
+        return False
 
-    def _settled(self, state: dict[str, Server], early_at: float | None) -> None:
-        """Records that HAProxy has converged. `early_at` is when the early commands were sent, if they were
-        sufficient."""
-        self._settled_state = state
-        if not self.changed.is_set():
-            self.on_settled(early_at or asyncio.get_running_loop().time())
-
-    def _plan(self, current: Mapping[str, Server], desired: Mapping[str, Target]) -> list[str]:
-        return plan(
-            self._backend,
-            current,
-            desired,
-            expired=self._expired(current, desired),
-            unusable=self._unusable,
-            options=self._server_options,
-        )
-
-    async def _query_state(self) -> dict[str, Server]:
+    async def _query_state(self, haproxy: Connection) -> dict[str, Server]:
         """Returns the servers that kvctl manages, by name. Raises ProxyError."""
         backend = self._backend
-        queries = [f"show servers state {backend}", f"show servers conn {backend}"]
-        state, connections = await ask(self._socket_path, queries)
+        state, connections = await haproxy.ask(
+            [f"show servers state {backend}", f"show servers conn {backend}"]
+        )
         try:
             servers = parse_state(state, self._slots)
             has_slots = any(server.is_slot for server in servers.values())
@@ -178,53 +157,3 @@ class HaproxyUpdater(ProxyUpdater):
         except UnreadableState as error:
             raise ProxyError(f"backend {backend}: HAProxy says: {error}") from None
         return {name: replace(one, used_connections=used.get(name, 0)) for name, one in servers.items()}
-
-    async def _send(self, commands: Sequence[str]) -> bool:
-        """Returns False if a server cannot be deleted yet. Raises ProxyError."""
-        is_done = True
-        for start in range(0, len(commands), COMMANDS_PER_CONNECTION):
-            batch = commands[start : start + COMMANDS_PER_CONNECTION]
-            is_done &= self._check_answers(batch, await ask(self._socket_path, batch))
-        return is_done
-
-    def _check_answers(
-        self, commands: Sequence[str], answers: Sequence[str], *, is_early: bool = False
-    ) -> bool:
-        """Logs the accepted and rejected commands. Returns False if a server cannot be deleted yet. If `is_early` is
-        true, the commands were planned from an older state, so rejections are expected and not logged."""
-        is_done, has_refusals = True, False
-        done: list[str] = []
-        for command, answer in zip(commands, answers, strict=True):
-            if (reason := refusal(command, answer)) and is_early:
-                has_refusals = True
-            elif reason:
-                self.warn_once(f"HAProxy refused {command!r}: {reason}")
-                has_refusals = True
-                self._unusable |= {slot_given_address(command) or ""} - {""}
-            elif IN_USE in answer:
-                is_done = False
-            elif not command.startswith("shutdown "):
-                done.append(command)
-        if any(not command.startswith("del ") for command in done) or (done and is_done):
-            log.info("HAProxy: %s", "; ".join(done))
-        if not has_refusals:
-            self.all_is_well()
-        return is_done
-
-    def _expired(self, current: Mapping[str, Server], desired: Mapping[str, Target]) -> set[str]:
-        """Returns the names of the disabled servers whose drain time is over. The drain time starts when this process
-        first sees that a server is unwanted, so it starts over when this process restarts."""
-        now = asyncio.get_running_loop().time()
-        removed = unwanted(current, desired)
-        self._unwanted_since = {name: self._unwanted_since.get(name, now) for name in removed}
-        drain_s = self._drain_s
-        if drain_s is None:
-            return set()
-        if drain_s <= 0:
-            return set(removed)
-        expired = {name for name, since in self._unwanted_since.items() if now - since >= drain_s}
-        return {name for name in expired if not current[name].is_enabled}
-
-    def is_outdated(self) -> bool:
-        """Whether HAProxy's socket was replaced."""
-        return socket_identity(self._socket_path) != self._identity

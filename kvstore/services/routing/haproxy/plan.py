@@ -92,21 +92,26 @@ class Target:
     address: str  # IP:PORT, IPv6 in brackets
     weight: int
     is_draining: bool = False
+    options: str = ""  # for `add server`
 
 
-def targets(instances: Iterable[Instance]) -> dict[str, Target]:
+def targets(instances: Iterable[Instance], *, with_protocols: bool = False) -> dict[str, Target]:
     """Returns the desired servers by name. The instances must have canonical IP addresses (host_names.py). Instances
     that share an address share a server. That server has their total weight, and drains only when all of those
-    instances are draining."""
+    instances are draining. With `with_protocols`, an HTTP/2 instance gets a server that uses HTTP/2. Its name ends with
+    ":h2", because the protocol of an existing server cannot be changed."""
     by_name: dict[str, Target] = {}
     for instance in instances:
         ip, port = split_address(instance.address)
-        name = f"{NAME_PREFIX}{ip}:{port}"
+        suffix, options = (":h2", " proto h2") if with_protocols and instance.is_http2 else ("", "")
+        name = f"{NAME_PREFIX}{ip}:{port}{suffix}"
         other = by_name.get(name)
         if not instance.is_ready and other is not None:
             continue
         weight = instance.weight + (other.weight if other is not None and not other.is_draining else 0)
-        by_name[name] = Target(name, instance.address, min(weight, MAX_WEIGHT), not instance.is_ready)
+        by_name[name] = Target(
+            name, instance.address, min(weight, MAX_WEIGHT), not instance.is_ready, options
+        )
     return by_name
 
 
@@ -210,8 +215,9 @@ def plan(
         commands.append(f"shutdown sessions server {server}")
         commands.append(f"set server {server} addr {host.strip('[]')} port {port}")
     for target in new[len(slots) :]:
-        words = f"add server {backend}/{target.name} {target.address} weight {target.weight} {options}"
-        commands += [words.strip(), f"enable server {backend}/{target.name}"]
+        server = f"{backend}/{target.name}"
+        words = f"add server {server} {target.address} weight {target.weight}{target.options} {options}"
+        commands += [words.strip(), f"enable server {server}"]
     for name in sorted(desired.keys() & serving.keys()):
         commands += _adjust(backend, serving[name], desired[name])
     if slots:

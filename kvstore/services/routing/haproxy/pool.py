@@ -20,17 +20,10 @@ import fcntl
 import logging
 import os
 from collections.abc import AsyncIterator, Mapping, Sequence, Set
+from typing import Any
 
-from kvstore.services.routing.directory import Directory, DirectoryUpdater
-from kvstore.services.routing.haproxy.plan import (
-    Server,
-    UnreadableState,
-    parse_state,
-    plan,
-    refusal,
-    targets,
-    unwanted,
-)
+from kvstore.services.routing.directory import Directory
+from kvstore.services.routing.haproxy.plan import Server, UnreadableState, parse_state, refusal, targets
 from kvstore.services.routing.haproxy.pool_plan import (
     MAP,
     READY_KEY,
@@ -44,70 +37,51 @@ from kvstore.services.routing.haproxy.pool_plan import (
     plan_map,
     split_states,
 )
-from kvstore.services.routing.haproxy.runtime_api import (
-    ANSWER_TIMEOUT_S,
-    Connection,
-    connected,
-    socket_identity,
-)
+from kvstore.services.routing.haproxy.runtime_api import ANSWER_TIMEOUT_S, Connection
+from kvstore.services.routing.haproxy.updater import HaproxyUpdater, abridged, log_commands
 from kvstore.services.routing.proxy_updater import ProxyError
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import RouteTable
 
 NO_SLOTS = "/"  # a slot prefix that no server's name can have
 LOCK_POLL_S = 0.002
-MAX_LOGGED = 10  # commands or services in one log line
 CONFIGURATION_HINT = "without --service, HAProxy needs the configuration in docs/how-to/route-haproxy.md"
 
 log = logging.getLogger(__name__)
 
 
-class PoolUpdater(DirectoryUpdater):
-    """Updates the map and the backends of one HAProxy. Instances must have IP addresses."""
+class PoolUpdater(HaproxyUpdater):
+    """Updates the map and the backends of one HAProxy."""
 
-    look_s = 0.1
-    works_again = "HAProxy answers again"
-
-    def __init__(
-        self, socket_path: str, *, interval: float = 1.0, drain: float | None = None, server_options: str = ""
-    ) -> None:
-        """The parameters are those of HaproxyUpdater."""
-        super().__init__(interval)
-        self._socket_path = socket_path
-        self._drain_s = drain
-        self._server_options = server_options
-        self._identity: tuple[int, ...] = ()
+    def __init__(self, socket_path: str, **options: Any) -> None:
+        """See HaproxyUpdater for the arguments."""
+        super().__init__(socket_path, **options)
         # The results of the last full comparison.
         self._routes: RouteTable | None = None
         self._owners: Set[str] = frozenset()
         self._backends: Mapping[str, str] = {}  # by service
         self._unserved: Sequence[str] = ()  # services with instances for which no backend was free
         self._compare_all_at = 0.0
-        self._unwanted_since: dict[str, dict[str, float]] = {}  # by backend and server
         self._has_refusals = False
-
-    def is_outdated(self) -> bool:
-        """Whether HAProxy's socket was replaced."""
-        return socket_identity(self._socket_path) != self._identity
 
     async def converge(self, directory: Directory) -> float:
         loop = asyncio.get_running_loop()
         routes, self._routes = self._routes, None  # after a failure, everything is compared
-        if self.is_outdated():
-            self._identity, self.failures, routes = socket_identity(self._socket_path), 0, None
+        if self._notice_restart():
+            routes = None
         changed, self.dirty = self.dirty & self._owners, set()
         is_partial = routes is directory.routes and loop.time() < self._compare_all_at
         if changed or not is_partial:
             try:
-                async with _locked(self._socket_path), connected(self._socket_path) as haproxy:
-                    if not (is_partial and await self._compare_services(haproxy, directory, changed)):
-                        routes = await self._compare_all(haproxy, directory)
-                        self._compare_all_at = loop.time() + self.interval_s
+                async with _locked(self._socket_path):
+                    with Connection(self._socket_path) as haproxy:
+                        if not (is_partial and await self._compare_services(haproxy, directory, changed)):
+                            routes = await self._compare_all(haproxy, directory)
+                            self._compare_all_at = loop.time() + self.interval_s
             except UnreadableState as error:
                 raise ProxyError(f"HAProxy says: {error} ({CONFIGURATION_HINT})") from None
         self._routes = routes
-        if not self.changed.is_set():
-            self.on_settled(loop.time())
+        self.settled()
         return self._compare_all_at - loop.time()
 
     async def _compare_services(self, haproxy: Connection, directory: Directory, services: Set[str]) -> bool:
@@ -157,7 +131,7 @@ class PoolUpdater(DirectoryUpdater):
         for command, answer in zip(commands, await haproxy.ask(commands), strict=True):
             if reason := refusal(command, answer):
                 raise ProxyError(f"HAProxy refused {command!r}: {reason}")
-        _log_commands(commands)
+        log_commands(commands)
 
     async def _set_servers(
         self,
@@ -166,7 +140,8 @@ class PoolUpdater(DirectoryUpdater):
         instances: Mapping[str, Sequence[Instance]],
     ) -> None:
         """Gives each backend in `instances` its servers. `servers` has the current servers by backend."""
-        plans = {backend: self._plan(backend, servers[backend], own) for backend, own in instances.items()}
+        desired = {backend: targets(own, with_protocols=True) for backend, own in instances.items()}
+        plans = {backend: self._plan(backend, servers[backend], own) for backend, own in desired.items()}
         await self._send(haproxy, [command for commands in plans.values() for command in commands])
         if not self._server_options:
             return
@@ -175,35 +150,19 @@ class PoolUpdater(DirectoryUpdater):
         states = await haproxy.ask([f"show servers state {backend}" for backend in grown])
         further: list[str] = []
         for backend, state in zip(grown, states, strict=True):
-            further += self._plan(backend, parse_state(state, NO_SLOTS), instances[backend])
+            further += self._plan(backend, parse_state(state, NO_SLOTS), desired[backend])
         await self._send(haproxy, [command for command in further if command.startswith("enable ")])
 
-    def _plan(self, backend: str, current: Mapping[str, Server], instances: Sequence[Instance]) -> list[str]:
-        desired, now = targets(instances), asyncio.get_running_loop().time()
-        before = self._unwanted_since.get(backend, {})
-        since = self._unwanted_since[backend] = {n: before.get(n, now) for n in unwanted(current, desired)}
-        expired = [
-            name for name, at in since.items() if self._drain_s is not None and now - at >= self._drain_s
-        ]
-        return plan(backend, current, desired, expired=expired, options=self._server_options)
-
     async def _send(self, haproxy: Connection, commands: Sequence[str]) -> None:
-        """Sends commands from plan(). A rejected command is logged, and does not hold up the other services."""
-        done = []
-        for command, answer in zip(commands, await haproxy.ask(commands), strict=True):
-            if reason := refusal(command, answer):
-                self._has_refusals = True
-                self.warn_once(f"HAProxy refused {command!r}: {reason}")
-            elif not command.startswith(("del ", "shutdown ")):  # these are repeated while a server is in use
-                done.append(command)
-        _log_commands(done)
+        """Sends commands from _plan(). A rejected command does not hold up the other services."""
+        self._has_refusals |= bool(self._check_answers(commands, await haproxy.ask(commands)))
 
     def _report_unserved(self, services: Sequence[str], pool_size: int) -> None:
         if services and services != self._unserved:
             log.warning(
                 "all %d backends of HAProxy's pool are in use, so requests for %s get 503; add the line "
                 "`backend kv-%d` and further ones to its configuration, and reload HAProxy",
-                *(pool_size, _abridged(services, ", "), pool_size + 1),
+                *(pool_size, abridged(services, ", "), pool_size + 1),
             )
         elif self._unserved and not services:
             log.info("every service has a backend again")
@@ -212,16 +171,6 @@ class PoolUpdater(DirectoryUpdater):
 
 def _has_enabled(servers: Mapping[str, Server]) -> bool:
     return any(server.is_enabled for server in servers.values())
-
-
-def _log_commands(commands: Sequence[str]) -> None:
-    if commands:
-        log.info("HAProxy: %s", _abridged(commands, "; "))
-
-
-def _abridged(items: Sequence[str], separator: str) -> str:
-    more = len(items) - MAX_LOGGED
-    return separator.join(items[:MAX_LOGGED]) + (f" and {more} more" if more > 0 else "")
 
 
 @contextlib.asynccontextmanager

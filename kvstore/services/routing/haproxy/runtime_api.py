@@ -7,10 +7,10 @@ and continue to talk to it.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import socket
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
+from typing import Self
 
 from kvstore.services.routing.proxy_updater import ProxyError
 
@@ -22,107 +22,76 @@ COMMANDS_PER_WRITE = 100
 PROMPT = b"\n> "
 
 
-class Exchange:
-    """A batch of commands that has been sent, and their responses.
+class Connection:
+    """A connection to one HAProxy process. Connecting to a Unix socket and writing to it do not wait for the event
+    loop. The constructor and all methods except close() raise ProxyError."""
 
-    The constructor sends the commands before it returns: connecting to a Unix socket and writing to it do not wait for
-    the event loop. The constructor raises ProxyError.
-    """
-
-    def __init__(self, socket_path: str, commands: Sequence[str]) -> None:
+    def __init__(self, socket_path: str) -> None:
         self._socket_path = socket_path
-        self._command_count = len(commands)
-        text = "".join(f"{command}\n" for command in [*PREAMBLE, *commands, "quit"]).encode()
+        self._preamble: Sequence[str] = PREAMBLE  # sent with the first commands
+        self._unsent = b""
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.setblocking(False)
         try:
             self._socket.connect(socket_path)
+        except OSError as error:
+            raise self._failed(error) from None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._socket.close()
+
+    async def ask(self, commands: Sequence[str]) -> list[str]:
+        """Sends the commands and returns one response for each."""
+        answers: list[str] = []
+        for start in range(0, len(commands), COMMANDS_PER_WRITE):
+            batch = commands[start : start + COMMANDS_PER_WRITE]
+            self.send(batch)
+            answers += await self.receive(len(batch))
+        return answers
+
+    def send(self, commands: Sequence[str]) -> None:
+        """Sends up to COMMANDS_PER_WRITE commands. Call receive() next."""
+        text = "".join(f"{command}\n" for command in (*self._preamble, *commands)).encode()
+        try:
             self._unsent = text[self._socket.send(text) :]
         except OSError as error:
-            self._socket.close()
-            raise self._error(error) from None
+            raise self._failed(error) from None
 
-    async def answers(self) -> list[str]:
-        """Returns one response for each command. Raises ProxyError."""
-        loop = asyncio.get_running_loop()
-        received: list[bytes] = []
+    async def receive(self, count: int) -> list[str]:
+        """Returns the responses to the `count` commands that send() has sent."""
+        loop, received = asyncio.get_running_loop(), bytearray()
+        skipped, self._preamble = len(self._preamble), ()
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 if self._unsent:
                     await loop.sock_sendall(self._socket, self._unsent)
-                while data := await loop.sock_recv(self._socket, READ_BYTES):
-                    received.append(data)
+                while received.count(PROMPT) < skipped + count:
+                    if not (data := await loop.sock_recv(self._socket, READ_BYTES)):
+                        raise OSError("the connection ended before every command was answered")
+                    received += data
         except TimeoutError:
-            raise ProxyError(f"{self._socket_path}: no answer within {ANSWER_TIMEOUT_S:g} s") from None
+            raise self._failed(OSError(f"no answer within {ANSWER_TIMEOUT_S:g} s")) from None
         except OSError as error:
-            raise self._error(error) from None
-        finally:
-            self._socket.close()
-        answers = b"".join(received).decode(errors="replace").split("\n> ")
-        if len(answers) <= len(PREAMBLE) + self._command_count:
-            raise ProxyError(f"{self._socket_path}: the connection ended before every command was answered")
-        return [answer.strip() for answer in answers[len(PREAMBLE) :][: self._command_count]]
+            raise self._failed(error) from None
+        return [
+            answer.decode(errors="replace").strip() for answer in received.split(PROMPT)[skipped:][:count]
+        ]
 
-    def close(self) -> None:
-        """Closes the connection without reading the answers."""
-        self._socket.close()
-
-    def _error(self, error: OSError) -> ProxyError:
+    def _failed(self, error: OSError) -> ProxyError:
+        self.close()
         return ProxyError(f"{self._socket_path}: {error.strerror or error}")
 
 
 async def ask(socket_path: str, commands: Sequence[str]) -> list[str]:
-    """Sends the commands and returns one answer for each. Raises ProxyError."""
-    return await Exchange(socket_path, commands).answers()
-
-
-class Connection:
-    """A connection for several exchanges, all of which reach the same HAProxy process. See connected()."""
-
-    def __init__(self, socket_path: str, stream: socket.socket) -> None:
-        self._socket_path = socket_path
-        self._socket = stream
-        self._preamble: Sequence[str] = PREAMBLE  # sent with the first commands
-
-    async def ask(self, commands: Sequence[str]) -> list[str]:
-        """Sends the commands and returns one answer for each. Raises ProxyError."""
-        answers: list[str] = []
-        try:
-            for start in range(0, len(commands), COMMANDS_PER_WRITE):
-                preamble, self._preamble = self._preamble, ()
-                async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                    received = await self._exchange(
-                        [*preamble, *commands[start : start + COMMANDS_PER_WRITE]]
-                    )
-                answers += received[len(preamble) :]
-        except TimeoutError:
-            raise ProxyError(f"{self._socket_path}: no answer within {ANSWER_TIMEOUT_S:g} s") from None
-        except OSError as error:
-            raise ProxyError(f"{self._socket_path}: {error.strerror or error}") from None
-        return answers
-
-    async def _exchange(self, commands: Sequence[str]) -> list[str]:
-        loop, received = asyncio.get_running_loop(), bytearray()
-        await loop.sock_sendall(self._socket, "".join(f"{command}\n" for command in commands).encode())
-        while received.count(PROMPT) < len(commands):
-            if not (data := await loop.sock_recv(self._socket, READ_BYTES)):
-                raise ProxyError(
-                    f"{self._socket_path}: the connection ended before every command was answered"
-                )
-            received += data
-        return [answer.decode(errors="replace").strip() for answer in received.split(PROMPT)[: len(commands)]]
-
-
-@contextlib.asynccontextmanager
-async def connected(socket_path: str) -> AsyncIterator[Connection]:
-    """Yields a connection that is open while the block runs. Raises ProxyError."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as stream:
-        stream.setblocking(False)
-        try:
-            stream.connect(socket_path)
-        except OSError as error:
-            raise ProxyError(f"{socket_path}: {error.strerror or error}") from None
-        yield Connection(socket_path, stream)
+    """Sends the commands on a new connection, and returns one response for each. Raises ProxyError."""
+    with Connection(socket_path) as haproxy:
+        return await haproxy.ask(commands)
 
 
 def socket_identity(socket_path: str) -> tuple[int, ...]:

@@ -5,7 +5,6 @@ Resources, pure
   endpoints.py     the ClusterLoadAssignment of a service
   resources.py     its cluster, route and listeners
   catalogue.py     keeps the resources of all services, makes snapshots of them, and wakes the streams
-  directory_catalogue.py  the same for a control plane that follows all services and routes
 
 Protocol, pure
   stream.py        which replies a client gets on one stream, and when

@@ -1,86 +1,132 @@
-"""The resources of all services, and snapshots of them. Pure.
+"""The xDS resources of a directory, and snapshots of them. Pure.
 
-There is no snapshot until the instances of all services are known. After a restart of the control plane, a snapshot
-without the instances would make a running Envoy drop all its endpoints. Until the first snapshot, clients keep the
-resources that they already have.
+There is no snapshot until the directory is known. After a restart of the control plane, a snapshot without the
+instances would make a running Envoy drop all its endpoints. Until the first snapshot, clients keep the resources that
+they already have.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 
+from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.xds.endpoints import assignment, endpoints
-from kvstore.services.routing.xds.kinds import Kind, Resource, Snapshot, resource
+from kvstore.services.routing.xds.kinds import Journal, JournaledResources, Kind, Resource, Snapshot, resource
 from kvstore.services.routing.xds.resources import (
-    HTTP2,
     EnvoyListener,
+    all_routes,
     cluster,
     envoy_listener,
     grpc_listener,
     route,
 )
 from kvstore.shared.instance import Instance
+from kvstore.shared.routes import RouteTable
 
-MAX_ZONES = 1024  # number of zones whose snapshots are cached
+MAX_ZONES = 1024  # number of zones whose endpoints are cached, per service
+MAX_UNUSED = 100
+"""The number of services without instances or routes whose resources are kept. A service that restarts therefore keeps
+its cluster, and a cluster is not deleted before the last route to it."""
 
 
 class Catalogue:
-    """Builds and caches the xDS resources of all services, and notifies the streams of changes.
-
-    Invariant: the caches _assignments and _snapshots contain nothing older than _instances.
-    """
+    """Builds and caches the resources, and notifies the streams of changes. Snapshots are live views with a journal, so
+    a change to an instance costs the same however many services exist."""
 
     def __init__(
-        self, services: Iterable[str], listeners: Sequence[EnvoyListener] = (), *, prefers_zone: bool = False
+        self, only: Sequence[str] = (), listeners: Sequence[EnvoyListener] = (), *, prefers_zone: bool = False
     ) -> None:
-        self._instances: dict[str, Sequence[Instance] | None] = dict.fromkeys(services)  # None: not known yet
+        """The services in `only` have resources even if they have no instances."""
         self._prefers_zone = prefers_zone
-        self._clusters = {name: cluster(name, is_http2=False) for name in self._instances}
-        self._routes = {name: route(name) for name in self._instances}
-        self._listeners = {name: grpc_listener(name) for name in self._instances}
-        self._listeners |= {one.name: envoy_listener(one) for one in listeners}
-        # By service, then by zone.
-        self._assignments: dict[str, dict[str, Resource]] = {name: {} for name in self._instances}
-        self._snapshots: dict[str, Snapshot] = {}  # by zone
+        self._routes: RouteTable | None = None  # None until the first update
+        self._named = {*only, *(one.service for one in listeners if one.service)}
+        self._referenced: set[str] = set()  # services that a route or the command line names
+        self._unused: dict[str, None] = {}  # oldest first
+        self._is_http2: dict[str, bool] = {}
+        self._instances: dict[str, Sequence[Instance]] = {}
+        self._assignments: dict[str, dict[str, Resource]] = {}  # by service, then by zone
+        self._resources: dict[Kind, dict[str, Resource]] = {
+            Kind.CLUSTER: {},
+            Kind.LISTENER: {one.name: envoy_listener(one) for one in listeners},
+            Kind.ROUTE: {},
+        }
+        self._journals = {kind: Journal() for kind in Kind}
         self.listeners: set[Callable[[], None]] = set()  # called when snapshots have changed
 
-    @property
-    def unknown_services(self) -> list[str]:
-        """Services whose instances are not known yet."""
-        return [name for name, instances in self._instances.items() if instances is None]
-
-    def put(self, service: str, instances: Sequence[Instance]) -> None:
-        """Sets the instances of a service: all that are ready or draining, with IP addresses."""
-        self._instances[service] = instances
-        if instances:  # without instances, the cluster keeps its last protocol
-            is_http2 = all(one.protocol.lower() in HTTP2 for one in instances)
-            self._clusters[service] = cluster(service, is_http2=is_http2)
-        self._assignments[service].clear()
-        self._snapshots.clear()
+    def update(self, directory: Directory, changed: Set[str]) -> None:
+        """Applies a change. This is a DirectoryUpdate, and the instances must have IP addresses."""
+        if directory.routes is not self._routes:
+            self._routes = directory.routes
+            referenced = self._named.union(directory.routes.owners.values())
+            changed, self._referenced = {*changed, *(referenced ^ self._referenced)}, referenced
+            self._set(Kind.ROUTE, all_routes(directory.routes))
+        for service in changed:
+            self._put(service, directory.services.get(service, ()))
+        while len(self._unused) > MAX_UNUSED:
+            self._remove(next(iter(self._unused)))
         for notify in self.listeners:
             notify()
 
     def snapshot(self, zone: str = "") -> Snapshot | None:
-        """The resources for a client in this zone; None until the instances of every service are known."""
-        if self.unknown_services:
+        """Returns the resources for a client in this zone, or None before the first update."""
+        if self._routes is None:
             return None
-        preferred_zone = zone if self._prefers_zone else ""
-        if preferred_zone not in self._snapshots:
-            if len(self._snapshots) >= MAX_ZONES:
-                self._snapshots.clear()
-            self._snapshots[preferred_zone] = {
-                Kind.CLUSTER: dict(self._clusters),
-                Kind.ENDPOINTS: {name: self._assignment(name, preferred_zone) for name in self._instances},
-                Kind.LISTENER: self._listeners,
-                Kind.ROUTE: self._routes,
-            }
-        return self._snapshots[preferred_zone]
+        assignments = _Assignments(self._instances, self._assignments, zone if self._prefers_zone else "")
+        by_kind: Snapshot = {**self._resources, Kind.ENDPOINTS: assignments}
+        return {kind: JournaledResources(by_kind[kind], self._journals[kind]) for kind in Kind}
 
-    def _assignment(self, service: str, preferred_zone: str) -> Resource:
-        by_zone = self._assignments[service]
-        if preferred_zone not in by_zone:
+    def _put(self, service: str, instances: Sequence[Instance]) -> None:
+        is_used = bool(instances) or service in self._referenced
+        if service not in self._instances:
+            if not is_used:
+                return
+            self._set(Kind.LISTENER, grpc_listener(service))
+            self._set(Kind.ROUTE, route(service))
+        was_http2 = self._is_http2.get(service)  # without instances, the cluster keeps its last protocol
+        is_http2 = all(one.is_http2 for one in instances) if instances else bool(was_http2)
+        if is_http2 != was_http2:
+            self._is_http2[service] = is_http2
+            self._set(Kind.CLUSTER, cluster(service, is_http2=is_http2))
+        self._instances[service], self._assignments[service] = instances, {}
+        self._journals[Kind.ENDPOINTS].add(service)
+        self._unused.pop(service, None)
+        if not is_used:
+            self._unused[service] = None
+
+    def _set(self, kind: Kind, new: Resource) -> None:
+        self._resources[kind][new.name] = new
+        self._journals[kind].add(new.name)
+
+    def _remove(self, service: str) -> None:
+        for by_service in (self._unused, self._is_http2, self._instances, self._assignments):
+            del by_service[service]
+        for resources in self._resources.values():
+            del resources[service]
+        for journal in self._journals.values():
+            journal.add(service)
+
+
+class _Assignments(Mapping[str, Resource]):
+    """The endpoints of each service for clients in one zone. They are encoded when a client first needs them."""
+
+    def __init__(
+        self, instances: Mapping[str, Sequence[Instance]], cache: Mapping[str, dict[str, Resource]], zone: str
+    ) -> None:
+        self._instances = instances
+        self._cache = cache
+        self._zone = zone
+
+    def __getitem__(self, service: str) -> Resource:
+        by_zone = self._cache[service]
+        if self._zone not in by_zone:
             if len(by_zone) >= MAX_ZONES:
                 by_zone.clear()
-            found = endpoints(self._instances[service] or ())
-            by_zone[preferred_zone] = resource(service, assignment(service, found, preferred_zone))
-        return by_zone[preferred_zone]
+            body = assignment(service, endpoints(self._instances[service]), self._zone)
+            by_zone[self._zone] = resource(service, body)
+        return by_zone[self._zone]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._instances)
+
+    def __len__(self) -> int:
+        return len(self._instances)

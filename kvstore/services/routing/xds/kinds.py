@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import islice
-from typing import Protocol
 
 _TYPE = "type.googleapis.com/envoy.config."
 EVERYTHING = "*"  # the name that subscribes to all resources of a kind
@@ -62,15 +61,6 @@ def version_of(resources: Iterable[Resource], removed: Iterable[str] = ()) -> st
 
 
 Snapshot = Mapping[Kind, Mapping[str, Resource]]  # has every kind; resources are by name
-
-
-class Source(Protocol):
-    """Provides the resources that a server sends."""
-
-    listeners: set[Callable[[], None]]  # called when snapshots have changed
-
-    def snapshot(self, zone: str = "") -> Snapshot | None:
-        """Returns the resources for a client in this zone, or None while they are not known."""
 
 
 class Journal:

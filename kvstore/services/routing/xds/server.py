@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 
-from kvstore.services.routing.xds.kinds import Source
+from kvstore.services.routing.xds.catalogue import Catalogue
 from kvstore.services.routing.xds.session import NackLog, Session
 from kvstore.services.routing.xds.subscriptions import DeltaSubscription, SotwSubscription, Subscription
 from kvstore.shared.instance import join_address
@@ -40,7 +40,7 @@ class Tls:
 class XdsServer:
     """Serves both variants of the aggregated discovery service (ADS) from a catalogue."""
 
-    def __init__(self, catalogue: Source, host: str, port: int, tls: Tls | None = None) -> None:
+    def __init__(self, catalogue: Catalogue, host: str, port: int, tls: Tls | None = None) -> None:
         self._catalogue = catalogue
         self._nacks = NackLog()
         self._host = host

@@ -15,7 +15,8 @@ from typing import Any
 import grpc
 from google.protobuf.message import DecodeError
 
-from kvstore.services.routing.xds.kinds import MAX_NAMES, Kind, Nack, Source, TooManyNames
+from kvstore.services.routing.xds.catalogue import Catalogue
+from kvstore.services.routing.xds.kinds import MAX_NAMES, Kind, Nack, TooManyNames
 from kvstore.services.routing.xds.stream import Stream
 from kvstore.services.routing.xds.subscriptions import Subscription
 
@@ -62,7 +63,9 @@ class NackLog:
 class Session:
     """Serves one client's xDS stream. `context` is the gRPC call's context, and `nacks` is shared by all sessions."""
 
-    def __init__(self, catalogue: Source, nacks: NackLog, variant: type[Subscription], context: Any) -> None:
+    def __init__(
+        self, catalogue: Catalogue, nacks: NackLog, variant: type[Subscription], context: Any
+    ) -> None:
         self._catalogue = catalogue
         self._nacks = nacks
         self._variant = variant

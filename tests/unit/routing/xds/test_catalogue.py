@@ -13,6 +13,7 @@ from kvstore.services.routing.xds.endpoints import DRAINING, HEALTHY, assignment
 from kvstore.services.routing.xds.kinds import Kind
 from kvstore.services.routing.xds.resources import OPTIONS, EnvoyListener, parse_listener
 from kvstore.shared.instance import Instance, State
+from tests.support.routing.directories import set_instances
 
 
 def one(address, weight=100, *, name="", **fields):
@@ -30,37 +31,35 @@ def is_http2(snapshot):
     return OPTIONS in message.typed_extension_protocol_options
 
 
-def test_no_snapshot_until_all_services_are_known():
+def test_no_snapshot_until_the_directory_is_known():
     catalogue = Catalogue(["web", "api"])
-    catalogue.put("web", [])
     assert catalogue.snapshot() is None
-    assert catalogue.unknown_services == ["api"]
-    catalogue.put("api", [])
+    set_instances(catalogue, [])
     assert set(catalogue.snapshot()[Kind.CLUSTER]) == {"web", "api"}
 
 
 def test_change_affects_only_its_service():
     catalogue = Catalogue(["web", "api"], [EnvoyListener("web", "0.0.0.0", 80)])
-    catalogue.put("web", [])
-    catalogue.put("api", [])
-    before = catalogue.snapshot()
-    catalogue.put("web", [one("10.0.0.1:80")])
-    after = catalogue.snapshot()
-    assert b"10.0.0.1" in after[Kind.ENDPOINTS]["web"].body
-    assert after == {
-        **before,
-        Kind.ENDPOINTS: {**before[Kind.ENDPOINTS], "web": after[Kind.ENDPOINTS]["web"]},
-    }
+
+    def resources():
+        return {(kind, name): found for kind in Kind for name, found in catalogue.snapshot()[kind].items()}
+
+    set_instances(catalogue, [])
+    before = resources()
+    set_instances(catalogue, [one("10.0.0.1:80")])
+    after = resources()
+    assert b"10.0.0.1" in after[Kind.ENDPOINTS, "web"].body
+    assert after == {**before, (Kind.ENDPOINTS, "web"): after[Kind.ENDPOINTS, "web"]}
 
 
 def test_grpc_and_envoy_listeners():
     catalogue = Catalogue(["web"], [EnvoyListener("web", "::", 80)])
-    catalogue.put("web", [])
+    set_instances(catalogue, [])
     listeners = catalogue.snapshot()[Kind.LISTENER]
-    assert [(name, found.is_named_only) for name, found in listeners.items()] == [
-        ("web", True),
-        ("web@[::]:80", False),
-    ]
+    assert {name: found.is_named_only for name, found in listeners.items()} == {
+        "web": True,
+        "web@[::]:80": False,
+    }
     assert listener_pb2.Listener.FromString(listeners["web"].body).HasField("api_listener")
     assert listener_pb2.Listener.FromString(listeners["web@[::]:80"].body).HasField("address")
 
@@ -72,9 +71,9 @@ def test_grpc_and_envoy_listeners():
 def test_http2_if_all_instances_support_it(protocols, expected):
     catalogue = Catalogue(["web"])
     instances = [one(f"10.0.0.{at}:80", protocol=protocol) for at, protocol in enumerate(protocols)]
-    catalogue.put("web", instances)
+    set_instances(catalogue, instances)
     assert is_http2(catalogue.snapshot()) is expected
-    catalogue.put("web", [])  # nobody is there to ask: as it was
+    set_instances(catalogue, [])  # nobody is there to ask: as it was
     assert is_http2(catalogue.snapshot()) is expected
 
 
@@ -82,7 +81,7 @@ def test_snapshot_of_each_zone():
     instances = [one("10.0.0.1:80", zone="a"), one("10.0.0.2:80", zone="b")]
     for prefers in (False, True):
         catalogue = Catalogue(["web"], prefers_zone=prefers)
-        catalogue.put("web", instances)
+        set_instances(catalogue, instances)
         assert priorities(catalogue.snapshot("b")) == {"a": int(prefers), "b": 0}
         assert priorities(catalogue.snapshot("a")) == {"a": 0, "b": int(prefers)}
         assert priorities(catalogue.snapshot()) == {"a": 0, "b": 0}
@@ -112,7 +111,7 @@ def test_envoy_defaults_that_are_changed():
     """Fields whose absence means something else than their zero."""
     listeners = [EnvoyListener("web", "::", 80), EnvoyListener("web", "::", 5432, is_tcp=True)]
     catalogue = Catalogue(["web"], listeners)
-    catalogue.put("web", [])
+    set_instances(catalogue, [])
     snapshot = catalogue.snapshot()
     balance = cluster_pb2.Cluster.FromString(snapshot[Kind.CLUSTER]["web"].body).common_lb_config
     assert balance.HasField("healthy_panic_threshold")

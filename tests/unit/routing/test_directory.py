@@ -11,13 +11,12 @@ from kvstore.client import Event, Header, KeyValue
 from kvstore.client.errors import Unimplemented
 from kvstore.client.rpc.caller import Settings
 from kvstore.pb.overview_pb2 import RoutedResponse
-from kvstore.services.routing import routed_reporter
-from kvstore.services.routing.instance_watcher import InstanceWatcher
+from kvstore.services.routing import prefix_follower, routed_reporter
+from kvstore.services.routing.directory import DirectoryWatcher
 from kvstore.services.routing.routed_reporter import RoutedReporter
 from kvstore.shared.instance import Instance, State, encode
+from tests.support.routing.directories import set_instances
 from tools.launcher.waiting import until
-
-LIMIT_S = 60.0
 
 
 def stored(number):
@@ -26,7 +25,7 @@ def stored(number):
 
 
 class Store:
-    """A client of a store whose content a test sets."""
+    """A fake client whose store has the content that the test sets."""
 
     def __init__(self, *numbers):
         self.kvs = [stored(number) for number in numbers]
@@ -46,7 +45,7 @@ class Store:
         raise Unimplemented("no hints")
 
     async def prefer_leader(self):
-        """It is the only member."""
+        """Does nothing, because there is only one member."""
 
     async def get(self, key, *, prefix=False, serializable=False, count_only=False):
         self.lists += prefix
@@ -64,24 +63,25 @@ class Store:
         return await self.batches.get()
 
     async def cancel(self):
-        """The test ends it."""
+        """Does nothing, because the watch holds no resources."""
 
 
 class Sets:
-    """An updater that keeps what it gets. took_s: how long its proxy needs for a set."""
+    """An updater that records every set of instances, and takes `took_s` seconds for each."""
 
     def __init__(self, took_s=0.0):
         self.seen = []
         self._took_s = took_s
 
-    def update(self, instances):
+    def update(self, directory, changed):
         time.sleep(self._took_s)
-        self.seen.append([one.id for one in instances])
+        self.seen.append([one.id for one in directory.instances])
 
 
-async def test_list_is_repeated_only_if_the_store_was_replaced():
+async def test_list_is_repeated_only_if_the_store_was_replaced(monkeypatch):
+    monkeypatch.setattr(prefix_follower, "RESYNC_S", 0.001)
     store, sets = Store(1, 2), Sets()
-    running = asyncio.create_task(InstanceWatcher(store, "web", sets.update, resync_s=0.001).run())
+    running = asyncio.create_task(DirectoryWatcher(store, sets.update, ["web"], keep_s=0).run())
     await until(lambda: store.checks > 3)
     assert (store.lists, sets.seen) == (1, [["i001", "i002"]])
     store.kvs, store.cluster_id = [stored(3)], 2
@@ -92,9 +92,20 @@ async def test_list_is_repeated_only_if_the_store_was_replaced():
     running.cancel()
 
 
+async def test_even_a_single_instance_is_kept_for_a_while_if_the_store_was_replaced(monkeypatch):
+    monkeypatch.setattr(prefix_follower, "RESYNC_S", 0.001)
+    store, sets = Store(1), Sets()
+    running = asyncio.create_task(DirectoryWatcher(store, sets.update, ["web"], keep_s=0.2).run())
+    await until(lambda: sets.seen)
+    store.kvs, store.cluster_id = [stored(2)], 2
+    await until(lambda: len(sets.seen) > 2)
+    assert sets.seen == [["i001"], ["i001", "i002"], ["i002"]]
+    running.cancel()
+
+
 async def test_changes_that_come_faster_than_the_proxy_can_follow_share_a_set():
     store, sets = Store(), Sets(took_s=0.01)
-    running = asyncio.create_task(InstanceWatcher(store, "web", sets.update).run())
+    running = asyncio.create_task(DirectoryWatcher(store, sets.update, ["web"]).run())
     await until(lambda: sets.seen)
     for number in range(1, 101):
         store.batches.put_nowait(
@@ -108,13 +119,13 @@ async def test_changes_that_come_faster_than_the_proxy_can_follow_share_a_set():
 
 async def test_a_set_that_the_updater_fails_to_take_is_given_again():
     class Failing(Sets):
-        def update(self, instances):
-            super().update(instances)
+        def update(self, directory, changed):
+            super().update(directory, changed)
             if len(self.seen) == 1:
-                raise KeyError("nobody expects it")
+                raise KeyError("unexpected")
 
     store, sets = Store(1), Failing()
-    running = asyncio.create_task(InstanceWatcher(store, "web", sets.update).run())
+    running = asyncio.create_task(DirectoryWatcher(store, sets.update, ["web"]).run())
     await until(lambda: len(sets.seen) > 1)
     assert sets.seen == [["i001"], ["i001"]]
     running.cancel()
@@ -125,12 +136,12 @@ class Overview:
 
     def __init__(self):
         self.caller = self
-        self.told = asyncio.Queue()
+        self.reported = asyncio.Queue()
 
     async def read(self, method, request):
         for each in request.instances:
             assert 0 <= each.after_ms < 60_000
-            self.told.put_nowait(each.key.decode().rpartition("/")[2])
+            self.reported.put_nowait(each.key.decode().rpartition("/")[2])
         return RoutedResponse()
 
 
@@ -148,27 +159,29 @@ async def reporting(reporter, monkeypatch):
 
 
 async def test_each_instance_is_reported_once_when_it_becomes_ready(monkeypatch):
-    reporter = RoutedReporter(lambda instances: None, settles_at_once=True)
+    reporter = RoutedReporter()
     async with reporting(reporter, monkeypatch) as store:
         early, new = ready("early"), ready("new")
-        reporter.update([early])
-        reporter.update([early, new])
-        assert await store.told.get() == "new"
-        reporter.update([early, replace(new, state=State.DRAINING)])  # somebody drains it, and ends that
-        reporter.update([early, new, ready("old", ago_s=3600)])
+        set_instances(reporter, [early])
+        set_instances(reporter, [early, new])
+        reporter.settled()
+        assert await store.reported.get() == "new"
+        set_instances(reporter, [early, replace(new, state=State.DRAINING)])  # a drain that is undone
+        set_instances(reporter, [early, new, ready("old", ago_s=3600)])
         again = replace(new, since_ms=new.since_ms + 1)
-        reporter.update([early, again])
-        assert await store.told.get() == "new"
-        assert store.told.empty()
+        set_instances(reporter, [early, again])
+        reporter.settled()
+        assert await store.reported.get() == "new"
+        assert store.reported.empty()
 
 
 async def test_report_waits_for_a_slow_proxy(monkeypatch):
-    reporter = RoutedReporter(lambda instances: None)
+    reporter = RoutedReporter()
     async with reporting(reporter, monkeypatch) as store:
-        reporter.update([])
-        reporter.update([ready("new")])
+        set_instances(reporter, [])
+        set_instances(reporter, [ready("new")])
         for _ in range(5):
             await asyncio.sleep(0)
-        assert store.told.empty()
+        assert store.reported.empty()
         reporter.settled(asyncio.get_running_loop().time())
-        assert await store.told.get() == "new"
+        assert await store.reported.get() == "new"

@@ -1,4 +1,4 @@
-"""Watches a service's instances in the store, and passes every new set to a proxy.
+"""Watches the instances of services in the store, and passes on every new set.
 
 A batch of watch events is passed on in the same iteration of the event loop. If a service has very many instances and
 changes arrive faster than the set can be built, several batches are combined. Hints (hints.py) report changes even
@@ -11,58 +11,91 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 from kvstore.client import Client
 from kvstore.client.results import Event, KeyValue
 from kvstore.pb.readiness_pb2 import Hint
 from kvstore.services.routing.hints import receive_hints
-from kvstore.services.routing.prefix_follower import RESYNC_S, PrefixFollower
-from kvstore.services.routing.proxy_updater import Update
-from kvstore.services.routing.view import DEFAULT_KEEP_S, View
-from kvstore.shared.instance import Instance, prefix
+from kvstore.services.routing.prefix_follower import PrefixFollower
+from kvstore.services.routing.view import View
+from kvstore.shared.instance import ROOT, Instance, service_from_key
 from kvstore.shared.instance_table import Item
 from kvstore.shared.shares import Share
+
+Update = Callable[[Sequence[Instance]], None]
+"""Takes the instances of a service: all that are ready or draining, ordered by id. New requests go only to ready ones
+with a weight above 0; draining ones finish their requests in progress.
+
+The function receives the full set rather than a delta, so a proxy that missed an update is correct after the next one.
+It must not block: an implementation that has to wait for its proxy stores the set and applies it in a separate task."""
 
 UPDATE_UNNOTICED_S = 0.001  # updates that take no longer than this are not rate-limited
 
 log = logging.getLogger(__name__)
 
 
-class InstanceWatcher(PrefixFollower):
-    """Follows one service. run() continues until it is canceled."""
+class ServicesFollower(PrefixFollower):
+    """Distributes the keys of a prefix to one feed per service, and drops the feeds of services that are gone."""
 
     def __init__(
         self,
         client: Client,
-        service: str,
-        pass_on: Update,
-        *,
-        keep_s: float = DEFAULT_KEEP_S,
-        resync_s: float = RESYNC_S,
+        prefix: bytes,
+        keep_s: float,
+        update_for: Callable[[str], Update],
+        on_loaded: Callable[[], None],
     ) -> None:
-        """`pass_on` is called with every new set of instances. See View for `keep_s`."""
-        super().__init__(client, prefix(service), resync_s)
-        self._feed = ServiceFeed(View(keep_s=keep_s), pass_on)
+        """`update_for` returns the function that receives a service's instances. See View for `keep_s`."""
+        super().__init__(client, prefix)
+        self._keep_s = keep_s
+        self._update_for = update_for
+        self._on_loaded = on_loaded
+        self._feeds: dict[str, ServiceFeed] = {}
 
     def load(self, kvs: Sequence[KeyValue], revision: int) -> None:
-        self._feed.load(kvs, revision)
+        by_service: dict[str, list[KeyValue]] = {service: [] for service in self._feeds}
+        for kv in kvs:
+            by_service.setdefault(service_from_key(kv.key), []).append(kv)
+        for service, own in by_service.items():
+            self._feed(service).load(own, revision, is_replaced=self.is_store_replaced)
+        self._on_loaded()
 
     def apply(self, events: Sequence[Event], revision: int) -> None:
-        self._feed.apply(events, revision)
+        by_service: dict[str, list[Event]] = {}
+        for event in events:
+            by_service.setdefault(service_from_key(event.kv.key), []).append(event)
+        for service, own in by_service.items():
+            self._feed(service).apply(own, revision)
 
     async def while_watching(self) -> None:
-        await receive_hints(self.client, self.prefix, self._feed.on_hint)
+        await receive_hints(self.client, self.prefix, self._on_hint)
 
     def close(self) -> None:
-        self._feed.close()
+        for feed in self._feeds.values():
+            feed.close()
+
+    def _on_hint(self, hint: Hint) -> None:
+        self._feed(service_from_key(hint.key)).on_hint(hint)
+
+    def _feed(self, service: str) -> ServiceFeed:
+        if service not in self._feeds:
+            # Starting at the current revision makes the view ignore hints whose outcome has already been applied.
+            view = View(keep_s=self._keep_s, revision=self.revision)
+            log_prefix = f"{service}: " if self.prefix == ROOT.encode() else ""
+            on_empty = partial(self._feeds.__delitem__, service)
+            self._feeds[service] = ServiceFeed(view, self._update_for(service), on_empty, log_prefix)
+        return self._feeds[service]
 
 
 class ServiceFeed:
     """Maintains the View of one service, and passes on and logs each new set of instances."""
 
-    def __init__(self, view: View, pass_on: Update, log_prefix: str = "") -> None:
+    def __init__(self, view: View, pass_on: Update, on_empty: Callable[[], None], log_prefix: str) -> None:
+        """`on_empty` is called when the view holds nothing any more and the empty set has been passed on."""
         self._view = view
         self._pass_on = pass_on
+        self._on_empty = on_empty
         self._log_prefix = log_prefix
         self._last_set: Sequence[Instance] | None = None  # as it was passed on
         self._last_share: Share | None = None
@@ -70,11 +103,10 @@ class ServiceFeed:
         self._timer: asyncio.TimerHandle | None = None  # calls _expire
         self._updating: asyncio.TimerHandle | None = None  # calls _update_now
         self._update_not_before = 0.0
-        self.on_empty: Callable[[], None] = lambda: None
-        """Called when the view holds nothing any more and the empty set has been passed on."""
 
-    def load(self, kvs: Iterable[KeyValue], revision: int) -> None:
-        self._view.load([Item(kv.key, kv.value) for kv in kvs], revision, self._now())
+    def load(self, kvs: Iterable[KeyValue], revision: int, *, is_replaced: bool) -> None:
+        items = [Item(kv.key, kv.value) for kv in kvs]
+        self._view.load(items, revision, self._now(), is_replaced=is_replaced)
         self._update_now()
 
     def apply(self, events: Iterable[Event], revision: int) -> None:
@@ -132,7 +164,7 @@ class ServiceFeed:
         if (deadline := self._view.next_deadline) is not None:
             self._timer = asyncio.get_running_loop().call_at(deadline, self._expire)
         elif self._view.is_empty:
-            self.on_empty()
+            self._on_empty()
 
     def _expire(self) -> None:
         self._view.expire(self._now())
@@ -156,7 +188,7 @@ class ServiceFeed:
         if self._view.kept_count:
             seconds = (self._view.next_deadline or 0.0) - self._now()
             log.warning(
-                "%sthe last %d instances vanished at once; still routing to them for %.1f s",
+                "%sinstances vanished at once; still routing to %d of them for %.1f s",
                 self._log_prefix,
                 self._view.kept_count,
                 seconds,

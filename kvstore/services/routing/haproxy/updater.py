@@ -1,0 +1,94 @@
+"""What the updaters of one backend (backend.py) and of a pool of backends (pool.py) have in common: noticing a restart
+of HAProxy, draining withdrawn servers, and checking the responses to commands."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Mapping, Sequence
+
+from kvstore.services.routing.haproxy.plan import IN_USE, Server, Target, plan, refusal, unwanted
+from kvstore.services.routing.haproxy.runtime_api import socket_identity
+from kvstore.services.routing.proxy_updater import ProxyUpdater
+from kvstore.services.routing.setting_warnings import Setting
+
+MAX_LOGGED = 10  # commands or services in one log line
+
+log = logging.getLogger(__name__)
+
+
+class HaproxyUpdater(ProxyUpdater):
+    """The base class of HAProxy's updaters. Instances must have IP addresses."""
+
+    look_s = 0.1
+    works_again = "HAProxy answers again"
+
+    def __init__(
+        self, socket_path: str, *, interval: float = 1.0, drain: float | None = None, server_options: str = ""
+    ) -> None:
+        """`interval` and `drain` are in seconds. Connections to a withdrawn instance are closed after `drain`, or never
+        if `drain` is None. `server_options` are appended to `add server`."""
+        super().__init__(interval)
+        self._socket_path = socket_path
+        self._drain_s = drain
+        self._server_options = server_options
+        self._identity: tuple[int, ...] = ()  # the last result of socket_identity()
+        self._unwanted_since: dict[str, dict[str, float]] = {}  # servers to remove, by backend and name
+        if "ssl" not in server_options.split():
+            self.warnings.limitations = {
+                Setting.TLS: "HAProxy uses TLS only if --server-options includes ssl"
+            }
+
+    def is_outdated(self) -> bool:
+        """Returns whether HAProxy's socket was replaced, which indicates a restart or a reload."""
+        return socket_identity(self._socket_path) != self._identity
+
+    def _notice_restart(self) -> bool:
+        """Returns whether HAProxy has restarted since the last call."""
+        if has_restarted := self.is_outdated():
+            self._identity, self.failures = socket_identity(self._socket_path), 0
+        return has_restarted
+
+    def _plan(
+        self,
+        backend: str,
+        current: Mapping[str, Server],
+        desired: Mapping[str, Target],
+        unusable: Collection[str] = (),
+    ) -> list[str]:
+        """Returns the commands for one backend. A server's drain time starts when this process first sees that the
+        server is unwanted, so it starts over when this process restarts."""
+        now, drain_s = asyncio.get_running_loop().time(), self._drain_s
+        before = self._unwanted_since.get(backend, {})
+        since = self._unwanted_since[backend] = {n: before.get(n, now) for n in unwanted(current, desired)}
+        expired = [name for name, at in since.items() if drain_s is not None and now - at >= drain_s]
+        return plan(
+            backend, current, desired, expired=expired, unusable=unusable, options=self._server_options
+        )
+
+    def _check_answers(
+        self, commands: Sequence[str], answers: Sequence[str], *, warns: bool = True
+    ) -> list[str]:
+        """Logs the commands from _plan() that took effect, and returns those that HAProxy rejected."""
+        done, refused = [], []
+        for command, answer in zip(commands, answers, strict=True):
+            if reason := refusal(command, answer):
+                refused.append(command)
+                if warns:
+                    self.warn_once(f"HAProxy refused {command!r}: {reason}")
+            elif IN_USE not in answer and not command.startswith(
+                "shutdown "
+            ):  # repeated while a server is in use
+                done.append(command)
+        log_commands(done)
+        return refused
+
+
+def log_commands(commands: Sequence[str]) -> None:
+    if commands:
+        log.info("HAProxy: %s", abridged(commands, "; "))
+
+
+def abridged(items: Sequence[str], separator: str) -> str:
+    more = len(items) - MAX_LOGGED
+    return separator.join(items[:MAX_LOGGED]) + (f" and {more} more" if more > 0 else "")

@@ -1,0 +1,57 @@
+"""Warns of settings of instances that a proxy cannot honor, so that no setting is silently ignored."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping, Sequence, Set
+from enum import StrEnum
+
+from kvstore.services.routing.directory import Directory
+from kvstore.shared.instance import Instance
+from kvstore.shared.routes import RouteTable
+
+log = logging.getLogger(__name__)
+
+
+class Setting(StrEnum):
+    WEIGHTS = "different weights or a traffic split"
+    TLS = "the protocol https"
+    HTTP2 = "an HTTP/2 protocol"
+    MIXED_PROTOCOLS = "both HTTP/2 and other protocols"
+
+
+class SettingWarnings:
+    """Logs one warning for each routed service and unsupported setting."""
+
+    def __init__(self, limitations: Mapping[Setting, str] | None = None) -> None:
+        self.limitations = limitations or {}
+        """The settings that the proxy ignores, each with the reason."""
+        self._checked: tuple[RouteTable, Mapping[Setting, str]] | None = None
+        self._owners: Set[str] = frozenset()
+        self._warned: set[tuple[str, Setting]] = set()
+
+    def update(self, directory: Directory, changed: Set[str] = frozenset()) -> None:
+        """Checks the services that have changed, or all of them if the routes or the limitations have."""
+        if self._checked != (directory.routes, self.limitations):
+            self._checked = directory.routes, self.limitations
+            self._owners, changed = set(directory.routes.owners.values()), directory.services.keys()
+        for service in changed:
+            if self.limitations and (directory.is_restricted or service in self._owners):
+                for setting in _settings(directory.services.get(service, ())):
+                    if setting in self.limitations and (service, setting) not in self._warned:
+                        self._warned.add((service, setting))
+                        log.warning(
+                            "%s has instances with %s, but %s", service, setting, self.limitations[setting]
+                        )
+
+
+def _settings(instances: Sequence[Instance]) -> Iterator[Setting]:
+    used = [one for one in instances if one.is_ready and one.weight]
+    if len({one.weight for one in used}) > 1:
+        yield Setting.WEIGHTS
+    if any(one.protocol.lower() == "https" for one in used):
+        yield Setting.TLS
+    if any(one.is_http2 for one in used):
+        yield Setting.HTTP2
+        if not all(one.is_http2 for one in used):
+            yield Setting.MIXED_PROTOCOLS

@@ -1,0 +1,134 @@
+"""Loads a Jinja2 template, and builds its variables from a directory."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+import jinja2
+import jinja2.meta
+from jinja2 import nodes
+
+from kvstore.services.routing.directory import Directory
+from kvstore.services.routing.host_names import identifier, with_ip_addresses
+from kvstore.services.routing.service_feed import Update
+from kvstore.shared.instance import Instance, split_address
+from kvstore.shared.routes import Route
+from kvstore.shared.text_files import InvalidText, decode_text
+
+INSTANCE_VARIABLES = frozenset(("instances", "draining", "services"))
+
+
+class TemplateFailed(Exception):
+    """The template cannot be read or rendered. The text names the file, the line if it is known, and the reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class TemplateInstance(Instance):
+    """An instance as it is passed to templates. `address` is the announced address, which may contain a host name."""
+
+    ip_address: str = ""  # IP:PORT, for proxies that look up host names only when they start
+
+
+@dataclass(frozen=True, slots=True)
+class TemplateRoute(Route):
+    """A route as it is passed to templates, with the service that owns it."""
+
+    service: str = ""
+
+
+def as_template_instances(pass_on: Update) -> Update:
+    """Returns an update function that passes the instances on as TemplateInstances. Instances whose host name cannot be
+    resolved are left out, because many proxies reject the entire file for one such name."""
+    return with_ip_addresses(pass_on, convert=lambda one, ip: TemplateInstance(**asdict(one), ip_address=ip))
+
+
+class _Loader(jinja2.FileSystemLoader):
+    """Reads templates, and those that they include, in any encoding that decode_text() supports."""
+
+    def get_source(
+        self, environment: jinja2.Environment, template: str
+    ) -> tuple[str, str, Callable[[], bool]]:
+        _, path, is_current = super().get_source(environment, template)
+        try:
+            with open(path, "rb") as file:
+                return decode_text(file.read()), path, is_current
+        except InvalidText as error:
+            raise TemplateFailed(f"{path}, {error}") from None
+
+
+def load(path: str) -> jinja2.Template:
+    """Reads and compiles the template. Raises TemplateFailed."""
+    folder, name = os.path.split(os.path.abspath(path))
+    environment = jinja2.Environment(
+        loader=_Loader(folder, encoding="latin-1"),  # never fails, so _Loader gets to decode the file
+        undefined=jinja2.StrictUndefined,
+        keep_trailing_newline=True,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    environment.filters["host"] = lambda address: split_address(address)[0]
+    environment.filters["port"] = lambda address: split_address(address)[1]
+    environment.filters["parse_json"] = json.loads
+    environment.filters["identifier"] = identifier
+    try:
+        return environment.get_template(name)
+    except jinja2.TemplateNotFound:
+        what = "is a directory" if os.path.isdir(path) else "no such file"
+        raise TemplateFailed(f"{path}: {what}") from None
+    except jinja2.TemplateSyntaxError as error:
+        raise TemplateFailed(f"{path}, line {error.lineno}: {error.message}") from None
+    except OSError as error:
+        raise TemplateFailed(f"{path}: {error}") from None
+
+
+def unused_names(template: jinja2.Template, names: set[str]) -> set[str]:
+    """Returns those of the variables and fields that the template certainly does not read. A template that includes
+    others may read all of them."""
+    environment = template.environment
+    assert environment.loader is not None and template.name is not None
+    try:
+        tree = environment.parse(environment.loader.get_source(environment, template.name)[0])
+    except (jinja2.TemplateError, TemplateFailed, OSError):
+        return set()
+    if not template.is_up_to_date or list(jinja2.meta.find_referenced_templates(tree)):
+        return set()
+    return names.difference(
+        (node.name for node in tree.find_all(nodes.Name)),
+        (node.attr for node in tree.find_all(nodes.Getattr)),
+        (node.value for node in tree.find_all(nodes.Const)),  # as in selectattr("weight")
+    )
+
+
+class _Services(dict[str, list[Instance]]):
+    """The ready instances by service. An unknown service has none. If it were an error, the file would keep the
+    instances of a service that has disappeared."""
+
+    def __missing__(self, service: str) -> list[Instance]:
+        return []
+
+
+def variables(directory: Directory, only: Sequence[str]) -> dict[str, Any]:
+    """Returns the variables other than `keys`. `only` lists the services of a restricted directory."""
+    owners = directory.routes.owners
+    names = only or sorted({*directory.services, *owners.values()})
+    serving = {name: directory.services.get(name, ()) for name in names}
+    ready = {name: [one for one in own if one.is_ready] for name, own in serving.items()}
+    common = {
+        "instances": [one for own in ready.values() for one in own],
+        "draining": [one for own in serving.values() for one in own if not one.is_ready],
+    }
+    if directory.is_restricted:
+        hint = "is defined only for all services: omit --service, and add --all-services to --keys"
+        undefined = {name: jinja2.StrictUndefined(f"{name!r} {hint}") for name in ("routes", "hosts")}
+        return {**common, **undefined, "services": ready, "service": next(iter(only), "")}
+    return {
+        **common,
+        "services": _Services(ready),
+        "service": jinja2.StrictUndefined("'service' is defined only with --service"),
+        "routes": [TemplateRoute(route.host, route.path, owner) for route, owner in owners.items()],
+        "hosts": directory.routes.hosts,
+    }

@@ -1,0 +1,102 @@
+"""A router honors each setting of an instance, or warns that its proxy cannot."""
+
+import pytest
+
+from kvstore.services.routing.caddy import CaddyUpdater
+from kvstore.services.routing.directory import Directory
+from kvstore.services.routing.haproxy.backend import BackendUpdater
+from kvstore.services.routing.haproxy.plan import plan, targets
+from kvstore.services.routing.haproxy.pool import PoolUpdater
+from kvstore.services.routing.setting_warnings import Setting, SettingWarnings
+from kvstore.services.routing.template import TemplateUpdater
+from kvstore.shared.instance import Instance, State
+from kvstore.shared.routes import Claim, RouteTable, parse_route
+from tests.support.routing.directories import set_instances
+
+
+def web(number, **fields):
+    return Instance("web", f"i{number}", f"10.0.0.{number}:80", **fields)
+
+
+DEMANDING = [web(1, weight=5, protocol="https"), web(2, protocol="grpc")]
+
+
+def warned(caplog):
+    return {setting for setting in Setting if f"web has instances with {setting}, but " in caplog.text}
+
+
+@pytest.mark.parametrize(
+    ("instances", "expected"),
+    [
+        ([web(1, weight=5), web(2, weight=5), web(3, weight=0), web(4, state=State.DRAINING)], set()),
+        ([web(1, weight=5), web(2)], {Setting.WEIGHTS}),
+        ([web(1, protocol="HTTPS")], {Setting.TLS}),
+        ([web(1, protocol="grpc"), web(2, protocol="h2c")], {Setting.HTTP2}),
+        (DEMANDING, set(Setting)),
+    ],
+)
+def test_each_setting_in_use_is_reported_once(instances, expected, caplog):
+    warnings = SettingWarnings(dict.fromkeys(Setting, "it is ignored"))
+    set_instances(warnings, instances)
+    set_instances(warnings, instances)
+    assert warned(caplog) == expected
+    assert len(caplog.records) == len(expected)
+
+
+def test_a_service_is_reported_only_once_it_has_a_route(caplog):
+    warnings, directory = SettingWarnings({Setting.TLS: "it is ignored"}), Directory({"web": DEMANDING})
+    warnings.update(directory, {"web"})
+    assert not warned(caplog)
+    directory.routes = RouteTable([Claim("web", parse_route("shop.example"), 1)])
+    warnings.update(directory, set())
+    assert warned(caplog) == {Setting.TLS}
+
+
+@pytest.mark.parametrize(
+    ("updater", "expected"),
+    [
+        (lambda: PoolUpdater("socket"), {Setting.TLS}),
+        (lambda: BackendUpdater("socket", "web"), {Setting.TLS, Setting.HTTP2}),
+        (lambda: BackendUpdater("socket", "web", server_options="ssl verify none alpn h2"), set()),
+    ],
+)
+def test_haproxy(updater, expected, caplog):
+    set_instances(updater(), DEMANDING)
+    assert warned(caplog) == expected
+
+
+def test_a_server_in_haproxys_pool_uses_the_protocol_of_its_instance():
+    commands = plan("kv-1", {}, targets([web(1), web(2, protocol="grpc")], with_protocols=True))
+    assert commands[::2] == [
+        "add server kv-1/kv:10.0.0.1:80 10.0.0.1:80 weight 100",
+        "add server kv-1/kv:10.0.0.2:80:h2 10.0.0.2:80 weight 100 proto h2",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("{{ keys }}", {Setting.WEIGHTS, Setting.TLS, Setting.HTTP2}),
+        ("{% for one in instances %}{{ one.weight }}{% endfor %}", {Setting.TLS, Setting.HTTP2}),
+        ("{{ instances | map(attribute='protocol') | list }}", {Setting.WEIGHTS}),
+        ("{% include 'other' %}", set()),
+    ],
+)
+def test_template(text, expected, tmp_path, caplog):
+    (tmp_path / "template").write_text(text)
+    set_instances(TemplateUpdater(str(tmp_path / "template"), str(tmp_path / "file"), ["web"]), DEMANDING)
+    assert warned(caplog) == expected
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [({}, {Setting.WEIGHTS, Setting.TLS, Setting.HTTP2}), ({"transport": {"tls": {}}}, {Setting.WEIGHTS})],
+)
+async def test_caddy(fields, expected, monkeypatch, caplog):
+    async def request(method, url, body=None):
+        return {"handler": "reverse_proxy", **fields}
+
+    updater = CaddyUpdater("web", "http://127.0.0.1:1", "name")
+    monkeypatch.setattr(updater, "_request", request)
+    await updater.converge(Directory({"web": DEMANDING}, is_restricted=True))
+    assert warned(caplog) == expected
