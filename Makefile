@@ -148,15 +148,17 @@ check: $(LIGHT)  ## check format, lint and types without changing files
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin kvstore raft
 
 # The wheel that `pip install .` builds. It is built from a copy, so that no leftovers of the checkout get into it.
-$(INSTALLED)/.built: $(LIGHT) setup.py $(shell git ls-files kvstore raft)
+# It has its own pip, so that it can be built while .venv is being installed.
+$(INSTALLED)/.built: pyproject.toml setup.py $(shell git ls-files kvstore raft)
 	rm -rf $(INSTALLED)
 	mkdir -p $(INSTALLED)
 	@touch $(INSTALLED)/.begun # a file that is edited during the build must be newer than the target
 	git ls-files -z | xargs -0 cp --parents -t $(INSTALLED)
-	$(BIN)/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir $(INSTALLED)/dist ./$(INSTALLED)
+	$(PYTHON) -m venv $(INSTALLED)/.pip
+	$(INSTALLED)/.pip/bin/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir $(INSTALLED)/dist ./$(INSTALLED)
 	@mv $(INSTALLED)/.begun $@
 
-test-install: $(INSTALLED)/.built ## check that `pip install .` and `pip install git+URL` work in a clean environment
+test-install: $(LIGHT) $(INSTALLED)/.built ## check that `pip install .` and `pip install git+URL` work in a clean environment
 	$(RUN) -m tests.system.installed $(INSTALLED)/dist/*.whl
 	$(RUN) -m tests.system.installed
 
