@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -11,7 +9,7 @@ from kvstore.shared.instance_table import InstanceTable, Item
 from kvstore.shared.routes import ROUTES_ROOT, RouteTable, read_table
 
 if TYPE_CHECKING:
-    from kvstore.client import Client
+    from kvstore.client import Client, View
 
 
 async def load(client: Client, root: bytes) -> tuple[InstanceTable, int]:
@@ -46,40 +44,30 @@ async def follow_with_routes(
     """Works like follow(), and also calls on_change() when a claim changes. The route table is None if the user may not
     read the claims."""
     from kvstore.client.errors import PermissionDenied
+    from kvstore.client.threads.cancellation import race
 
     instances: InstanceTable | None = None
     routes: RouteTable | None = None
-    has_read_routes = asyncio.Event()
-
-    def set_routes(table: RouteTable | None) -> None:
-        nonlocal routes
-        routes = table
-        has_read_routes.set()
-        if instances is not None:
-            on_change(instances, routes)
 
     def set_instances(table: InstanceTable) -> None:
         nonlocal instances
         instances = table
         on_change(instances, routes)
 
-    async def follow_routes() -> None:
-        with contextlib.suppress(PermissionDenied):
-            async with client.view(ROUTES_ROOT) as view:
-
-                def table() -> RouteTable:
-                    return read_table((kv.key, kv.create_revision) for kv in map(view.entry, view) if kv)[0]
-
-                set_routes(table())
-                async for _ in view.changes():
-                    set_routes(table())
-        set_routes(None)
+    async def follow_routes(view: View) -> None:
+        nonlocal routes
+        async for _ in view.changes():
+            routes = _route_table(view)
+            if instances is not None:
+                on_change(instances, routes)
 
     try:
-        async with asyncio.TaskGroup() as group:
-            following = group.create_task(follow_routes())
-            await has_read_routes.wait()
-            await follow(client, root, set_instances)
-            following.cancel()
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
+        async with client.view(ROUTES_ROOT) as view:
+            routes = _route_table(view)
+            await race(follow_routes(view), follow(client, root, set_instances))
+    except PermissionDenied:
+        await follow(client, root, lambda table: on_change(table, None))
+
+
+def _route_table(view: View) -> RouteTable:
+    return read_table((kv.key, kv.create_revision) for kv in map(view.entry, view) if kv)[0]

@@ -41,16 +41,11 @@ class DirectoryZone(Zone):
                 self.remove(longest)
         except ValueError:
             raise ValueError(f"{origin!r} is too long for a zone name: use at most 160 characters") from None
-        self._is_known = False
         self._updates: dict[str, Update] = {
             name: with_resolved(self.services[name.lower()].update) for name in only
         }
         # The arguments of ServiceRecords.update(), by lowercase name and then by the exact name of the service.
         self._spellings: dict[str, dict[str, tuple[Sequence[Instance], Mapping[str, str]]]] = {}
-
-    @property
-    def is_known(self) -> bool:
-        return self._is_known
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
         for service in changed:
@@ -60,7 +55,7 @@ class DirectoryZone(Zone):
                 self._updates[service](instances)
             elif service in self._updates:
                 self._remove_service(service)
-        self._is_known = True
+        self.is_known = True
 
     def _add_service(self, service: str) -> None:
         self._updates[service] = with_resolved(partial(self._set_instances, service))

@@ -66,7 +66,6 @@ class ServiceRecords:
         self._srv_name = srv_name
         self._records: dict[tuple[str, int, str], Records] = {}  # by announced address, weight and IP:PORT
         self._addresses: dict[bytes, tuple[RRset, RRset]] = {}  # by label
-        self.is_known = False  # whether update() has been called
 
     def update(self, instances: Sequence[Instance], resolved: Mapping[str, str] | None = None) -> None:
         """Replaces the instances. `resolved` maps announced HOST:PORT addresses to IP:PORT."""
@@ -75,7 +74,7 @@ class ServiceRecords:
         self._records = {key: self._records.get(key) or self._make(*key) for key in keys}
         self._addresses = {one.label: one.addresses for one in self._records.values() if one.addresses}
         self._zone.serial += 1
-        self.is_known = True
+        self._zone.is_known = True
 
     def address_answer(self, kind: dns.rdatatype.RdataType) -> Answer:
         """The answer for the name SERVICE.zone, whose type is A or AAAA."""
@@ -131,6 +130,7 @@ class Zone:
         except dns.exception.DNSException as error:
             raise ValueError(f"{origin!r} is not a valid zone name: {error}") from None
         self.serial = 1
+        self.is_known = False  # whether instances have been received
         self._ttl_s = ttl_s
         self._random = random
         self.services: dict[str, ServiceRecords] = {}
@@ -142,11 +142,6 @@ class Zone:
             self.add(service)
         self._name_server = self._name(self._name_server_label())
         self._descendants.update(self._parents(self._name_server))
-
-    @property
-    def is_known(self) -> bool:
-        """Whether the instances of all services have been received."""
-        return all(service.is_known for service in self.services.values())
 
     def add(self, service: str) -> ServiceRecords:
         """Adds a service without instances. Raises ValueError if its name is in use or is not valid in DNS."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.xds.endpoints import assignment, endpoints
-from kvstore.services.routing.xds.kinds import Journal, JournaledResources, Kind, Resource, Snapshot, resource
+from kvstore.services.routing.xds.kinds import Journal, Kind, Resource, Snapshot, resource
 from kvstore.services.routing.xds.resources import (
     EnvoyListener,
     all_routes,
@@ -50,7 +50,7 @@ class Catalogue:
             Kind.LISTENER: {one.name: envoy_listener(one) for one in listeners},
             Kind.ROUTE: {},
         }
-        self._journals = {kind: Journal() for kind in Kind}
+        self.journals = {kind: Journal() for kind in Kind}
         self.listeners: set[Callable[[], None]] = set()  # called when snapshots have changed
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
@@ -72,8 +72,7 @@ class Catalogue:
         if self._routes is None:
             return None
         assignments = _Assignments(self._instances, self._assignments, zone if self._prefers_zone else "")
-        by_kind: Snapshot = {**self._resources, Kind.ENDPOINTS: assignments}
-        return {kind: JournaledResources(by_kind[kind], self._journals[kind]) for kind in Kind}
+        return {**self._resources, Kind.ENDPOINTS: assignments}
 
     def _put(self, service: str, instances: Sequence[Instance]) -> None:
         is_used = bool(instances) or service in self._referenced
@@ -88,21 +87,21 @@ class Catalogue:
             self._is_http2[service] = is_http2
             self._set(Kind.CLUSTER, cluster(service, is_http2=is_http2))
         self._instances[service], self._assignments[service] = instances, {}
-        self._journals[Kind.ENDPOINTS].add(service)
+        self.journals[Kind.ENDPOINTS].add(service)
         self._unused.pop(service, None)
         if not is_used:
             self._unused[service] = None
 
     def _set(self, kind: Kind, new: Resource) -> None:
         self._resources[kind][new.name] = new
-        self._journals[kind].add(new.name)
+        self.journals[kind].add(new.name)
 
     def _remove(self, service: str) -> None:
         for by_service in (self._unused, self._is_http2, self._instances, self._assignments):
             del by_service[service]
         for resources in self._resources.values():
             del resources[service]
-        for journal in self._journals.values():
+        for journal in self.journals.values():
             journal.add(service)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import islice
@@ -64,7 +64,8 @@ Snapshot = Mapping[Kind, Mapping[str, Resource]]  # has every kind; resources ar
 
 
 class Journal:
-    """The names of the resources of one kind that have changed most recently."""
+    """The names of the resources of one kind that have changed most recently. It saves subscriptions from comparing
+    all resources."""
 
     def __init__(self) -> None:
         self.position = 0  # the number of changes so far
@@ -78,23 +79,6 @@ class Journal:
         """Returns the names that have changed since a position, or None if the journal no longer has them all."""
         count = self.position - position
         return set(islice(reversed(self._names), count)) if count <= len(self._names) else None
-
-
-class JournaledResources(Mapping[str, Resource]):
-    """Resources by name, with a journal that saves subscriptions from comparing them all."""
-
-    def __init__(self, resources: Mapping[str, Resource], journal: Journal) -> None:
-        self._resources = resources
-        self.journal = journal
-
-    def __getitem__(self, name: str) -> Resource:
-        return self._resources[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._resources)
-
-    def __len__(self) -> int:
-        return len(self._resources)
 
 
 @dataclass(frozen=True, slots=True)

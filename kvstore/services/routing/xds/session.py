@@ -70,7 +70,7 @@ class Session:
         self._nacks = nacks
         self._variant = variant
         self._context = context
-        self._stream = Stream(variant)
+        self._stream = Stream(variant, catalogue.journals)
         self._client = str(context.peer())
         self._zone = ""
         self._is_known = False  # whether the first request, which identifies the client, has arrived

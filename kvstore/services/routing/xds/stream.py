@@ -11,9 +11,10 @@ client that reads slowly skips intermediate states, and the server uses no memor
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
-from kvstore.services.routing.xds.kinds import Kind, Nack, Snapshot
+from kvstore.services.routing.xds.kinds import Journal, Kind, Nack, Snapshot
 from kvstore.services.routing.xds.subscriptions import Subscription
 
 MAX_ERROR_CHARACTERS = 2000
@@ -25,7 +26,8 @@ such a cluster. The limit matters only if Envoy rejects the cluster."""
 class Stream:
     """One client's stream, with a Subscription for each kind that it has asked for."""
 
-    def __init__(self, variant: type[Subscription]) -> None:
+    def __init__(self, variant: type[Subscription], journals: Mapping[Kind, Journal] | None = None) -> None:
+        self._journals = journals or {}  # without a journal, all resources are compared
         # When to call next_replies() again because a pause ends; None: no pause.
         self.deadline: float | None = None
         self.variant = variant
@@ -68,7 +70,7 @@ class Stream:
             if kind is Kind.ROUTE and subscription.nonce and self._is_warming(now):
                 self.deadline = min(self.deadline or self._warming_until, self._warming_until)
                 continue
-            reply = subscription.next_reply(snapshot[kind], now)
+            reply = subscription.next_reply(snapshot[kind], self._journals.get(kind), now)
             if subscription.held_until is not None:
                 self.deadline = min(self.deadline or subscription.held_until, subscription.held_until)
             if reply is None:

@@ -32,7 +32,7 @@ from google.protobuf import any_pb2
 from kvstore.services.routing.xds.kinds import (
     EVERYTHING,
     MAX_NAMES,
-    JournaledResources,
+    Journal,
     Kind,
     Resource,
     TooManyNames,
@@ -121,9 +121,9 @@ class Subscription(ABC):
             self.sent.pop(name, None)
             self.requested.add(name)
 
-    def next_reply(self, resources: Mapping[str, Resource], now: float) -> Any:
+    def next_reply(self, resources: Mapping[str, Resource], journal: Journal | None, now: float) -> Any:
         """Returns the reply to send now, without a nonce, and records it as sent. Returns None if no reply is due."""
-        touched = self._touched(resources)
+        touched = self._touched(journal) if journal else None
         if touched is not None and not (touched and self.kind.is_whole):
             return self._partial_reply(resources, touched & self.names)
         wanted = dict.fromkeys(self.sent.keys() | self.requested, ABSENT)  # name -> version
@@ -144,14 +144,12 @@ class Subscription(ABC):
         gone = [name for name in sorted(changed) if wanted[name] == ABSENT]
         return self.make_reply([one for one in existing if one.name in changed], gone, existing)
 
-    def _touched(self, resources: Mapping[str, Resource]) -> set[str] | None:
+    def _touched(self, journal: Journal) -> set[str] | None:
         """Returns the only names that can differ from what was sent, or None if all names must be compared."""
-        if not isinstance(resources, JournaledResources):
-            return None
-        position, self.position = self.position, resources.journal.position
+        position, self.position = self.position, journal.position
         if position is None or self.requested or self.is_reply_due or self.backoff.until or self.held_until:
             return None
-        return resources.journal.since(position)
+        return journal.since(position)
 
     def _partial_reply(self, resources: Mapping[str, Resource], names: set[str]) -> Any:
         """Like next_reply(), but compares only these names. The reply must not be one that lists all resources."""
