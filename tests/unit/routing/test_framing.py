@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 
 from kvstore.services.routing.builtin.connection import Connection
-from kvstore.services.routing.builtin.messages import InvalidMessage, Request
+from kvstore.services.routing.builtin.messages import InvalidMessage, Request, Response
 from tests.support.routing.instances import local_proxy, name_responder, raw_responder, read_head
 from tools.launcher.waiting import until
 
@@ -21,6 +21,7 @@ POST = b"POST / HTTP/1.1\r\nHost: x\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 SURPLUS = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nwrong"
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+CHUNKED_TWICE = CHUNKED[:-2] + b"Transfer-Encoding: chunked\r\n\r\n"
 
 
 def scripted(*responses):
@@ -93,6 +94,31 @@ async def test_requests_do_not_depend_on_how_the_input_is_split(seed):
     assert not connection.buffer
 
 
+@pytest.mark.parametrize("part_bytes", [1, 2, 3, 7, 1000])
+async def test_folded_response_header_is_unfolded(part_bytes):
+    data = b"HTTP/1.1 200 OK\r\nPolicy: a;\r\n  b;\n\tc\r\nContent-Length:\r\n 3\r\n\r\n\n x"
+    connection = Connection()
+    response = Response(connection)
+    reading = asyncio.create_task(response.read_head("GET"))
+    for start in range(0, len(data), part_bytes):
+        connection.data_received(data[start : start + part_bytes])
+        await asyncio.sleep(0)
+    await asyncio.wait_for(reading, 10)
+    assert [line for _, line in response.lines] == [b"Policy: a; b; c\r\n", b"Content-Length: 3\r\n"]
+    assert await response.read_all() == b"\n x"
+
+
+@pytest.mark.parametrize("method", [b"LIST", b"PROPFIND", b"DESCRIBE", b"VERSION-CONTROL"])
+async def test_uncommon_method_is_forwarded_with_its_body(method):
+    async def echo(reader, writer):
+        request_line = (await read_head(reader)).partition(b"\r\n")[0]
+        writer.write(b"HTTP/1.0 200 OK\r\n\r\n" + request_line + await reader.readexactly(2))
+
+    async with local_proxy(echo) as local:
+        found = await local.exchange(method + b" /a HTTP/1.0\r\nContent-Length: 2\r\n\r\nhi")
+    assert without_heads(found) == b"[200]" + method + b" /a HTTP/1.1hi"
+
+
 async def test_header_without_an_end_is_rejected_at_the_limit():
     connection = Connection()
     reading = asyncio.create_task(Request(connection).read_head(100))
@@ -108,6 +134,10 @@ async def test_header_without_an_end_is_rejected_at_the_limit():
     [
         b"GET / HTTP/1.1\r\n\r\n",
         b"GET /\r\n\r\n",
+        GET.replace(b"GET", b"head"),
+        GET.replace(b"GET", b"LI\rST"),
+        GET.replace(b"GET", b""),
+        POST + b"Transfer-Encoding: chunked\r\n" * 2 + b"\r\n0\r\n\r\n",
         POST + b"Host: y\r\n\r\n",
         POST + b"X: 1\r\n" * 200 + b"\r\n",
         POST + b"X: a\r\n b\r\n\r\n",
@@ -126,7 +156,7 @@ async def test_header_without_an_end_is_rejected_at_the_limit():
             )
         ),
     ],
-    ids=range(14),
+    ids=range(18),
 )
 async def test_invalid_request_ends_the_connection_after_earlier_responses(request_bytes):
     async with local_proxy(name_responder("a")) as local:
@@ -145,6 +175,7 @@ async def test_invalid_request_ends_the_connection_after_earlier_responses(reque
         (b"GET", b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Hints\r\nLink: x\r\n\r\n" + OK, b"[200]ok", 1),
         (b"GET", CHUNKED + b"2 \r\nok\r\n0\r\nTrailer: 1\r\n\r\n", b"[200]2\r\nok\r\n0\r\n\r\n", 1),
         (b"GET", OK.replace(b"\r\n", b"\n"), b"[200]ok", 1),
+        (b"GET", CHUNKED_TWICE + b"2\r\nok\r\n0\r\n\r\n", b"[200]2\r\nok\r\n0\r\n\r\n", 1),
         (b"HEAD", OK, b"[200]", 2),
         (b"GET", OK + SURPLUS, b"[200]ok", 2),
         (b"GET", CHUNKED + b"0\r\n\r\n" + SURPLUS, b"[200]0\r\n\r\n", 2),

@@ -19,6 +19,10 @@ MAX_RESPONSE_LINE_BYTES: Final = 64 * 1024  # limit for the status line and for 
 MAX_CHUNK_LINE_BYTES: Final = 16 * 1024  # limit for a chunk's size with its extensions, and for each trailer
 LAST_CHUNK: Final = b"0\r\n\r\n"
 _END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
+_FOLD: Final = re.compile(rb"\r?\n[ \t]+")
+_COMMON_METHODS: Final = frozenset(("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "CONNECT"))
+# Lowercase is rejected, as in nginx: a server that treats "head" as HEAD would disagree about the response's end.
+_METHOD: Final = re.compile(r"[A-Z][A-Z0-9_-]*")
 _CHUNK_SIZE: Final = re.compile(rb"([0-9a-fA-F]{1,16})(?:;[\t -~\x80-\xff]*)?")
 _ABSOLUTE_URL: Final = re.compile(rb"[a-zA-Z]+://(?:[^/?]*@)?([^/?]*)/?(.*)")
 
@@ -31,7 +35,7 @@ class Message:
     """The head of a message, and the position in its body. Reads raise InvalidMessage and OSError, and lose no data if
     they are cancelled."""
 
-    _is_lenient = False  # whether a line may end without CR, and a chunk's size with spaces
+    _is_lenient = False  # whether to tolerate the common deviations of servers from RFC 9112
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
@@ -43,7 +47,6 @@ class Message:
         self.length: int | None = None  # of the body; None if it is chunked or ends with the connection
         self.is_chunked = False
         self.is_complete = False  # whether the entire body has been read
-        self._has_head = False
         self._left = 0  # unread bytes of the body or of the current chunk
         self._is_after_chunk = False
         self._trailer_count: int | None = None  # None before the last chunk
@@ -53,35 +56,37 @@ class Message:
         self.lines.append((key, b"%b: %b\r\n" % (name, value)))
         self.headers[key] = self.headers[key] + b", " + value if key in self.headers else value
 
-    def on_headers_complete(self) -> None:
-        self._has_head = True
-
-    async def _read_head(
-        self, parser: httptools.HttpRequestParser | httptools.HttpResponseParser, max_line_bytes: int
-    ) -> None:
+    async def _take_head(self, max_line_bytes: int) -> bytearray:
+        """Waits for the start line and the headers, and removes them from the buffer."""
         connection, buffer = self.connection, self.connection.buffer
-        tail, line_bytes, line_count = b"", 0, 0  # the state of a head that arrives in several parts
-        while not self._has_head:
+        head = bytearray()
+        for _ in range(MAX_HEADERS + 2):
             if not buffer and not await connection.receive():
                 raise ConnectionResetError("the connection was closed")
-            end = _END_OF_HEAD.search(tail + buffer if tail else buffer)
-            data = connection.take(end.end() - len(tail) if end else len(buffer))
-            line_count += data.count(b"\n")
-            if line_count > MAX_HEADERS + 2:
-                raise InvalidMessage(f"there are more than {MAX_HEADERS} headers")
-            if end is None or line_bytes + len(data) > max_line_bytes:
-                sizes = [len(line.rstrip(b"\r")) for line in data.split(b"\n")]
-                sizes[0] += line_bytes
-                if max(sizes) > max_line_bytes:
-                    raise InvalidMessage(f"a line is longer than {max_line_bytes} bytes")
-                line_bytes = sizes[-1]
-            tail = b"" if end else (tail + data[-2:])[-2:]
-            try:
-                parser.feed_data(data)
-            except httptools.HttpParserUpgrade:
-                pass
-            except httptools.HttpParserError as error:
-                raise InvalidMessage(str(error)) from None
+            if not head and buffer[0] not in b"\r\n":
+                end = _END_OF_HEAD.search(buffer, 0, max_line_bytes)
+                if end is not None and buffer.count(b"\n", 0, end.end()) <= MAX_HEADERS + 2:
+                    return connection.take(end.end())  # the usual case: it is small and has arrived
+                if buffer[0] < ord(" "):  # such as a TLS handshake, in which a line may never end
+                    raise InvalidMessage("the message is not HTTP")
+            line = await self._read_line(max_line_bytes)
+            if line not in (b"\r\n", b"\n"):
+                if not head and b"HTTP/" not in line:
+                    raise InvalidMessage("the message is not HTTP")
+                head += line
+            elif head:
+                return head + line
+        raise InvalidMessage(f"there are more than {MAX_HEADERS} headers")
+
+    def _parse_head(
+        self, parser: httptools.HttpRequestParser | httptools.HttpResponseParser, head: bytes | bytearray
+    ) -> None:
+        try:
+            parser.feed_data(head)
+        except httptools.HttpParserUpgrade:
+            pass
+        except httptools.HttpParserError as error:
+            raise InvalidMessage(str(error)) from None
         version, headers = parser.get_http_version(), self.headers
         if version not in ("1.1", "1.0"):
             raise InvalidMessage(f"HTTP/{version} is not supported")
@@ -92,7 +97,10 @@ class Message:
             version == "1.1" or b"keep-alive" in self.options
         )
         if b"transfer-encoding" in headers:
-            if headers[b"transfer-encoding"].lower() != b"chunked" or b"content-length" in headers:
+            coding = headers[b"transfer-encoding"].lower()
+            if self._is_lenient:  # an application and its server may both add the header
+                coding = coding.replace(b"chunked, ", b"")
+            if coding != b"chunked" or b"content-length" in headers:
                 raise InvalidMessage("Transfer-Encoding must be chunked, and excludes Content-Length")
             self.is_chunked = True
             self.keeps_alive &= version == "1.1"
@@ -116,7 +124,7 @@ class Message:
         """Returns the next part of the body, without chunk framing. The result is empty at the end."""
         connection = self.connection
         while self.is_chunked and not self._left and not self.is_complete:
-            self._on_chunk_line(await self._read_line())
+            self._on_chunk_line(await self._read_line(MAX_CHUNK_LINE_BYTES))
         if self.is_complete:
             return b""
         if not self._left:  # the body ends with the connection
@@ -131,21 +139,20 @@ class Message:
 
     async def _receive(self) -> None:
         if not await self.connection.receive():
-            raise InvalidMessage("the connection was closed before the end of the body")
+            raise InvalidMessage("the connection was closed before the end of the message")
 
-    async def _read_line(self) -> bytearray:
-        while (end := self.connection.buffer.find(b"\n", 0, MAX_CHUNK_LINE_BYTES)) < 0:
-            if len(self.connection.buffer) >= MAX_CHUNK_LINE_BYTES:
-                raise InvalidMessage("a line of the chunked body is too long")
+    async def _read_line(self, max_bytes: int) -> bytearray:
+        """Returns the next line with its line break, which does not count toward `max_bytes`."""
+        while (end := self.connection.buffer.find(b"\n", 0, max_bytes + 2)) < 0:
+            if len(self.connection.buffer) >= max_bytes + 2:
+                raise InvalidMessage(f"a line is longer than {max_bytes} bytes")
             await self._receive()
-        line = self.connection.take(end + 1)
-        if self._is_lenient:
-            return line.rstrip()
-        if not line.endswith(b"\r\n"):
-            raise InvalidMessage("a line of the chunked body does not end with CRLF")
-        return line[:-2]
+        return self.connection.take(end + 1)
 
     def _on_chunk_line(self, line: bytearray) -> None:
+        if not self._is_lenient and not line.endswith(b"\r\n"):
+            raise InvalidMessage("a line of the chunked body does not end with CRLF")
+        line = line.rstrip() if self._is_lenient else line[:-2]
         if self._trailer_count is not None:
             self._trailer_count += 1
             if line and (self._trailer_count > MAX_HEADERS or b":" not in line or b"\r" in line):
@@ -174,9 +181,13 @@ class Request(Message):
         self.target += part
 
     async def read_head(self, max_line_bytes: int) -> None:
-        parser = httptools.HttpRequestParser(self)
-        await self._read_head(parser, max_line_bytes)
-        self.method = parser.get_method().decode()
+        head = await self._take_head(max_line_bytes)
+        self.method = head[: head.find(b" ")].decode("latin-1")
+        if self.method not in _COMMON_METHODS:
+            if not _METHOD.fullmatch(self.method):
+                raise InvalidMessage("the method must consist of uppercase letters, digits, - and _")
+            head[: len(self.method)] = b"POST"  # httptools accepts only a fixed list of methods
+        self._parse_head(httptools.HttpRequestParser(self), head)
         self.authority = self.headers.get(b"host", b"")
         if b"," in self.authority or (self.version == "1.1" and b"host" not in self.headers):
             raise InvalidMessage("there must be exactly one Host header")
@@ -201,9 +212,11 @@ class Response(Message):
 
     async def read_head(self, method: str) -> None:
         """`method` is that of the request."""
+        head = await self._take_head(MAX_RESPONSE_LINE_BYTES)
+        is_folded = b"\n " in head or b"\n\t" in head  # a proxy replaces folds with spaces (RFC 9112 5.2)
         parser = httptools.HttpResponseParser(self)
         parser.set_dangerous_leniencies(lenient_optional_cr_before_lf=True)
-        await self._read_head(parser, MAX_RESPONSE_LINE_BYTES)
+        self._parse_head(parser, _FOLD.sub(b" ", head) if is_folded else head)
         self.status = status = parser.get_status_code()
         if status < 100:
             raise InvalidMessage(f"status {status} is invalid")
