@@ -1,26 +1,39 @@
-"""Instances that fail, the end of the proxy, a lost store, and renewed certificates: what clients notice."""
+"""What clients of the built-in proxy see of failing instances, a shutdown, a lost store and process limits."""
 
 import asyncio
+import contextlib
 import os
+import resource
 import shutil
 
 import aiohttp
 import pytest
 from aiohttp import web
 
+from kvstore.client import Client
+from kvstore.discovery import announce
 from kvstore.services.routing.builtin.balance import Algorithm
 from kvstore.services.routing.builtin.ejection import EjectionPolicy
 from kvstore.services.routing.builtin.retry import Fault, RetryBudget
 from kvstore.services.routing.builtin.status import StatusServer
 from kvstore.shared.instance import Instance
+from tests.support.routing import sites
 from tests.support.routing.clients import count_responses, sending_requests
-from tests.support.routing.instances import close_immediately, echo, local_proxy, name_responder, read_head
+from tests.support.routing.instances import (
+    close_immediately,
+    echo,
+    local_proxy,
+    name_responder,
+    raw_responder,
+    read_head,
+)
 from tools.launcher.certificates import Authority, client_context
-from tools.launcher.programs import require_program
+from tools.launcher.ports import free_ports
+from tools.launcher.programs import KVCTL, require_program
 from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
-DEAD = "127.0.0.1:1"  # nobody listens there
+DEAD = "127.0.0.1:1"  # nothing listens on this port
 LONG = EjectionPolicy(consecutive_failures=3, base_s=60.0, max_s=600.0)
 
 
@@ -37,9 +50,26 @@ async def test_instance_that_refuses_connections_is_tried_once():
     async with local_proxy(name_responder("a"), DEAD, DEAD, DEAD, ejection=LONG) as local:
         assert await count_responses(local.url, 20, "POST") == {"a": 20}
         assert [faults(local, name)[Fault.CONNECT_FAILED] for name in "bcd"] == [1, 1, 1]
-        local.withdraw("a")  # nobody is left that is well: all are asked, and say so themselves
+        local.withdraw("a")  # all remaining instances are ejected, so all are tried
         assert await count_responses(local.url, 1) == {"503": 1}
         assert [faults(local, name)[Fault.CONNECT_FAILED] for name in "bcd"] == [2, 2, 2]
+
+
+@pytest.mark.parametrize(
+    ("response", "is_other_dead", "status"),
+    [(b"nonsense\r\n", False, 502), (b"", True, 502), (None, True, 503)],
+)
+async def test_error_response_has_the_right_status_and_no_address(response, is_other_dead, status, caplog):
+    async with local_proxy(DEAD if response is None else raw_responder(response)) as local:
+        address = local.instances["a"].address
+        local.withdraw("a")
+        local.announce(address, address)  # the default ID is the address
+        if is_other_dead:
+            local.announce("dead", DEAD)
+        async with local.client.get("/") as answer:
+            assert answer.status == status
+            assert "127.0.0.1" not in await answer.text()
+    assert "127.0.0.1" in caplog.text
 
 
 async def test_gateway_errors_eject_an_instance():
@@ -55,7 +85,7 @@ async def test_without_retry_budget_the_client_gets_the_error():
     async with local_proxy(
         name_responder("a"), close_immediately, ejection=never, retry_budget=budget
     ) as local:
-        assert await count_responses(local.url, 20) == {"a": 12, "502": 8}  # two of ten faults were made good
+        assert await count_responses(local.url, 20) == {"a": 12, "502": 8}  # two of ten failures were retried
         assert (
             local.proxy.services["web"].retry_budget.retry_count,
             local.proxy.services["web"].retry_budget.refused_count,
@@ -75,7 +105,7 @@ async def test_least_requests_avoids_slow_instances():
     ):
         waiting = asyncio.ensure_future(count_responses(local.url, 1))
 
-        await until(lambda: len(local.proxy.busy_connections) == 1, "one request is with the slow one")
+        await until(lambda: len(local.proxy.busy_connections) == 1, "a request to reach the slow instance")
         local.announce("b", second)
         assert await count_responses(local.url, 10) == {"b": 10}
         may_end.set()
@@ -104,8 +134,8 @@ async def test_stop_finishes_requests_and_closes_idle_connections():
             assert await reader.readexactly(4) == b"fast"
         stopping = asyncio.ensure_future(local.listener.stop())
 
-        await until(lambda: local.proxy.is_stopping, "it stops")
-        last_writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")  # one more was on its way already
+        await until(lambda: local.proxy.is_stopping, "the shutdown to begin")
+        last_writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")  # as if it had been in transit
         assert b"Connection: close" in await read_head(last)
         assert await last.read() == b"fast"
         assert await idle.read() == b""
@@ -167,11 +197,87 @@ async def test_proxy_and_announcers_continue_without_the_store(store, env):
         await asyncio.to_thread(store.kill)
         c = await env.start_announce("c")
         await c.wait_line("the store cannot be reached: .*; retrying")
-        env.kill_web("a")  # nobody can be told: the proxy finds out by itself
+        env.kill_web("a")  # without the store, the proxy must detect this itself
         await answers.until_served_by("b")
         await asyncio.to_thread(store.serve)
         await answers.until_served_by("b", "c")
         assert answers.failures == []
+
+
+async def test_every_listen_address_is_served(env):
+    await env.announce("a")
+    first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
+    words = ["route", "builtin", f"--service={env.service}", f"--listen={first}", f"--listen={second}"]
+    proxy = await env.kvctl("proxy", *words)
+    await proxy.wait_line(f"listening on {first}$")
+    await proxy.wait_line(f"also serving {second}$")
+    for address in (first, second):
+        assert await count_responses(f"http://{address}/", 1) == {"a": 1}
+    other = await env.kvctl("other", *words[:3], "--listen=127.0.0.1:0", f"--listen={second}")
+    assert await other.wait_exit() != 0
+    assert "address already in use" in other.tail().lower()
+
+
+async def test_websockets_of_one_site_do_not_exhaust_the_limit_on_open_files(env):
+    command = [
+        "sh",
+        "-c",
+        'ulimit -n 256; exec "$@"',
+        "sh",
+        *KVCTL,
+        "route",
+        "builtin",
+        "--listen=127.0.0.1:0",
+    ]
+    async with (
+        Client(env.endpoint) as client,
+        http_server(echo) as address,
+        announce("chat", address=address, routes=["chat.example"], endpoints=client),
+        sites.site(client, "shop", ["shop.example"]),
+        aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        proxy = await env.programs.start("proxy", command, {"KVCTL_ENDPOINTS": env.endpoint})
+        url = f"http://{(await proxy.wait_line('listening on (.*)'))[1]}"
+        await sites.check_matching(url, [("shop.example", "/", "shop"), ("chat.example", "/", 400)])
+        websockets = []
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="503"):
+            for _ in range(128):
+                connecting = session.ws_connect(url, headers={"Host": "chat.example"})
+                websockets.append(await stack.enter_async_context(connecting))
+        assert len(websockets) > 80
+        responders = [sites.responder(session, url, "shop.example", "/") for _ in range(10)]
+        assert await asyncio.gather(*responders) == ["shop"] * 10
+        await websockets[0].send_str("hello")
+        assert await websockets[0].receive_str() == "hello"
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_proxy_without_free_descriptors_ejects_no_instance(env, backends, host):
+    async with http_server(name_responder("a")) as address:
+        await backends.put(Instance(env.service, "a", address.replace("127.0.0.1", host)))
+        proxy = await env.kvctl(
+            "proxy", "route", "builtin", f"--service={env.service}", "--listen=127.0.0.1:0"
+        )
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", (await proxy.wait_line(r"listening on .*:(\d+)"))[1]
+        )
+
+        writer.write(b"HEAD / HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n")
+        assert b" 100 " in await read_head(reader), (
+            "the proxy has accepted the connection and knows the instance"
+        )
+        limits = resource.prlimit(proxy.pid, resource.RLIMIT_NOFILE)
+        resource.prlimit(proxy.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+        writer.write(b"x")
+        assert b" 503 " in await read_head(reader)
+        resource.prlimit(proxy.pid, resource.RLIMIT_NOFILE, limits)
+        writer.write(b"HEAD / HTTP/1.1\r\nHost: x\r\n\r\n")
+        assert b" 200 " in await read_head(reader)
+        writer.close()
+        assert await proxy.stop() == 0
+        assert "the proxy cannot open a connection" in proxy.tail()
+        assert "ejected" not in proxy.tail()
 
 
 async def curl(*words):
@@ -212,7 +318,7 @@ async def test_tls_with_a_renewed_certificate(env, backends, tmp_path):
         async with aiohttp.ClientSession() as session, session.ws_connect(url, ssl=context) as socket:
             await socket.send_str("hello")
             assert await socket.receive_str() == "hello"
-            install(other.cert, pair.key)  # half of a change
+            install(other.cert, pair.key)  # the key has not been replaced yet
             assert (await curl("--cacert", str(first.cert), url))[0] == 0
             await proxy.wait_line("error: tls: private key .* does not match public key .*continuing with")
             install(other.cert, other.key)

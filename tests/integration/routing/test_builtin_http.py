@@ -1,5 +1,4 @@
-"""Requests and responses through the builtin proxy: bodies, headers, unusual requests and limits. And what it refuses:
-ambiguous requests, and those whose client or instance is too slow."""
+"""Requests and responses through the built-in proxy: bodies, headers, ambiguous requests, limits and timeouts."""
 
 import asyncio
 import hashlib
@@ -18,11 +17,11 @@ from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
 PIECE = bytes(range(256)) * 256
-LIMIT_BYTES = 24 * 1024 * 1024  # of what the kernel's and the proxy's buffers may hold together
+LIMIT_BYTES = 24 * 1024 * 1024  # the most that the kernel's and the proxy's buffers may hold together
 
 
 async def steady(count):
-    """Waits until the number stays as it is."""
+    """Waits until count[0] stops changing, and returns it."""
     last = -1
 
     async def holds():
@@ -31,7 +30,7 @@ async def steady(count):
         await asyncio.sleep(0.2)
         return count[0] > 0 and before == last == count[0]
 
-    await until(holds, "it stands still", 30)
+    await until(holds, "the transfer to stall", 30)
     return last
 
 
@@ -84,7 +83,7 @@ async def test_request_body_is_streamed_at_the_speed_of_the_instance(length):
 async def test_expect_100_continue():
     async with http_server(name_responder("a")) as address, local_proxy() as local:
         request = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n"
-        refused = await local.exchange(request)  # and then the connection ends: nobody knows what follows
+        refused = await local.exchange(request)  # the proxy closes the connection, as a body may follow
         assert refused.startswith(b"HTTP/1.1 503 ")
         assert b"100 Continue" not in refused
         local.announce("a", address)
@@ -107,12 +106,18 @@ async def headers_seen(local, headers):
 
 
 FORWARDED = {"X-Forwarded-For": "1.2.3.4", "X-Forwarded-Proto": "https", "X-Forwarded-Host": "shop.example"}
+FORWARDED |= {
+    "X-Real-IP": "1.2.3.4",
+    "X-Forwarded-Port": "1",
+    "X-Forwarded-Prefix": "/a",
+    "X-Forwarded-Ssl": "on",
+}
 
 
 async def test_hop_by_hop_headers_are_removed_and_forwarded_headers_added():
     hop_by_hop = {"Connection": "X-Secret, keep-alive", "X-Secret": "1", "TE": "trailers", "Upgrade": "h2c"}
     hop_by_hop |= {"Keep-Alive": "timeout=5", "Proxy-Authorization": "Basic eA=="}
-    forged = {**FORWARDED, "Forwarded": "for=1.2.3.4"}
+    forged = {**FORWARDED, "Forwarded": "for=1.2.3.4", "X_Forwarded_For": "1.2.3.4", "x_real_ip": "1.2.3.4"}
     async with local_proxy(seen_by_instance) as local:
         seen = await headers_seen(local, {**hop_by_hop, **forged, "X-Kept": "1", "Host": "web.example"})
         for name in ("Accept", "Accept-Encoding", "User-Agent"):
@@ -161,8 +166,7 @@ async def test_hop_by_hop_headers_of_responses_are_removed():
 
 @pytest.mark.parametrize("size", [5, BUFFER_BYTES + 1])
 async def test_no_content_type_is_added(size):
-    """RFC 9110, 8.3: without a Content-Type, the receiver may find out what it is. Long answers are passed on in
-    pieces, others whole."""
+    """Without a Content-Type, the client may detect the type (RFC 9110 8.3)."""
     answer = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (size, b"x" * size)
     async with local_proxy(raw_responder(answer)) as local, local.client.get("/") as got:
         assert "Content-Type" not in got.headers

@@ -19,7 +19,7 @@ from kvstore.cli.commands.route.shared import (
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import PERCENT, Settings, duration, flag, setting, switch
 
-ALL_ADDRESSES = "0.0.0.0"
+ALL_IPV4_ADDRESSES = "0.0.0.0"
 
 
 @route_command(
@@ -36,8 +36,9 @@ ALL_ADDRESSES = "0.0.0.0"
 @optional_service_option
 @flag(
     "--listen [HOST]:PORT",
-    "Address to listen on. Without HOST: all addresses. Port 0: any free port.",
+    "Address to listen on; can be repeated. Without HOST: all IPv4 and IPv6 addresses. Port 0: any free port.",
     required=True,
+    multiple=True,
 )
 @flag("--tls-cert FILE", "Serve HTTPS with this certificate chain (PEM).", default=None)
 @flag(
@@ -93,8 +94,8 @@ ALL_ADDRESSES = "0.0.0.0"
 @setting("--retry-min RATE", click.FloatRange(0), 10.0, "Retries per second that are always allowed.")
 @flag(
     "--trust NETWORK",
-    "Keep the X-Forwarded-* headers from proxies in this network, for example 10.0.0.0/8; can be repeated. The "
-    "headers from other clients are replaced.",
+    "Keep the Forwarded, X-Forwarded-* and X-Real-IP headers from proxies in this network, for example 10.0.0.0/8; "
+    "can be repeated. These headers are removed from the requests of other clients.",
     multiple=True,
 )
 @setting(
@@ -110,7 +111,8 @@ ALL_ADDRESSES = "0.0.0.0"
 )
 @flag(
     "--status-listen [HOST]:PORT",
-    "Serve the proxy's state here: / (JSON), /metrics and /ready. Port 0: any free port.",
+    "Serve the proxy's state here: / (JSON), /metrics and /ready. Without HOST: all IPv4 addresses. Port 0: any free "
+    "port.",
     default=None,
 )
 @flag(
@@ -137,10 +139,12 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
     from kvstore.services.routing.setting_warnings import Setting, SettingWarnings
     from kvstore.transport.tls.errors import TlsError
 
-    listen, status_listen = options["listen"], options["status_listen"]
-    address = listen_address("--listen", listen, ALL_ADDRESSES)
+    listen, status_listen = ", ".join(options["listen"]), options["status_listen"]
+    address, *more_addresses = dict.fromkeys(
+        listen_address("--listen", one, "*") for one in options["listen"]
+    )
     status_address = (
-        listen_address("--status-listen", status_listen, ALL_ADDRESSES) if status_listen else None
+        listen_address("--status-listen", status_listen, ALL_IPV4_ADDRESSES) if status_listen else None
     )
     check_key_pair(options, "tls_cert", "tls_key")
     for name in ("timeout", "connect_timeout"):
@@ -174,7 +178,13 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
         access_log,
     )
     listener = Listener(
-        proxy, *address, options["stop_timeout"], tls, options["max_header"], options["take_over"]
+        proxy,
+        *address,
+        options["stop_timeout"],
+        tls,
+        options["max_header"],
+        options["take_over"],
+        more_addresses=more_addresses,
     )
     status = StatusServer(proxy, *status_address) if status_address else None
     reporter = RoutedReporter()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from typing import Final
 
 from kvstore.services.routing.builtin.connection import Connection
@@ -13,30 +14,56 @@ from kvstore.services.routing.builtin.messages import InvalidMessage, Request
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 
 KEEPALIVE_S: Final = 75.0  # closes a connection after this time without a complete request header
-# Time allowed for reading the rest of a request body after the response, like nginx's lingering_timeout.
-LINGERING_S: Final = 1.0
+LINGERING_S: Final = 5.0  # silence after which a rejected upload is closed, like nginx's lingering_timeout
+PROBE_S: Final = 0.5  # between two probes of a client that has closed its sending side
+_RESPONSE_START: Final = b"HTTP/1."
 
 log = logging.getLogger(__name__)
 
 
 class ClientConnection(Connection):
-    """Runs a task that serves the connection. The task is cancelled when the client disconnects."""
+    """Runs a task that serves the connection. The task is cancelled when the client disconnects.
 
-    def __init__(self, proxy: BuiltinProxy, max_header_bytes: int, connections: set[Connection]) -> None:
-        """The connection is a member of `connections` while it is open."""
+    A client that closes only its sending side still expects a response, but looks like one that has disconnected until
+    the proxy writes to it. While such a client waits, it is therefore sent the first bytes of the response one by one.
+    """
+
+    _task: asyncio.Task[None]
+
+    def __init__(self, proxy: BuiltinProxy, max_header_bytes: int) -> None:
         super().__init__()
         self._proxy = proxy
         self._max_header_bytes = max_header_bytes
-        self._connections = connections
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._connections.add(self)
-        self.on_end = self._loop.create_task(self._run()).cancel
+        self._proxy.connections.add(self)
+        self._task = self._loop.create_task(self._run())
+
+    def eof_received(self) -> bool:
+        self.end(None)
+        has_request = bool(self.buffer) or self in self._proxy.busy_connections
+        is_late = (
+            self._loop.time() > self.streaming_since + PROBE_S
+        )  # a half-close follows the request directly
+        if not has_request or is_late or self.transport.get_extra_info("sslcontext"):
+            self._task.cancel()
+            return False
+        self._loop.call_later(PROBE_S, self._probe)
+        return True
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._connections.discard(self)
+        self._proxy.connections.discard(self)
+        self._task.cancel()
+
+    def _probe(self) -> None:
+        """Sends one byte. A client that has disconnected responds with a reset, which makes the next write fail."""
+        is_waiting = self in self._proxy.busy_connections and self.streaming_since == math.inf
+        if is_waiting and self.sent_ahead < len(_RESPONSE_START) and not self.transport.is_closing():
+            self.transport.write(_RESPONSE_START[self.sent_ahead : self.sent_ahead + 1])
+            self.sent_ahead += 1
+            self._loop.call_later(PROBE_S, self._probe)
 
     async def _run(self) -> None:
         try:
@@ -56,6 +83,7 @@ class ClientConnection(Connection):
         ip = address[0] if address else "unknown"
         scheme = b"https" if self.transport.get_extra_info("sslcontext") else b"http"
         peer = Peer(ip, scheme, ip in options.trusted)
+        may_idle = proxy.may_idle
         while True:
             request = Request(self)
             self.set_timeout(KEEPALIVE_S)
@@ -64,7 +92,7 @@ class ClientConnection(Connection):
             except InvalidMessage as error:
                 self.write(error_response(request, 400, f"invalid request: {error}", keeps_alive=False))
                 return False
-            exchange = Exchange(request, peer, options.timeouts.read_s, lambda: proxy.is_stopping)
+            exchange = Exchange(request, peer, options.timeouts.read_s, may_idle)
             await proxy.handle(exchange)
             self.write(exchange.buffered_response)
             if not exchange.keeps_alive:
@@ -72,10 +100,13 @@ class ClientConnection(Connection):
             await self.drain(options.timeouts.read_s)
 
     async def _linger(self) -> None:
-        """Discards input for a while. Closing with unread input resets the connection, which can destroy the
-        response before the client has read it."""
+        """Discards input while the client keeps sending. Closing with unread input resets the connection, and many
+        clients read the response only after they have sent the entire body."""
         if not self.transport.is_closing() and self.transport.can_write_eof():
             self.transport.write_eof()
+        end = self._loop.time() + self._proxy.options.timeouts.read_s
         self.set_timeout(LINGERING_S)
-        while await self.receive():
+        while await self.receive() and self._loop.time() < end:
             self.buffer.clear()
+            if self._proxy.may_idle():
+                self.set_timeout(LINGERING_S)

@@ -25,6 +25,8 @@ class Connection(asyncio.Protocol):
         self.is_ended = False  # whether nothing more will be added to the buffer
         self.on_end: Callable[[], object] | None = None  # called once, when is_ended becomes true
         self.is_pooled = False  # any data, or the deadline, closes a pooled connection
+        self.sent_ahead = 0  # how many bytes of the next write() a client has been sent as probes
+        self.streaming_since = math.inf  # the event loop's time when a client's streamed response began
         self._loop = asyncio.get_running_loop()
         self._error: Exception | None = None
         self._readable: asyncio.Future[None] | None = None
@@ -49,8 +51,10 @@ class Connection(asyncio.Protocol):
             self.transport.pause_reading()
         self._wake()
 
-    def eof_received(self) -> None:
+    def eof_received(self) -> bool:
+        """Returns whether the connection stays open for writing."""
         self.end(None)
+        return False
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_lost = True
@@ -108,6 +112,8 @@ class Connection(asyncio.Protocol):
 
     def write(self, data: bytes | bytearray) -> None:
         """Discards the data if the connection is closed. drain() reports that."""
+        if self.sent_ahead:
+            data, self.sent_ahead = data[self.sent_ahead :], 0
         if data and not self.transport.is_closing():
             self.transport.write(data)
 

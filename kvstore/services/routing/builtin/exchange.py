@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import socket
 from collections.abc import Callable
 from typing import Final
 
@@ -51,7 +52,7 @@ class UpstreamFailed(Exception):
 
 
 class RequestFailed(Exception):
-    """The client did not send the body that it declared. `status` is the HTTP status to respond with."""
+    """The request failed through no fault of the instance. `status` is the HTTP status to respond with."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -62,10 +63,8 @@ class Exchange:
     """A client's request and its response. forward() may be called for one instance after another until one
     responds."""
 
-    def __init__(
-        self, request: Request, peer: Peer, timeout_s: float, is_stopping: Callable[[], bool]
-    ) -> None:
-        """`timeout_s` is Timeouts.read_s, and `is_stopping` returns whether the proxy is shutting down."""
+    def __init__(self, request: Request, peer: Peer, timeout_s: float, may_idle: Callable[[], bool]) -> None:
+        """`timeout_s` is Timeouts.read_s, and `may_idle` returns whether the proxy keeps idle connections."""
         self.request = request
         self.peer = peer
         self.instance_id = ""  # of the last instance that was tried
@@ -75,7 +74,7 @@ class Exchange:
         self.is_replayable = True  # False once a part of a streamed body has been sent
         self._client = request.connection
         self._timeout_s = timeout_s
-        self._is_stopping = is_stopping
+        self._may_idle = may_idle
         self._is_websocket = is_websocket(request)
         self._is_streamed = request.length is None or request.length > BUFFER_BYTES
         self._body: bytes | bytearray = b""  # if it is not streamed
@@ -97,6 +96,8 @@ class Exchange:
                 self._body = await self.request.read_all()
             except TimeoutError:
                 raise RequestFailed(408, "the body did not come in time") from None
+            except InvalidMessage as error:
+                raise RequestFailed(400, f"the body cannot be read: {error}") from None
 
     async def forward(self, upstream: Upstream, on_status: Callable[[int], None]) -> None:
         """Sends the request to an instance, and calls `on_status` with the status of its response.
@@ -116,6 +117,7 @@ class Exchange:
         try:
             instance = await upstream.pool.connect()
         except (OSError, UnicodeError) as cause:  # the latter for an invalid host name
+            _check_descriptors()
             text = f"cannot connect to {upstream.instance.address}: {_text(cause)}"
             raise UpstreamFailed(Fault.CONNECT_FAILED, text) from cause
         await self._forward(upstream, instance, on_status)
@@ -202,6 +204,7 @@ class Exchange:
         keeps_alive = self._may_keep_alive() and (is_chunked or response.length is not None)
         framing = connection_header(request, keeps_alive) + (CHUNKED if is_chunked else b"")
         client.write(response_head(request, response, framing))
+        client.streaming_since = asyncio.get_running_loop().time()
         while not response.is_complete:
             try:
                 await client.drain(self._timeout_s)
@@ -217,11 +220,13 @@ class Exchange:
                 return client.abort()
         if is_chunked:
             client.write(LAST_CHUNK)
+        client.streaming_since = math.inf
         self.status, self.keeps_alive = response.status, keeps_alive
 
     async def _tunnel(self, upstream: Upstream, response: Response) -> None:
         self.status = 101
         self._client.write(response_head(self.request, response, WEBSOCKET))
+        self._client.streaming_since = -math.inf  # a websocket has no half-close
         tunnel = Tunnel(self._client, response.connection)
         upstream.add_websocket(tunnel)
         try:
@@ -234,13 +239,23 @@ class Exchange:
         request: the bytes that follow may not be a request."""
         request = self.request
         is_upgrade = self._is_websocket or request.method == "CONNECT"
-        return request.keeps_alive and request.is_complete and not is_upgrade and not self._is_stopping()
+        return request.keeps_alive and request.is_complete and not is_upgrade and self._may_idle()
 
     def _send_continue(self) -> None:
         expects_continue = self.request.headers.get(b"expect", b"").lower() == b"100-continue"
         if expects_continue and self.request.version == "1.1" and not self._is_continued:
             self._is_continued = True
             self._client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
+
+def _check_descriptors() -> None:
+    """Raises RequestFailed if the proxy cannot open any socket, for which no instance is to blame. The error of a
+    failed connection does not tell: without a free descriptor, the resolver reports an unknown host name."""
+    try:
+        socket.socket().close()
+    except OSError as error:
+        log.warning("503: the proxy cannot open a connection: %s", error)
+        raise RequestFailed(503, "the proxy has too many open connections") from None
 
 
 def _text(error: Exception) -> str:

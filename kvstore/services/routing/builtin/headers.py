@@ -2,14 +2,16 @@
 
 Hop-by-hop headers, including those listed in Connection, are removed. Each side does its own body framing.
 
-X-Forwarded-For, -Proto and -Host tell an instance about the client. Clients can forge them, so they are replaced unless
-the client is a trusted proxy. No Via header is added: nginx and others turn compression off when they see one.
+X-Forwarded-For, -Proto and -Host tell an instance about the client. Clients can forge them, so all headers of this kind
+are removed unless the client is a trusted proxy. No Via header is added, because nginx and others then disable
+compression.
 """
 
 from __future__ import annotations
 
 import functools
 import ipaddress
+import re
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -25,7 +27,9 @@ _HOP_BY_HOP: Final = frozenset(
 )
 # The proxy writes Host and X-Forwarded-For itself, and answers "Expect: 100-continue".
 _NOT_FROM_PROXIES: Final = _HOP_BY_HOP | {b"host", b"expect", b"x-forwarded-for"}
-_NOT_FROM_CLIENTS: Final = _NOT_FROM_PROXIES | {b"forwarded", b"x-forwarded-proto", b"x-forwarded-host"}
+_NOT_FROM_CLIENTS: Final = _NOT_FROM_PROXIES | {b"forwarded"}
+# WSGI and CGI servers do not distinguish underscores from hyphens.
+_FORWARDING: Final = re.compile(rb"x[-_](?:forwarded[-_]|real[-_]ip$)")
 WEBSOCKET: Final = b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
 CHUNKED: Final = b"Transfer-Encoding: chunked\r\n"
 _SERVER: Final = b"Server: kvstore\r\n"
@@ -66,7 +70,10 @@ def request_head(request: Request, peer: Peer, address: str, *, is_upgrade: bool
     """Returns the request line and the headers to send to the instance at `address`."""
     host = request.authority or address.encode()
     lines = [b"%b %b HTTP/1.1\r\nHost: %b\r\n" % (request.method.encode(), request.target, host)]
-    lines += _kept_lines(request, _NOT_FROM_PROXIES if peer.is_trusted else _NOT_FROM_CLIENTS)
+    removed = _NOT_FROM_PROXIES if peer.is_trusted else _NOT_FROM_CLIENTS
+    if not peer.is_trusted and request.headers and max(request.headers) > b"x":  # most have no X- header
+        removed = removed.union(filter(_FORWARDING.match, request.headers))
+    lines += _kept_lines(request, removed)
     given = request.headers.keys() - request.options if peer.is_trusted else ()
     chain = request.headers[b"x-forwarded-for"] + b", " if b"x-forwarded-for" in given else b""
     lines.append(b"X-Forwarded-For: %b%b\r\n" % (chain, peer.ip.encode()))

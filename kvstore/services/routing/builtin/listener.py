@@ -1,4 +1,4 @@
-"""The builtin proxy's port, and its graceful shutdown.
+"""The builtin proxy's ports, and its graceful shutdown.
 
 stop() ─► no new connections ─► idle_grace_s: an idle connection may send one more request, and is then closed
        ─► idle connections are closed ─► requests and websockets finish
@@ -8,19 +8,23 @@ stop() ─► no new connections ─► idle_grace_s: an idle connection may sen
 from __future__ import annotations
 
 import asyncio
+import logging
+import resource
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from kvstore.services.routing.builtin.client import ClientConnection
-from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.tunnel import CLOSE_TIMEOUT_S
 from kvstore.shared.instance import join_address
 
 IDLE_GRACE_S = 0.25
 FLUSH_S = 0.5  # time allowed for flushing completed responses
+RESERVED_FILES = 32  # descriptors for the store's connections, the status port, the log and the event loop
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -28,56 +32,73 @@ class Listener:
     """Accepts the proxy's client connections and drains them on shutdown."""
 
     proxy: BuiltinProxy
-    host: str
+    host: str  # "*": all IPv4 and IPv6 addresses
     port: int  # 0: any free port
     stop_timeout_s: float = 10.0
     tls: ssl.SSLContext | None = None
     max_header_bytes: int = 16 * 1024  # limit for each header and for the request line
     takes_over: bool = False  # shares the port with a running proxy
     idle_grace_s: float = IDLE_GRACE_S
-    address: str = ""  # HOST:PORT, set by start()
-    _server: asyncio.Server | None = None
-    _connections: set[Connection] = field(default_factory=set)
+    more_addresses: Sequence[tuple[str, int]] = ()  # further hosts and ports
+    address: str = ""  # HOST:PORT of the first socket, set by start()
+    _servers: list[asyncio.Server] = field(default_factory=list)
 
     async def start(self) -> None:
-        """Raises OSError if the port cannot be opened."""
-        self._server = await asyncio.get_running_loop().create_server(
-            lambda: ClientConnection(self.proxy, self.max_header_bytes, self._connections),
-            self.host,
-            self.port,
+        """Raises OSError if a port cannot be opened."""
+        self.proxy.max_descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - RESERVED_FILES
+        addresses = [(self.host, self.port), *self.more_addresses]
+        for host, port in addresses:
+            await self._listen("0.0.0.0" if host == "*" else host, port)
+        for (host, _), server in zip(addresses, self._servers[:], strict=True):
+            if host == "*" and ("::", port := server.sockets[0].getsockname()[1]) not in addresses:
+                try:
+                    await self._listen("::", port)
+                except OSError as error:  # the host has no IPv6, or another proxy serves IPv6
+                    log.warning("port %d serves only IPv4: %s", port, error.strerror or error)
+        sockets = [opened for server in self._servers for opened in server.sockets]
+        self.address, *others = (join_address(*opened.getsockname()[:2]) for opened in sockets)
+        if others:
+            log.info("also serving %s", ", ".join(others))
+
+    async def _listen(self, host: str, port: int) -> None:
+        server = await asyncio.get_running_loop().create_server(
+            lambda: ClientConnection(self.proxy, self.max_header_bytes),
+            host,
+            port,
             backlog=1024,
             ssl=self.tls,
             reuse_port=self.takes_over,
         )
-        for opened in self._server.sockets:
+        self._servers.append(server)
+        for opened in server.sockets:
             # Set only after binding, so that only a proxy with takes_over can bind a port that is in use.
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # accepted sockets inherit it
-        self.address = join_address(*self._server.sockets[0].getsockname()[:2])
 
     async def stop(self) -> None:
         """Shuts down gracefully, and closes the proxy. May be called again."""
-        server, self._server = self._server, None
-        if server is not None:
+        servers, self._servers = self._servers, []
+        for server in servers:
             server.close()
+        if servers:
             await self._drain()
             self._close_idle()
-            await _wait_until(lambda: not self._connections, FLUSH_S)
-            for connection in list(self._connections):
+            await _wait_until(lambda: not self.proxy.connections, FLUSH_S)
+            for connection in list(self.proxy.connections):
                 connection.abort()
-            await _wait_until(lambda: not self._connections and not self.proxy.busy_connections, FLUSH_S)
+            await _wait_until(lambda: not self.proxy.connections and not self.proxy.busy_connections, FLUSH_S)
         self.proxy.close()
         await asyncio.sleep(0)  # lets the event loop finish the closed transports
 
     def _close_idle(self) -> None:
-        for connection in self._connections - self.proxy.busy_connections:
+        for connection in self.proxy.connections - self.proxy.busy_connections:
             connection.close(self.stop_timeout_s + FLUSH_S)
 
     async def _drain(self) -> None:
         proxy = self.proxy
         proxy.is_stopping = True
         deadline = asyncio.get_running_loop().time() + self.stop_timeout_s
-        await _wait_until(lambda: not self._connections, min(self.idle_grace_s, self.stop_timeout_s))
+        await _wait_until(lambda: not self.proxy.connections, min(self.idle_grace_s, self.stop_timeout_s))
         self._close_idle()
         left_s = deadline - asyncio.get_running_loop().time()
         if not await _wait_until(lambda: not proxy.busy_connections, left_s):

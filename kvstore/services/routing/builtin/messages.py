@@ -59,18 +59,18 @@ class Message:
     async def _take_head(self, max_line_bytes: int) -> bytearray:
         """Waits for the start line and the headers, and removes them from the buffer."""
         connection, buffer = self.connection, self.connection.buffer
-        head = bytearray()
+        if buffer or await connection.receive():
+            end = _END_OF_HEAD.search(buffer, 0, max_line_bytes)
+            if end and buffer[0] > 0x20 and buffer.count(b"\n", 0, end.end()) <= MAX_HEADERS + 2:
+                return connection.take(end.end())
+        head = bytearray()  # it is large, arrives in several parts, or follows empty lines
         for _ in range(MAX_HEADERS + 2):
             if not buffer and not await connection.receive():
                 raise ConnectionResetError("the connection was closed")
-            if not head and buffer[0] not in b"\r\n":
-                end = _END_OF_HEAD.search(buffer, 0, max_line_bytes)
-                if end is not None and buffer.count(b"\n", 0, end.end()) <= MAX_HEADERS + 2:
-                    return connection.take(end.end())  # the usual case: it is small and has arrived
-                if buffer[0] < ord(" "):  # such as a TLS handshake, in which a line may never end
-                    raise InvalidMessage("the message is not HTTP")
+            if not head and buffer[0] < 0x20 and buffer[0] not in b"\r\n":
+                raise InvalidMessage("the message is not HTTP")  # a line of a TLS handshake may never end
             line = await self._read_line(max_line_bytes)
-            if line not in (b"\r\n", b"\n"):
+            if bytes(line) not in (b"\r\n", b"\n"):
                 if not head and b"HTTP/" not in line:
                     raise InvalidMessage("the message is not HTTP")
                 head += line
@@ -79,7 +79,7 @@ class Message:
         raise InvalidMessage(f"there are more than {MAX_HEADERS} headers")
 
     def _parse_head(
-        self, parser: httptools.HttpRequestParser | httptools.HttpResponseParser, head: bytes | bytearray
+        self, parser: httptools.HttpRequestParser | httptools.HttpResponseParser, head: bytearray
     ) -> None:
         try:
             parser.feed_data(head)
@@ -189,7 +189,7 @@ class Request(Message):
             head[: len(self.method)] = b"POST"  # httptools accepts only a fixed list of methods
         self._parse_head(httptools.HttpRequestParser(self), head)
         self.authority = self.headers.get(b"host", b"")
-        if b"," in self.authority or (self.version == "1.1" and b"host" not in self.headers):
+        if self.authority.count(b",") or (self.version == "1.1" and b"host" not in self.headers):
             raise InvalidMessage("there must be exactly one Host header")
         if self.is_chunked and self.version == "1.0":
             raise InvalidMessage("HTTP/1.0 has no Transfer-Encoding")
@@ -213,11 +213,12 @@ class Response(Message):
     async def read_head(self, method: str) -> None:
         """`method` is that of the request."""
         head = await self._take_head(MAX_RESPONSE_LINE_BYTES)
-        is_folded = b"\n " in head or b"\n\t" in head  # a proxy replaces folds with spaces (RFC 9112 5.2)
-        parser = httptools.HttpResponseParser(self)
-        parser.set_dangerous_leniencies(lenient_optional_cr_before_lf=True)
-        self._parse_head(parser, _FOLD.sub(b" ", head) if is_folded else head)
-        self.status = status = parser.get_status_code()
+        try:
+            status = self._parse_status(head)
+        except InvalidMessage:  # httptools rejects folded headers, which a proxy unfolds (RFC 9112 5.2)
+            self.lines, self.headers, self.reason = [], {}, b""
+            status = self._parse_status(bytearray(_FOLD.sub(b" ", head)))
+        self.status = status
         if status < 100:
             raise InvalidMessage(f"status {status} is invalid")
         if status < 200 or status == 204:
@@ -229,6 +230,13 @@ class Response(Message):
             self._set_length(0)
         elif self.length is None and not self.is_chunked:
             self.keeps_alive = False
+
+    def _parse_status(self, head: bytearray) -> int:
+        """Parses the head, and returns the status code."""
+        parser = httptools.HttpResponseParser(self)
+        parser.set_dangerous_leniencies(lenient_optional_cr_before_lf=True)
+        self._parse_head(parser, head)
+        return parser.get_status_code()
 
 
 def chunk(data: bytes | bytearray) -> bytes:

@@ -4,22 +4,30 @@
 
 A request that matches no route gets 404. HTTP/2, TLS to instances, trailers and upgrades other than WebSockets are not
 supported.
+
+All services share the process's file descriptors. Each service may hold MAX_HELD_PER_FREE times as many as are still
+free, and so may the idle client connections together. A busy service can therefore use most descriptors, but never all
+(the dynamic thresholds of Choudhury and Hahne).
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence, Set
+from typing import Final
 
 from kvstore.services.routing.builtin.access_log import AccessLog
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.exchange import Exchange
 from kvstore.services.routing.builtin.messages import Request, text
+from kvstore.services.routing.builtin.pool import idle_connections
 from kvstore.services.routing.builtin.service import Options, ServiceProxy
 from kvstore.services.routing.builtin.upstreams import Upstream
 from kvstore.services.routing.directory import Directory
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import RouteTable
+
+MAX_HELD_PER_FREE: Final = 4
 
 
 class BuiltinProxy:
@@ -33,6 +41,8 @@ class BuiltinProxy:
         ] = {}  # those with a route, an instance or a request in progress
         self.routes: RouteTable | None = None  # None until the routes are known
         self.unrouted_count = 0  # requests that matched no route
+        self.connections: set[Connection] = set()  # of all clients
+        self.max_descriptors = 0  # for connections to clients and instances; set by the listener
         self.busy_connections: set[Connection] = set()  # of clients that are waiting for a response
         self.is_stopping = False  # set by the listener; connections then close after each response
         self.options = options
@@ -87,7 +97,7 @@ class BuiltinProxy:
             if request.method == "CONNECT":
                 exchange.reject(501, "CONNECT is not supported")
             elif service:
-                await self._service(service).respond(exchange)
+                await self._service(service).respond(exchange, self._share())
             elif self.routes is None:  # 404 would tell clients and caches that the site does not exist
                 exchange.reject(503, "the routes have not been loaded from the store yet")
             else:
@@ -97,6 +107,16 @@ class BuiltinProxy:
             self.busy_connections.discard(request.connection)
             if self._access_log is not None:
                 self._access_log.write(exchange, time.monotonic() - started, service)
+
+    def may_idle(self) -> bool:
+        """Returns whether a client's connection may stay open without a request in progress."""
+        return not self.is_stopping and len(self.connections) - len(self.busy_connections) <= self._share()
+
+    def _share(self) -> int:
+        """Returns how many descriptors one service may hold now."""
+        # A request counts as having a connection to an instance even before it opens one, or a burst could take all.
+        used = len(self.connections) + len(self.busy_connections) + len(idle_connections)
+        return MAX_HELD_PER_FREE * (self.max_descriptors - used) if used < self.max_descriptors else 0
 
     def _match(self, request: Request) -> str:
         """Returns the service that owns the request's route, or "" if there is none."""

@@ -6,7 +6,8 @@ What happens to a request:
 - Connection reset before the response began: another instance is tried, at most MAX_RESETS times, if the method is
   idempotent and the body can be sent again.
 - Both kinds of retries need budget (retry.py), and no instance is tried twice.
-- 503: no instance is ready, or none accepts connections. 502: connection reset. 504: timeout. The body says why.
+- 503: no instance is ready, or none accepts connections. 502: connection reset or invalid response. 504: timeout. Only
+  the log names the instance, because its ID and its errors may contain an internal address.
 - If the client disconnects, its request to the instance is cancelled.
 
 balance.py, ejection.py and retry.py decide, and exchange.py transfers the data.
@@ -30,7 +31,11 @@ from kvstore.shared.instance import Instance
 
 MAX_RESETS: Final = 2
 GATEWAY_ERRORS: Final = frozenset((502, 503, 504))  # statuses that count as failures of the instance
-STATUS: Final = {Fault.CONNECT_FAILED: 503, Fault.RESET: 502, Fault.TIMEOUT: 504}
+FAILURES: Final = {
+    Fault.CONNECT_FAILED: (503, "does not accept connections"),
+    Fault.RESET: (502, "did not send a valid response"),
+    Fault.TIMEOUT: (504, "did not respond in time"),
+}
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +64,7 @@ class ServiceProxy:
         )
         self.retry_budget = RetryBudget(options.retry_budget.share, options.retry_budget.min_per_s)
         self.request_count = 0  # since the start
+        self._in_flight_count = 0
 
     def update(self, instances: Sequence[Instance]) -> None:
         gone = self.balancer.set_instances(instances)
@@ -78,44 +84,53 @@ class ServiceProxy:
         """Whether the service has no instance, no request in progress and no open connection."""
         return not self.balancer.candidates() and not any(one.in_flight_count for one in self._retired)
 
-    async def respond(self, exchange: Exchange) -> None:
+    async def respond(self, exchange: Exchange, max_descriptors: int) -> None:
+        """Rejects the request if those in progress, with two connections each, hold more than `max_descriptors`."""
         self.request_count += 1
         now = time.monotonic()
         self.retry_budget.deposit(now)
         if self.balancer.is_empty(now):
             return exchange.reject(503, f"no instance of {self.service} is ready")
+        if 2 * self._in_flight_count > max_descriptors:
+            log.warning("503: %s has too many open connections; raise the limit on open files", self.service)
+            return exchange.reject(503, f"{self.service} has too many open connections")
+        self._in_flight_count += 1
         try:
             await exchange.buffer_body()
             await self._try_instances(exchange)
         except RequestFailed as error:
             exchange.reject(error.status, str(error))
+        finally:
+            self._in_flight_count -= 1
 
     async def _try_instances(self, exchange: Exchange) -> None:
         """Tries one instance after another until one answers or no retry is allowed. Raises RequestFailed."""
         tried: list[str] = []
         reset_count = 0
-        last_failure = ""
+        fault, detail = Fault.CONNECT_FAILED, ""
         while (upstream := self.balancer.pick(time.monotonic(), tried)) is not None:
-            instance_id = upstream.instance.id
-            tried.append(instance_id)
+            tried.append(upstream.instance.id)
             try:
                 return await self._try(exchange, upstream)
             except UpstreamFailed as error:
-                last_failure = f"{instance_id}: {error.fault}: {error}"
+                detail = f"{upstream.instance.id}: {error.fault}: {error}"
+                if error.fault is not Fault.CONNECT_FAILED:  # 503 only if no instance accepted a connection
+                    fault = error.fault
                 reset_count += error.fault is Fault.RESET
                 method, is_replayable = exchange.request.method, exchange.is_replayable
-                is_retryable = may_retry(error.fault, method, is_body_replayable=is_replayable)
-                if not is_retryable or reset_count > MAX_RESETS:
-                    return self._failed(exchange, STATUS[error.fault], last_failure)
+                if (
+                    not may_retry(error.fault, method, is_body_replayable=is_replayable)
+                    or reset_count > MAX_RESETS
+                ):
+                    break
                 if not self.retry_budget.try_withdraw(time.monotonic()):
-                    return self._failed(
-                        exchange, STATUS[error.fault], f"{last_failure}; the retry budget is used up"
-                    )
+                    detail += "; the retry budget is used up"
+                    break
         if not tried:
             return exchange.reject(503, f"no instance of {self.service} is ready")
-        return self._failed(
-            exchange, 503, f"none of {len(tried)} instances of {self.service} answered; {last_failure}"
-        )
+        status, problem = FAILURES[fault]
+        log.warning("%d: %s %s (instances tried: %d); %s", status, self.service, problem, len(tried), detail)
+        exchange.reject(status, f"{self.service} {problem}")
 
     async def _try(self, exchange: Exchange, upstream: Upstream) -> None:
         """Sends the request to one instance, and records the result. Raises UpstreamFailed and RequestFailed."""
@@ -144,7 +159,3 @@ class ServiceProxy:
         ejection_s = self.balancer.record_failure(instance_id, now, is_connected=is_connected)
         if ejection_s is not None:
             log.warning("%s is ejected for %g s: %s", instance_id, ejection_s, reason)
-
-    def _failed(self, exchange: Exchange, status: int, text: str) -> None:
-        log.warning("%d: %s", status, text)
-        exchange.reject(status, text)
