@@ -178,6 +178,8 @@ class Driver:
         self._leader_id = 0  # as of the last call of the on_role hooks
         self._term = node.term
         self.leader_changes = 0
+        self.heard_at: dict[int, float] = {}
+        """When the last Raft message from each other member arrived."""
         self._config_waiters = ConfigWaiters()
         self.on_config: list[Callable[[ConfState, Sequence[MemberRecord], bool], None]] = []
         """Called with (configuration, added members, whether it is applied), twice for each change: when the entry is
@@ -281,6 +283,8 @@ class Driver:
         """Handles the Raft messages from one read of a peer's connection."""
         if self._stopped:
             return
+        if messages:
+            self.heard_at[messages[0].sender] = self._now()
         if self.snapshots_in_check:
             # Rejecting an append would make the leader send the whole snapshot again.
             messages = [message for message in messages if type(message) is not AppendEntries]
@@ -534,8 +538,8 @@ class Driver:
                 self.wake()
         self._answer_reads()
         if unapplied and machine.backlog_bytes >= self._backlog_bytes_max:
-            machine.store_soon()  # otherwise the flush would wait until the changes are old enough
-        if unapplied:
+            machine.make_room()
+        elif unapplied:
             self.wake()
 
     def _apply_one(self, entry: Entry) -> None:

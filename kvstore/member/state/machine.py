@@ -195,6 +195,8 @@ class StateMachine:
         self._seal_bytes = MemoryBudget(memory_bytes).commit
         self._broken = False
         """True after an entry could not be applied or the storage failed. Nothing more is applied or stored."""
+        self._needs_room = False
+        """True from make_room() until the next commit."""
         self._apply_seconds = 0.0
         """The time spent applying the current entry so far."""
         self.freed_revision = 0
@@ -320,6 +322,13 @@ class StateMachine:
     def store_soon(self) -> None:
         """Flushes to LMDB within URGENT_FLUSH_AFTER_S (write_buffer.py)."""
         self._write_buffer.is_urgent = True
+
+    def make_room(self) -> None:
+        """Reports that entries wait for room in the write buffer. The next turn() starts a flush if possible, and
+        `wake` is called when a flush has finished."""
+        self._needs_room = True
+        if self._write_buffer.memtables[0] is self._write_buffer.filling:
+            self.storage.seal()  # otherwise the flush would wait until the changes are old enough
 
     # Reading
 
@@ -583,7 +592,9 @@ class StateMachine:
         self.space.file_measured(*self.storage.reader.sizes())
         if self.on_durable is not None:
             self.on_durable(self.durable_index)
-        if not self._compaction.done or self._write_buffer.memtables[0] is not self._write_buffer.filling:
+        has_more = self._write_buffer.memtables[0] is not self._write_buffer.filling
+        if has_more or self._needs_room or not self._compaction.done:
+            self._needs_room = False
             self.wake()
 
     @property
