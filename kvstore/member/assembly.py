@@ -37,6 +37,7 @@ from kvstore.member.peers.messages import NoticeHandler, PeerMessage, RequestHan
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver, DriverOptions
 from kvstore.member.replication.large_deletions import LargeDeletions
+from kvstore.member.replication.lease_clock import LeaseClock
 from kvstore.member.replication.lease_manager import LeaseManager
 from kvstore.member.replication.member_changes import MemberChanges
 from kvstore.member.replication.member_delays import MemberDelays
@@ -94,6 +95,7 @@ class Member:
         self.notice_handlers = {
             PeerMessage.FORWARD: lambda _, batch: self.driver.forwarded(batch),
             PeerMessage.FOLLOWER_NEEDS: self.driver.trimmer.noticed,
+            PeerMessage.RENEWALS_DELAYED: self.lease_manager.clock.noticed,
             PeerMessage.BAD_COPY: self._bad_copy,
             **self.comparison.handlers(),
         }
@@ -127,6 +129,7 @@ class Member:
         """Must be called once per heartbeat interval. `late_s` is the delay of this call, in seconds."""
         self.driver.outbox.names_authors = False  # the next batch checks the members' versions again
         self.driver.tick()
+        self.lease_manager.clock.tick(late_s)
         self.lease_manager.tick()
         self.watches.tick()
         self.require_leader.tick()
@@ -217,8 +220,9 @@ def assemble(
         fail=fail,
         log_sizes=start.sizes,
     )
+    lease_clock = LeaseClock(driver, peers, now=clock.now, interval_s=config.heartbeat_interval_ms / 1000)
     lease_manager = LeaseManager(
-        driver, machine, peers, now=clock.now, call_later=clock.call_later, timeout_s=timeout_s
+        driver, machine, peers, lease_clock, now=clock.now, call_later=clock.call_later, timeout_s=timeout_s
     )
     large_deletions = LargeDeletions(driver, peers, now=clock.now, call_later=clock.call_later)
     lease_manager.expiry.prepare_deletions = large_deletions.prepare
@@ -248,7 +252,13 @@ def assemble(
         certificates=config.client_tls.client_cert_auth,
         prepare_deletions=large_deletions.prepare,
     )
-    passwords = Passwords(cost=config.bcrypt_cost, run=background, now=clock.now, call_later=clock.call_later)
+    passwords = Passwords(
+        cost=config.bcrypt_cost,
+        run=background,
+        now=clock.now,
+        call_later=clock.call_later,
+        on_accepted=lease_clock.report_delay,
+    )
     watches = WatchService(context, random)
     leases = LeaseService(context, lease_manager, random)
     services: Methods = {
@@ -262,7 +272,7 @@ def assemble(
         **ChangesService(context).methods(),
         **ClusterService(context, member_changes).methods(),
         **MaintenanceService(context).methods(),
-        **AuthService(context, passwords, background).methods(),
+        **AuthService(context, passwords, background, lease_clock).methods(),
         **SnapshotService(context).methods(),
         **HealthService().methods(),
         **ClientUsageService(context).methods(),

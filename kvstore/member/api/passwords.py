@@ -7,6 +7,8 @@ Computing a hash takes tens of milliseconds by design, so the computations are q
   - a repeated wrong password is rejected immediately, so clients with an outdated password delay no one;
   - all unknown user names share one queue, and their passwords are hashed too, so that neither the timing nor the
     response reveals which users exist;
+  - a login that is about to time out lets others go first. Otherwise, with a long queue, every hash would finish just
+    after its client has given up, and no client would ever get a token;
   - queues have a maximum length, above which requests are rejected.
 Only PasswordThread, which does the work, uses a thread.
 """
@@ -14,6 +16,7 @@ Only PasswordThread, which does the work, uses a thread.
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections import deque
 from collections.abc import Callable
@@ -30,6 +33,8 @@ WAITING_MAX = 1024
 PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 1.0
 REFUSED_MAX = 1024
+GRANT_S = 0.25
+"""The seconds that a login needs after its hash, to replicate the token and respond, on a busy member."""
 COST_MIN, COST_MAX = 4, 16
 """The accepted bcrypt costs of hashes that were computed elsewhere. A hash of cost 16 takes 3 s, during which no other
 user can log in. A higher --bcrypt-cost raises the limit."""
@@ -53,6 +58,7 @@ class _Job:
     done: Callable[[Any], None]
     attempt: tuple[str, bytes, bytes] | None = None
     callers: list[Caller] = field(default_factory=list)
+    deadline: float = math.inf  # the latest deadline of the callers
 
     @property
     def is_wanted(self) -> bool:
@@ -69,12 +75,18 @@ class Passwords:
         run: Run,
         now: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], object],
+        on_accepted: Callable[[float, float], None],
     ) -> None:
+        """`on_accepted` is called for each correct password, with the seconds since it was queued and the seconds that
+        its hash took. Wrong passwords are not reported, so that a client without credentials cannot extend leases."""
+        self._on_accepted = on_accepted
         self._cost = cost
         self._run = run
         self._now = now
         self._call_later = call_later
         self._is_running = False
+        self._running_since = 0.0
+        self._hash_s = 0.0  # how long the last hash took
         self._waiting = 0
         self._queues: dict[str, deque[_Job]] = {}  # by user, in the order in which the users are served
         # By user: the number of consecutive wrong passwords, and the time at which the pause ends.
@@ -90,10 +102,11 @@ class Passwords:
         password: str,
         done: Callable[[bool], None],
         wanted: Callable[[], bool] = lambda: True,
+        deadline: float = math.inf,
     ) -> None:
         """Calls `done` once with whether the password is correct, unless wanted() has become false by then. `hashed` is
         None if the user does not exist or has no password. Raises TooManyRequests, or AuthenticationFailed if the same
-        attempt has already failed."""
+        attempt has already failed. `deadline` is the time at which the client will give up."""
         password_bytes = password.encode()
         usable = self.usable(hashed or b"")
         right_length = len(password_bytes) <= PASSWORD_BYTES_MAX
@@ -105,7 +118,9 @@ class Passwords:
         for job in self._queues.get(queue, ()):
             if job.attempt == attempt:
                 job.callers += callers
+                job.deadline = max(job.deadline, deadline)
                 return
+        queued_at = self._now()
 
         def work() -> bool:
             import bcrypt  # loaded in the thread, and only if there are passwords
@@ -117,6 +132,7 @@ class Passwords:
             right = result is True
             if right:
                 self._wrong.pop(queue, None)
+                self._on_accepted(self._now() - queued_at, self._hash_s)
             else:
                 count = self._wrong.get(queue, (0, 0.0))[0]
                 pause_s = delay_s(PAUSE_FIRST_S, PAUSE_MAX_S, count)
@@ -129,7 +145,7 @@ class Passwords:
                 if is_wanted():
                     answer(right)
 
-        self._add(queue, _Job(work, finished, attempt, callers))
+        self._add(queue, _Job(work, finished, attempt, callers, deadline))
 
     def usable(self, hashed: bytes) -> bytes:
         """Returns the hash in the form that Python's bcrypt accepts, or b"" if the hash is malformed or its cost is out
@@ -169,10 +185,20 @@ class Passwords:
             if not due:
                 self._wake_at(min(self._paused_until(name) for name in self._queues))
                 return
-            job = self._take_job(due[0])
+            job = self._take_job(self._choose(due, now))
             if job.is_wanted:
-                self._is_running = True
+                self._is_running, self._running_since = True, now
                 self._run(job.work, lambda result, job=job: self._finished(job, result))  # type: ignore[misc]
+
+    def _choose(self, queues: list[str], now: float) -> str:
+        """Returns the first queue whose next job can finish before its deadline, or is no longer wanted. If there is
+        none, returns the queue whose next job has the most time left."""
+        finished_at = now + 2 * self._hash_s + GRANT_S
+        for name in queues:
+            job = self._queues[name][0]
+            if job.deadline >= finished_at or not job.is_wanted:
+                return name
+        return max(queues, key=lambda name: self._queues[name][0].deadline)
 
     def _take_job(self, queue: str) -> _Job:
         """Removes the first job of a queue, and puts the queue behind all others."""
@@ -184,7 +210,7 @@ class Passwords:
         return job
 
     def _finished(self, job: _Job, result: Any) -> None:
-        self._is_running = False
+        self._is_running, self._hash_s = False, self._now() - self._running_since
         try:
             job.done(result)
         finally:

@@ -31,6 +31,7 @@ class LeaseExpiry:
         *,
         now: Callable[[], float],
     ) -> None:
+        """`now` returns the time of the lease clock."""
         self._driver = driver
         self._machine = machine
         self._now = now

@@ -4,7 +4,8 @@
     renewal ─► read index confirms leadership ─► new deadline, in the leader's memory only
 
 The state machine (kvstore/member/state/lessor.py) holds the leases and, on the leader, their deadlines. The remaining
-TTLs are periodically replicated as checkpoints for the next leader.
+TTLs are periodically replicated as checkpoints for the next leader. Deadlines are times of the lease clock
+(lease_clock.py), whereas the timeouts of requests are in real time.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from kvstore.member.commands import REQUIRED_VERSIONS, Kind
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
+from kvstore.member.replication.lease_clock import LeaseClock
 from kvstore.member.replication.lease_expiry import LeaseExpiry
 from kvstore.member.replication.proposals import Done
 from kvstore.member.replication.reads import ReadDone
@@ -41,6 +43,8 @@ _ANSWER: Final = struct.Struct(">bq")
 RETRY_S: Final = 0.05
 SOON_S: Final = 0.1
 """A deadline that is nearer than this gets its own timer instead of waiting for the next tick."""
+TIMER_MIN_S: Final = 1e-6
+"""The shortest delay of that timer. With a rounding error as its delay, the timer would fire before the deadline."""
 
 GATHER_S: Final = 0.003
 GATHER_ABOVE: Final = 8
@@ -78,6 +82,7 @@ class LeaseManager:
         driver: Driver,
         machine: StateMachine,
         requests: PeerTransport,
+        clock: LeaseClock,
         *,
         now: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], object],
@@ -86,12 +91,13 @@ class LeaseManager:
         self._driver = driver
         self._machine = machine
         self._requests = requests
+        self.clock = clock
         self._now = now
         self._call_later = call_later
         self._timeout_s = timeout_s
         driver.on_role.append(self._role_changed)
         machine.on_leases = self._start_deadlines
-        self.expiry = LeaseExpiry(driver, machine, now=now)
+        self.expiry = LeaseExpiry(driver, machine, now=clock.now)
         self.renewed = 0
         self._leading = False
         self._leader_id = 0
@@ -140,7 +146,7 @@ class LeaseManager:
 
     def _promote(self, term: int) -> Job[None]:
         while self._leading and self._driver.is_leader and self._driver.term == term:
-            if self._machine.lessor.promote(self._now()):
+            if self._machine.lessor.promote(self.clock.now()):
                 self._term = term
                 self._start_deadlines()
                 return
@@ -152,13 +158,15 @@ class LeaseManager:
             self._begin_term()
         lessor = self._machine.lessor
         if lessor.unscheduled and self._has_valid_deadlines:
-            lessor.schedule(self._now())
+            lessor.schedule(self.clock.now())
             self._set_timer()
 
     def _set_timer(self) -> None:
         """Calls tick() at the next deadline, if that is before the next regular tick."""
-        due, now = self._machine.lessor.next_deadline(), self._now()
+        due, now = self._machine.lessor.next_deadline(), self.clock.now()
         if due is None or due > now + SOON_S or (self._timer_at is not None and self._timer_at <= due):
+            return
+        if due > now and self.clock.is_stopped:
             return
         self._timer_at = due
 
@@ -166,13 +174,13 @@ class LeaseManager:
             self._timer_at = None
             self.tick()
 
-        self._call_later(max(0.0, due - now), due_now)
+        self._call_later(max(due - now, TIMER_MIN_S) if due > now else 0.0, due_now)
 
     def tick(self) -> None:
         """Expires every lease whose deadline has passed."""
         if not self._has_valid_deadlines:
             return
-        self.expiry.expire(self._machine.lessor.tick(self._now()), self._term)
+        self.expiry.expire(self._machine.lessor.tick(self.clock.now()), self._term)
         self._checkpoint()
         self._set_timer()
 
@@ -184,7 +192,7 @@ class LeaseManager:
         ):
             return
         count_max = CHECKPOINTS_BESIDE_RENEWALS if self._clearing else CHECKPOINTS_MAX
-        due = self._machine.lessor.due_checkpoints(self._now(), count_max)
+        due = self._machine.lessor.due_checkpoints(self.clock.now(), count_max)
         if due:
             self._propose_checkpoints(due, lambda outcome: None)
         if len(due) == count_max:
@@ -211,7 +219,8 @@ class LeaseManager:
         was applied. If another member is the leader, the period counts from the entry, because members share no
         clock."""
         if self._has_valid_deadlines:
-            self._machine.lessor.grace_since(lease_id, session, since, self._now())
+            now = self.clock.now()
+            self._machine.lessor.grace_since(lease_id, session, now - (self._now() - since), now)
             self._set_timer()
 
     def renew(self, lease_id: int, done: Answered) -> None:
@@ -286,7 +295,7 @@ class LeaseManager:
             elif not self._has_valid_deadlines:
                 self._call_later(RETRY_S, retry)
             else:
-                done(self._machine.lessor.remaining_ms(lease_id, self._now()), None)
+                done(self._machine.lessor.remaining_ms(lease_id, self.clock.now()), None)
 
         timeout_error = self._timeout(latest)
         if timeout_error is not None:
@@ -305,8 +314,10 @@ class LeaseManager:
         if late is not None:
             renewals.progressed(renewals, late)
         elif self._driver.is_leader:
+            wait = self.clock.begin_wait()
 
             def confirmed(problem: errors.StoreError | None) -> None:
+                self.clock.end_wait(wait)
                 if problem is not None:
                     renewals.progressed(renewals, problem)
                 elif self._has_valid_deadlines:
@@ -357,7 +368,7 @@ class LeaseManager:
         """Renews leases after leadership was confirmed. The renewal of an expired lease waits until the lease is
         removed, and then reports that it does not exist."""
         lease_ids, ttls_ms = renewals.lease_ids, renewals.ttls_ms
-        results = self._machine.lessor.renew([lease_ids[place] for place in places], self._now())
+        results = self._machine.lessor.renew([lease_ids[place] for place in places], self.clock.now())
         expired: list[int] = []
         with_checkpoint: list[int] = []
         for place, ttl_ms in zip(places, results, strict=True):
@@ -421,7 +432,10 @@ class LeaseManager:
             self._propose_cleared(leases, dones)
 
     def _propose_cleared(self, leases: Sequence[Lease], dones: Sequence[Done]) -> None:
+        wait = self.clock.begin_wait()
+
         def done(outcome: Outcome) -> None:
+            self.clock.end_wait(wait)
             self._clearing -= 1
             for callback in dones:
                 log.contained(callback, outcome)

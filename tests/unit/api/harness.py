@@ -10,6 +10,7 @@ from kvstore.member.api.services.lease import LeaseService
 from kvstore.member.api.services.readiness import ReadinessService
 from kvstore.member.api.services.watch import WatchService
 from kvstore.member.commands import Kind, encode_batch
+from kvstore.member.replication.lease_clock import LeaseClock
 from kvstore.member.settings.config import load
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission
@@ -125,6 +126,7 @@ class ApiHarness(Serving):
             renew_all=renewing(1000),
             grace_since=lambda *what: self.graces.append(what),
             expiry=SimpleNamespace(),
+            clock=LeaseClock(self.context.driver, None, now=lambda: self.now, interval_s=0.1),
         )
         self.lease_manager = lease_manager
         self.watches = WatchService(self.context, random)

@@ -27,10 +27,16 @@ class Steps:
         self.hashing = []
         self.changes = []
         self._context = context = self.api.context
-        passwords = Passwords(cost=4, run=self._run, now=lambda: 0.0, call_later=lambda *later: None)
+        passwords = Passwords(
+            cost=4,
+            run=self._run,
+            now=lambda: 0.0,
+            call_later=lambda *later: None,
+            on_accepted=lambda *times: None,
+        )
         self.methods = lambda: {
             **KvService(context).methods(),
-            **AuthService(context, passwords, self._run).methods(),
+            **AuthService(context, passwords, self._run, self.api.lease_manager.clock).methods(),
             **ClusterService(context, self).methods(),
             **LeaseService(context, self.api.lease_manager, Random(1)).methods(),
             **LockService(context, lambda: 7).methods(),

@@ -25,7 +25,9 @@ class PasswordHarness:
             run=lambda work, done: self.work.append((work, done)),
             now=lambda: self.now,
             call_later=lambda delay, call: self.timers.append((self.now + delay, call)),
+            on_accepted=lambda *times: self.accepted.append(times),
         )
+        self.accepted = []
         self.answers = []
 
     def check(self, user, password, hashed=RIGHT, name=""):
@@ -156,7 +158,9 @@ async def test_an_exception_does_not_keep_others_waiting(monkeypatch):
 
     loop = asyncio.get_running_loop()
     thread = PasswordThread(loop)
-    passwords = Passwords(cost=COST, run=thread.run, now=loop.time, call_later=loop.call_later)
+    passwords = Passwords(
+        cost=COST, run=thread.run, now=loop.time, call_later=loop.call_later, on_accepted=lambda *times: None
+    )
     answers = asyncio.Queue[object]()
     try:
         with monkeypatch.context() as patched:
@@ -170,3 +174,51 @@ async def test_an_exception_does_not_keep_others_waiting(monkeypatch):
         assert await answers.get() is True
     finally:
         thread.close()
+
+
+def test_only_correct_passwords_are_reported_as_delays(harness):
+    """Otherwise a client without credentials could stop the lease clock."""
+    harness.check("a", "wrong")
+    harness.check("b", "right", hashed=None)
+    harness.check("c", "right")
+    while harness.work:
+        harness.now += 1.0
+        harness.step()
+    assert harness.accepted == [(3.0, 1.0)]
+
+
+@pytest.mark.parametrize("hash_s", [0.1, 0.4])
+def test_hashes_are_not_wasted_on_clients_that_are_about_to_give_up(harness, monkeypatch, hash_s):
+    """200 clients log in with a timeout of 2 s. After a timeout, a client spends 4 s on other members."""
+    monkeypatch.setattr(bcrypt, "checkpw", lambda password, hashed: True)
+    next_attempts = {f"user{number}": number * 0.03 for number in range(200)}
+    hashes = 0
+    while next_attempts:
+        for user, began in list(next_attempts.items()):
+            if began <= harness.now:
+                next_attempts[user] = began + 6.0
+                harness.passwords.check(
+                    user,
+                    RIGHT,
+                    "right",
+                    lambda right, user=user: next_attempts.pop(user),
+                    lambda began=began: harness.now < began + 2.0,
+                    began + 2.0,
+                )
+        harness.now += hash_s
+        if harness.work:
+            hashes += 1
+            harness.step()
+        assert hashes < 220
+
+
+def test_login_with_the_most_time_left_goes_first_if_all_are_about_to_time_out(harness):
+    order = []
+    for user, deadline in (("running", 9.0), ("early", 1.5), ("late", 2.5), ("middle", 2.0)):
+        harness.passwords.check(
+            user, RIGHT, "right", lambda _, user=user: order.append(user), deadline=deadline
+        )
+    harness.now = 1.0
+    harness.step()
+    harness.step()
+    assert order == ["running", "late"]

@@ -58,7 +58,9 @@ def test_long_calls_take_many_turns(replica, name):
     replica.machine.keyspace._counts = None
     serving = Serving(replica)
     context = serving.context
-    leases = SimpleNamespace(remaining=lambda lease_id, done: done(9_000, None))
+    leases = SimpleNamespace(
+        remaining=lambda lease_id, done: done(9_000, None), clock=SimpleNamespace(now=context.now)
+    )
     methods = {
         **KvService(context).methods(),
         **LeaseService(context, leases, Random(1)).methods(),

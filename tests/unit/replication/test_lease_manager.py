@@ -7,6 +7,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.member.commands import Kind
+from kvstore.member.replication.lease_clock import LeaseClock
 from kvstore.member.replication.lease_manager import WAITING, LeaseManager, Renewals
 from kvstore.member.state.apply import deletions
 from kvstore.member.state.lessor import CHECKPOINTS_BESIDE_RENEWALS, CHECKPOINTS_MAX, HAS_CHECKPOINT, NO_LEASE
@@ -41,6 +42,7 @@ class LeaderHarness:
             self.driver,
             self.replica.machine,
             SimpleNamespace(request=lambda *request: self.requests.append(request)),
+            LeaseClock(self.driver, None, now=lambda: self.now, interval_s=0.1),
             now=lambda: self.now,
             call_later=lambda delay, call: (self.later if delay else self.next_turn).append(call),
             timeout_s=7.0,

@@ -8,6 +8,7 @@ checks permissions first. Reads check them again before responding, because a ch
 from __future__ import annotations
 
 import base64
+import math
 from collections.abc import Callable
 from functools import partial
 
@@ -15,11 +16,13 @@ from google.protobuf.message import Message
 
 from kvstore import errors, log
 from kvstore.errors import fail
-from kvstore.member.api.context import Context, Reply, Then
+from kvstore.member.api.context import Context, Custom, Reply, Then
 from kvstore.member.api.guard import M
 from kvstore.member.api.passwords import Passwords, Run
 from kvstore.member.api.tokens import JwtTokens
 from kvstore.member.commands import Kind
+from kvstore.member.replication.lease_clock import LeaseClock
+from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.auth.store import ROOT, Identity
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission
@@ -33,7 +36,8 @@ _ALL = Permission(permType=Permission.READWRITE, range_end=b"\0")
 class AuthService:
     """Implements the RPCs of etcdserverpb.Auth."""
 
-    def __init__(self, context: Context, passwords: Passwords, run: Run) -> None:
+    def __init__(self, context: Context, passwords: Passwords, run: Run, lease_clock: LeaseClock) -> None:
+        self._lease_clock = lease_clock
         self._context = context
         self._auth = context.auth
         self._passwords = passwords
@@ -157,13 +161,17 @@ class AuthService:
 
     def authenticate(self, call: UnaryCall, request: pb.AuthenticateRequest) -> None:
         """Checks the password and returns a token. Without a leader, the member uses its local state and grants a token
-        that no other member accepts, so that root can inspect the cluster after quorum is lost."""
+        that no other member accepts, so that root can inspect the cluster after quorum is lost.
+
+        The client may need the token to renew a lease, so the lease clock learns how long each step takes."""
         name, password = request.name, request.password
         if not self._context.driver.leader_id:
             self._check(call, name, password)
             return
+        wait = self._lease_clock.begin_wait()
 
         def ready(problem: errors.StoreError | None) -> None:
+            self._lease_clock.end_wait(wait)
             if problem is not None and self._context.driver.leader_id:
                 fail(call, problem)
             elif not call.cancelled:
@@ -190,7 +198,9 @@ class AuthService:
                 fail(call, errors.AuthenticationFailed())
 
         try:
-            self._passwords.check(name, hashed, password, checked, lambda: not call.cancelled)
+            self._passwords.check(
+                name, hashed, password, checked, lambda: not call.cancelled, call.deadline or math.inf
+            )
         except errors.StoreError as error:
             fail(call, error)
 
@@ -201,7 +211,15 @@ class AuthService:
                 context.reply(call, pb.AuthenticateResponse(token=tokens.grant_here(identity)))
                 return
             grant = TokenGrant(user=identity.user, revision=identity.revision, letters=tokens.new_letters())
-            context.driver.enqueue(Kind.TOKEN_GRANT, grant.SerializeToString(), Reply(context, call))
+            wait = self._lease_clock.begin_wait()
+
+            def granted(outcome: Outcome) -> None:
+                self._lease_clock.end_wait(wait)
+                Reply(context, call)(outcome)
+
+            context.driver.enqueue(
+                Kind.TOKEN_GRANT, grant.SerializeToString(), Custom(context, call, granted)
+            )
         elif tokens.signs:
 
             def signed(token: str | errors.Internal) -> None:

@@ -124,7 +124,8 @@ class LeaseService:
             access = context.guard.access(context.guard.identity(call)) if context.auth.enabled else None
             parts = [context.headers.encode(context.machine.revision)]
             budget = context.machine.scheduler.budget
-            for leases in budget.batches((yield from context.machine.lessor.by_expiry(context.now()))):
+            ordered = yield from context.machine.lessor.by_expiry(self._lease_manager.clock.now())
+            for leases in budget.batches(ordered):
                 if access is not None and not all(may_read_keys_of(access, lease) for lease in leases):
                     raise errors.PermissionDenied
                 statuses = [pb.LeaseStatus(ID=lease.id) for lease in leases]

@@ -54,7 +54,7 @@ def test_leases_are_listed_by_expiry(api):
         lessor.grant(lease_id, ttl_ms)
 
     def listed():
-        service = LeaseService(api.context, None, Random(1))
+        service = LeaseService(api.context, api.lease_manager, Random(1))
         call = ask(service, "/etcdserverpb.Lease/LeaseLeases", pb.LeaseLeasesRequest())
         while api.timers:
             api.timers.pop(0)[1]()

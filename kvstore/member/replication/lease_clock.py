@@ -1,0 +1,144 @@
+"""The clock by which leases expire. It stops while the cluster cannot accept renewals, so that a client does not lose
+its lease because of the cluster's own trouble. Pure.
+
+There are two kinds of trouble:
+
+stall    The leader makes no progress: its process does not run, it hears from no quorum, or it cannot apply committed
+         entries, as with a full write buffer. It could not remove a lease either, so the clock stops for the whole
+         stall, however long that takes.
+delay    The cluster works, but some member is slow to serve a renewal, or a login or announcement that has to precede
+         one. The member reports the delay to the leader, whose clock then stops for about as long. Clients can cause
+         delays, so these stops are limited by a budget. The end of a stall and a slow election count as delays too,
+         because clients need time to reconnect.
+
+Only the leader's clock matters. It never runs faster than real time, so no lease expires early.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Callable
+from typing import Final
+
+from kvstore import log
+from kvstore.member.peers.messages import PeerMessage
+from kvstore.member.peers.transport import PeerTransport
+from kvstore.member.replication.driver import Driver
+from kvstore.shared.token_bucket import TokenBucket
+from raft.membership import has_quorum
+
+TOLERATED_MIN_S: Final = 0.2
+"""Stalls and delays of up to this many seconds, or two heartbeat intervals if that is longer, do not stop the clock.
+Clients renew early enough to absorb them."""
+RECOVERY_S: Final = 1.0
+"""The most seconds for which the clock stays stopped after a delay. This covers a client's pause between attempts."""
+STOP_MAX_S: Final = 10.0
+"""The most seconds for which a single report stops the clock."""
+BUDGET_S: Final = 60.0
+BUDGET_PER_S: Final = 0.5
+"""Delays may stop the clock for BUDGET_S plus this share of the elapsed time: two minutes without interruption, after
+which the clock runs at half speed. Two minutes are enough to check a full queue of passwords at the default cost."""
+LOGGED_FROM_S: Final = 2.0
+"""Stops that are shorter than this many seconds are not logged."""
+
+_SECONDS: Final = struct.Struct(">f")
+
+
+class LeaseClock:
+    """Measures the time during which the cluster could accept renewals, in monotonic seconds."""
+
+    def __init__(
+        self, driver: Driver, peers: PeerTransport, *, now: Callable[[], float], interval_s: float
+    ) -> None:
+        """`now` returns the real time, and `interval_s` is the time between two calls of tick()."""
+        self._driver = driver
+        self._peers = peers
+        self._now = now
+        self._interval_s = interval_s
+        self._tolerated_s = max(TOLERATED_MIN_S, 2 * interval_s)
+        self._budget = TokenBucket(per_s=BUDGET_PER_S, burst=BUDGET_S, now=now())
+        self.is_stopped = False
+        self._behind_s = 0.0
+        """The total duration of all stops, as of the last tick."""
+        self._runs_until = math.inf
+        """The real time at which the clock stops unless tick() is called, as when the process is paused."""
+        self._delayed_until = 0.0
+        self._stopped_at = 0.0
+        self._waits: dict[int, float] = {}
+        """The start time of each request that begin_wait() has registered, oldest first."""
+        self._last_wait = 0
+        self._had_leader_at = -math.inf
+        self._applied_index = 0
+        self._applied_at = now()
+        """When the member last applied an entry, or had none to apply."""
+
+    def now(self) -> float:
+        return min(self._now(), self._runs_until) - self._behind_s
+
+    def begin_wait(self) -> int:
+        """Registers a request on which a renewal depends, and returns the argument for end_wait(). The request counts
+        as a delay for as long as it takes unusually long."""
+        self._last_wait += 1
+        self._waits[self._last_wait] = self._now()
+        return self._last_wait
+
+    def end_wait(self, wait: int) -> None:
+        del self._waits[wait]
+
+    def report_delay(self, delay_s: float, next_report_s: float = 0.0) -> None:
+        """Reports that this member has delayed a request on which a renewal depends. `next_report_s` is the time until
+        the caller can report again if the trouble continues."""
+        if delay_s <= self._tolerated_s:
+            return
+        stop_s = min(delay_s, RECOVERY_S + next_report_s)
+        if self._driver.is_leader:
+            self._stop_for(stop_s)
+        elif self._driver.leader_id:
+            self._peers.notify(self._driver.leader_id, PeerMessage.RENEWALS_DELAYED, _SECONDS.pack(stop_s))
+
+    def noticed(self, from_id: int, payload: bytes) -> None:
+        """Handles another member's report of a delay."""
+        if len(payload) == _SECONDS.size:
+            (stop_s,) = _SECONDS.unpack(payload)
+            if stop_s > 0:
+                self._stop_for(stop_s)
+
+    def _stop_for(self, stop_s: float) -> None:
+        self._delayed_until = max(self._delayed_until, self._now() + min(stop_s, STOP_MAX_S))
+
+    def tick(self, late_s: float) -> None:
+        """Decides whether the clock runs until the next tick. `late_s` is the delay of this call, in seconds."""
+        driver, now = self._driver, self._now()
+        self._behind_s += max(0.0, now - self._runs_until)
+        if not driver.unapplied or driver.machine.applied_index != self._applied_index:
+            self._applied_index, self._applied_at = driver.machine.applied_index, now
+        if self._waits:
+            self.report_delay(now - next(iter(self._waits.values())))
+        is_stopped = False
+        if driver.is_leader and len(driver.machine.lessor):
+            stalled_s = max(now - self._applied_at, self._without_quorum_s(now))
+            self.report_delay(max(stalled_s, late_s, now - self._had_leader_at - self._interval_s))
+            # A stall uses up the budget too. Otherwise alternating stalls and delays could stop the clock forever.
+            is_delayed = now < self._delayed_until and self._budget.take(now, self._interval_s + late_s)
+            is_stopped = is_delayed or stalled_s > self._tolerated_s
+        if driver.leader_id:
+            self._had_leader_at = now
+        self._runs_until = now if is_stopped else now + self._interval_s + self._tolerated_s
+        if is_stopped and not self.is_stopped:
+            self._stopped_at = now
+        elif self.is_stopped and not is_stopped and now - self._stopped_at >= LOGGED_FROM_S:
+            log.info("extended all leases because renewals were delayed", by=f"{now - self._stopped_at:.1f}s")
+        self.is_stopped = is_stopped
+
+    def _without_quorum_s(self, now: float) -> float:
+        """Returns the seconds since this member last heard from a quorum, or 0 if it never has."""
+        driver = self._driver
+        conf, heard = driver.node.conf, {driver.member_id}
+        if has_quorum(conf, heard):
+            return 0.0
+        for member_id in sorted(driver.heard_at, key=lambda each: -driver.heard_at[each]):
+            heard.add(member_id)
+            if has_quorum(conf, heard):
+                return now - driver.heard_at[member_id]
+        return 0.0
