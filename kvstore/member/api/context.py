@@ -66,6 +66,8 @@ class Context:
     need these times because a service may appear and disappear between two scrapes."""
     expiries: Callable[[], Sequence[Expiry]] = tuple
     """Returns the expiry dates of the TLS certificates in use."""
+    is_stopping: bool = False
+    """Whether the member is shutting down. A stream that ends now says nothing about the health of its client."""
     auth: AuthStore = field(init=False)
     usages: Usages = field(default_factory=Usages)
     guard: Guard = field(init=False)

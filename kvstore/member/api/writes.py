@@ -19,6 +19,7 @@ from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.proposals import Done
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.apply.deletions import Selection
+from kvstore.member.state.auth.store import Identity
 from kvstore.member.state.machine import StateMachine
 from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.shared.scheduler import Job
@@ -32,6 +33,8 @@ Other writes wait behind those transactions."""
 Prepare = Callable[[], Job[tuple[bytes, list[Selection]]]]
 """Does slow work before a write is proposed. Returns the payload, and the large deletions to prepare."""
 PrepareDeletions = Callable[[list[Selection], Callable[[], None]], None]
+Enqueue = Callable[[int, bytes, Done, bytes], None]
+"""Takes a write that has passed all checks, with the arguments of Driver.enqueue()."""
 
 
 class WritePipeline:
@@ -71,10 +74,15 @@ class WritePipeline:
         keys: Iterable[bytes] = (),
         cost: int = 0,
         prepare: Prepare | None = None,
+        identity: Identity | None = None,
+        enqueue: Enqueue | None = None,
     ) -> None:
         """Replicates a command. `done` receives its outcome or the reason for its rejection, unless the client cancels.
 
-        `keys` count towards rate limits, and `cost` is the space in bytes that the command may take."""
+        `keys` count towards rate limits, and `cost` is the space in bytes that the command may take.
+
+        A stream passes its `identity`, which outlives its token, and may pass an `enqueue` to use instead of the
+        driver's. Neither is supported for transactions or together with `prepare`."""
         if self._machine.quotas.rated:
             try:
                 self._rates.admit(keys)
@@ -82,13 +90,9 @@ class WritePipeline:
                 done(error)
                 return
         if prepare is None:
-            self._admit(call, kind, payload, done, cost)
+            self._admit(call, kind, payload, done, cost, identity, enqueue)
         else:
             self._long_calls.run(call, partial(self._prepare, call, kind, done, cost, prepare), done)
-
-    def reject_for_space(self, done: Callable[[errors.StoreError], None]) -> None:
-        """Reports NoSpace once the alarm that explains it is raised, because clients list the alarms next."""
-        self.raise_space_alarm(lambda: done(errors.NoSpace()))
 
     def _prepare(self, call: Call, kind: Kind, done: Done, cost: int, prepare: Prepare) -> Job[None]:
         payload, deletions = yield from prepare()
@@ -102,11 +106,21 @@ class WritePipeline:
         else:
             prepared()
 
-    def _admit(self, call: Call, kind: Kind, payload: bytes, done: Done, cost: int) -> None:
+    def _admit(
+        self,
+        call: Call,
+        kind: Kind,
+        payload: bytes,
+        done: Done,
+        cost: int,
+        identity: Identity | None = None,
+        enqueue: Enqueue | None = None,
+    ) -> None:
         if cost and not self._machine.space.admit(cost):
-            self.reject_for_space(done)
+            # The alarm that explains the error comes first, because clients list the alarms next.
+            self.raise_space_alarm(partial(done, errors.NoSpace()))
         elif cost < LARGE_COST or kind != Kind.TXN:
-            self._propose(call, kind, payload, done)
+            self._propose(call, kind, payload, done, identity, enqueue)
         elif self._waiting_bytes_left < 0:
             done(errors.TooManyRequests())
         else:
@@ -135,20 +149,31 @@ class WritePipeline:
         finally:
             self._is_filling_window = False
 
-    def _propose(self, call: Call, kind: Kind, payload: bytes, done: Done) -> None:
+    def _propose(
+        self,
+        call: Call,
+        kind: Kind,
+        payload: bytes,
+        done: Done,
+        identity: Identity | None = None,
+        enqueue: Enqueue | None = None,
+    ) -> None:
         if len(payload) > self._request_bytes_max:
             done(errors.RequestTooLarge())
             return
         user = ""
         if self._machine.auth.enabled:
             try:
-                identity = self._guard.identity(call)
+                identity = identity or self._guard.identity(call)
             except errors.StoreError as error:
                 done(error)
                 return
             user = identity.user
             kind, payload = self._guard.sign(identity, kind, payload)
-        self._driver.enqueue(kind, payload, done, call.author(user))
+        if enqueue is None:
+            self._driver.enqueue(kind, payload, done, call.author(user))
+        else:
+            enqueue(kind, payload, done, call.author(user))
 
 
 class _LargeWrite:

@@ -549,6 +549,7 @@ class MemberServer:
         replica = self._replica
         await replica.transfer_leadership()
         await replica.defragmenter.close()
+        replica.member.context.is_stopping = True
         for server in self._servers:
             await server.close(STOP_GRACE_S)
         if self._client_acceptor is not None:

@@ -88,6 +88,7 @@ class Lessor:
         self._scheduler = scheduler or blocking_scheduler()
         self._budget = self._scheduler.budget
         self._leases: dict[int, Lease] = {}
+        self.instance_count = 0  # the leases that belong to announced instances
         self._heap: list[tuple[float, int]] = []
         self.unscheduled: list[int] = []  # on the leader: leases that schedule() will give a deadline
         self.leading = False
@@ -113,11 +114,13 @@ class Lessor:
         lease = self._leases.pop(lease_id, None)
         if lease is None:
             raise errors.LeaseNotFound
+        self.instance_count -= bool(lease.session)
         return lease
 
     def claim(self, lease_id: int, session: int) -> Lease:
         """Assigns the lease to the stream that announces its instance, and restores the lease's full TTL."""
         lease = self._leases[lease_id]
+        self.instance_count += bool(session) - bool(lease.session)
         lease.session, lease.grace_ms = session, 0
         self._restart_clock(lease)
         return lease
@@ -393,7 +396,7 @@ def load_leases(store: Tables, scheduler: Scheduler) -> Job[Lessor]:
     for _, value in store.table(LEASES):
         record = LeaseRecord.FromString(value)
         lease = lessor.grant(record.ID, record.ttl_ms)
-        lease.session, lease.grace_ms = record.session, record.grace_ms
+        lessor.claim(lease.id, record.session).grace_ms = record.grace_ms
         lease.remaining_ms, lease.grant_index = record.remaining_ms, record.grant_index
         if scheduler.budget.should_yield():
             yield

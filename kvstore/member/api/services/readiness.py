@@ -3,6 +3,9 @@
     announce ─► one entry creates lease and key ─► ANNOUNCED     keep_alive ─► the leader renews ─► RENEWED or LOST
     withdraw ─► one entry deletes both ─► WITHDRAWN              broken stream ─► one entry starts the grace period
 
+The grace period is for an announcer that has probably died. It does not start if this member is the reason why the
+stream ended: the instance then keeps its TTL, so that the announcer has time to log in at another member.
+
 With very many instances, each gets a longer TTL than its announcer requested (AnnouncementLoad). Responses contain the
 granted TTL, and announcers renew accordingly.
 
@@ -13,6 +16,8 @@ detected late therefore cannot deregister an instance that another stream has ta
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -21,12 +26,14 @@ from kvstore.errors import status_of
 from kvstore.member.api.context import Context
 from kvstore.member.api.guard import decoded
 from kvstore.member.api.services.hints import DelayedProposals, Hints
+from kvstore.member.api.writes import Enqueue
 from kvstore.member.commands import TAKE_OVER_VERSION, Kind
 from kvstore.member.replication.lease_manager import LeaseManager
 from kvstore.member.replication.proposals import Done
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.auth.store import Identity
 from kvstore.member.state.mvcc.ranges import value_of
+from kvstore.member.state.storage.space import LEASE_COST_BYTES, PUT_COST_BYTES
 from kvstore.pb.internal_pb2 import Announce, AnnounceEnd
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
@@ -46,6 +53,8 @@ RENEWALS_PER_S: Final = 2_000
 """The target rate of renewals for all instances together. A leader can handle several times more, but has other
 work."""
 RENEWALS_IN_TTL: Final = 3
+PATIENCE_SHARE: Final = 1 / 6
+"""After waiting for a response for this share of its TTL, an announcer may leave for another member."""
 FORESEEN_S: Final = 10.0
 """The current arrival rate is extrapolated for this many seconds, so that early instances get a TTL that suits the
 eventual number of instances."""
@@ -76,7 +85,7 @@ class ReadinessService:
 
     def ttl_ms(self, wanted_ms: int) -> int:
         """Returns the TTL to grant to an instance whose announcer requests `wanted_ms`."""
-        count = len(self.context.machine.lessor)
+        count = self.context.machine.lessor.instance_count
         return max(wanted_ms, min(self.load.ttl_ms(count, self.context.now()), TTL_MAX_MS))
 
     def methods(self) -> Methods:
@@ -120,9 +129,9 @@ class AnnounceStream:
         self._wanted_ttl_ms = 0  # requested by the announcer
         self._ttl_ms = 0  # granted to the lease
         self._grace_ms = 0
-        self._announced_at = 0.0
         self._holds = False  # this stream's announcement is, or may be, in the state
         self._unanswered = 0
+        self._waiting_since = 0.0  # since when there have been unanswered requests
         self._ended = False
         self._identity: Identity | None = None  # the user, identified once
         self._login: Identity | None = None  # the identity when the stream was opened
@@ -135,6 +144,8 @@ class AnnounceStream:
         if self._unanswered >= UNANSWERED_MAX:
             self._finish(*status_of(errors.TooManyRequests()))
             return
+        if not self._unanswered:
+            self._waiting_since = self._context.now()
         self._unanswered += 1
         try:
             request = decoded(AnnounceRequest, data)
@@ -149,8 +160,6 @@ class AnnounceStream:
                 self._withdraw()
             else:
                 raise errors.InvalidAnnouncement("a request must set announce, keep_alive or withdraw")
-        except errors.NoSpace:
-            self._context.writes.reject_for_space(lambda problem: self._finish(*status_of(problem)))
         except errors.StoreError as refusal:
             self._finish(*status_of(refusal))
 
@@ -159,6 +168,9 @@ class AnnounceStream:
         self._finish()
 
     def cancelled(self) -> None:
+        waited_s = self._context.now() - self._waiting_since if self._unanswered else 0.0
+        if self._context.is_stopping or waited_s > PATIENCE_SHARE * self._ttl_ms / 1000:
+            self._holds = False  # no grace period: the announcer is probably alive
         self._begin_grace()
 
     def drained(self) -> None:
@@ -167,24 +179,49 @@ class AnnounceStream:
     def _announce(self, request: Announcement) -> None:
         self._check(request)
         context = self._context
-        context.rates.admit((request.key,))
-        if context.machine.space.is_over_quota and context.machine.lessor.get(request.lease_id) is None:
-            raise errors.NoSpace
         if request.take_over:
             context.require_feature_version(TAKE_OVER_VERSION)
+        # Quotas must not keep an instance from reconnecting, and a full database must not keep it from changing state.
+        is_known = context.machine.lessor.exists(request.lease_id)
+        is_reconnecting = (
+            is_known and not self._key and self._stored_value(request.key, request.lease_id) == request.value
+        )
+        cost = 0 if is_known else LEASE_COST_BYTES + PUT_COST_BYTES + len(request.key) + len(request.value)
         self._key, self._lease_id = request.key, request.lease_id
         self._wanted_ttl_ms = request.ttl_ms or TTL_DEFAULT_MS
         self._grace_ms = request.grace_ms if request.HasField("grace_ms") else GRACE_DEFAULT_MS
-        self._announced_at = context.now()
-        self._service.load.began(self._announced_at)
+        self._check_permission()
+        began, is_proposed = context.now(), False
+        self._service.load.began(began)
         self._ttl_ms = self._service.ttl_ms(self._wanted_ttl_ms)
-        kind, payload = self._announce_command(request.value, take_over=request.take_over)
-        notified = self._hints.announcing(request.key, request.value, self._lease_id)
-        self._holds = True
-        self._enqueue(kind, payload, self._announced, notified=notified)
 
-    def _announce_command(self, value: bytes, *, take_over: bool = False) -> tuple[int, bytes]:
-        """Returns the kind and payload of the ANNOUNCE command. Raises the guard's errors."""
+        def propose(kind: int, payload: bytes, done: Done, author: bytes) -> None:
+            nonlocal is_proposed
+            is_proposed = self._holds = True
+            notified = self._hints.announcing(request.key, request.value, self._lease_id)
+            self._delayed_proposals.enqueue(kind, payload, done, author, notified=notified)
+
+        def finished(outcome: Outcome) -> None:
+            if not is_proposed and isinstance(outcome, errors.StoreError):
+                self._fail(outcome)
+                return
+            self._service.load.ended(began, context.now())
+            self._announced(outcome)
+
+        keys = () if is_reconnecting else (request.key,)
+        self._submit(request.value, finished, propose, keys=keys, cost=cost, take_over=request.take_over)
+
+    def _submit(
+        self,
+        value: bytes,
+        done: Done,
+        enqueue: Enqueue,
+        *,
+        keys: Sequence[bytes] = (),
+        cost: int = 0,
+        take_over: bool = False,
+    ) -> None:
+        """Submits an ANNOUNCE command. WritePipeline.submit() describes `enqueue`, `keys` and `cost`."""
         command = Announce(
             lease_id=self._lease_id,
             ttl_ms=self._ttl_ms,
@@ -193,12 +230,34 @@ class AnnounceStream:
             value=value,
             take_over=take_over,
         )
-        kind, payload = Kind.ANNOUNCE, command.SerializeToString()
+        clock = self._lease_manager.clock
+        wait = clock.begin_wait()  # the announcer does not renew its lease until it has the response
+
+        def finished(outcome: Outcome) -> None:
+            clock.end_wait(wait)
+            done(outcome)
+
+        self._context.writes.submit(
+            self._call,
+            Kind.ANNOUNCE,
+            command.SerializeToString(),
+            finished,
+            keys,
+            cost,
+            identity=self._identity,
+            enqueue=enqueue,
+        )
+
+    def _stored_value(self, key: bytes, lease_id: int) -> bytes | None:
+        """Returns the key's value, or None unless the key is attached to the lease."""
+        stored = self._context.machine.keyspace.current(key)
+        return value_of(stored) if stored is not None and stored.lease == lease_id else None
+
+    def _check_permission(self) -> None:
+        """Raises the guard's errors unless the user may write the instance's key and all keys of its lease."""
         if self._context.auth.enabled:
-            identity = self._identify()
-            self._context.guard.check_identity(identity, command)
-            return self._context.guard.sign(identity, kind, payload)
-        return kind, payload
+            command = Announce(key=self._key, lease_id=self._lease_id)
+            self._context.guard.check_identity(self._identify(), command)
 
     def _identify(self) -> Identity:
         """Returns the stream's identity. Raises the guard's errors."""
@@ -207,11 +266,9 @@ class AnnounceStream:
         return self._identity
 
     def _check(self, request: Announcement) -> None:
-        """Validates an announcement. Raises InvalidAnnouncement, EmptyKey or RequestTooLarge."""
+        """Validates an announcement. Raises InvalidAnnouncement or EmptyKey."""
         if not request.key:
             raise errors.EmptyKey
-        if len(request.key) + len(request.value) > self._context.config.max_request_bytes:
-            raise errors.RequestTooLarge
         if request.lease_id <= 0:
             raise errors.InvalidAnnouncement("lease_id must be a positive number chosen at random")
         if request.ttl_ms and not TTL_MIN_MS <= request.ttl_ms <= TTL_MAX_MS:
@@ -226,24 +283,21 @@ class AnnounceStream:
     def _keep_alive(self) -> None:
         if not self._holds:
             raise errors.InvalidAnnouncement("keep_alive was sent, but nothing is announced on this stream")
-        if self._context.auth.enabled:
-            command = Announce(key=self._key, lease_id=self._lease_id)
-            self._context.guard.check_identity(self._identify(), command)
+        self._check_permission()
         lease = self._context.machine.lessor.get(self._lease_id)
         if lease is not None and self._key not in lease.keys:
             self._renewed(None, None)  # the key was deleted, so the announcer must announce again
             return
         affordable_ms = self._service.ttl_ms(self._wanted_ttl_ms)
-        stored = None
+        value = None
         if not self._ttl_ms < 2 * affordable_ms < 4 * self._ttl_ms:
-            stored = self._context.machine.keyspace.current(self._key)
-        if stored is None or stored.lease != self._lease_id:
+            value = self._stored_value(self._key, self._lease_id)
+        if value is None:
             self._lease_manager.renew(self._lease_id, self._renewed)
             return
         # Announcing the same value again changes only the TTL, so routers see no event.
         self._ttl_ms = affordable_ms
-        kind, payload = self._announce_command(value_of(stored))
-        self._enqueue(kind, payload, self._announced_again, notified=False)
+        self._submit(value, self._announced_again, partial(self._delayed_proposals.enqueue, notified=False))
 
     def _withdraw(self) -> None:
         if not self._holds:
@@ -251,17 +305,20 @@ class AnnounceStream:
             return
         self._holds = False
         notified = self._hints.withdrawing(self._key, self._lease_id, self._session)
-        self._enqueue(Kind.ANNOUNCE_END, self._end_command(0), self._withdrawn, notified=notified)
+        self._propose_end(0, self._withdrawn, notified=notified)
 
-    def _enqueue(self, kind: int, payload: bytes, done: Done, *, notified: bool) -> None:
+    def _propose_end(self, grace_ms: int, done: Done, *, notified: bool) -> None:
+        """Proposes ANNOUNCE_END. This is the member's own command, which no quota or permission may reject."""
+        end = AnnounceEnd(lease_id=self._lease_id, session=self._session, grace_ms=grace_ms)
         user = self._identity.user if self._identity and self._context.auth.enabled else ""
         author = self._call.author(user)
-        self._delayed_proposals.enqueue(kind, payload, done, author, notified=notified)
+        self._delayed_proposals.enqueue(
+            Kind.ANNOUNCE_END, end.SerializeToString(), done, author, notified=notified
+        )
 
     # Outcomes
 
     def _announced(self, outcome: Outcome) -> None:
-        self._service.load.ended(self._announced_at, self._context.now())
         if isinstance(outcome, errors.StoreError):
             if outcome.definite:
                 self._holds = False
@@ -297,7 +354,7 @@ class AnnounceStream:
         if isinstance(outcome, errors.StoreError):
             self._holds = True  # possibly, so start the grace period when the stream ends
             self._hints.refused(self._key)
-            self._fail(outcome)
+            self._finish(*status_of(outcome))
         else:
             self._answer(AnnounceResponse.WITHDRAWN, outcome[0])
 
@@ -312,7 +369,8 @@ class AnnounceStream:
             self._call.send(self._context.headers.encode(revision) + reply.SerializeToString())
 
     def _fail(self, problem: errors.StoreError) -> None:
-        self._unanswered -= 1
+        if problem.status in (Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED):
+            self._holds = False  # no grace period: the announcer is alive, and will try again
         self._finish(*status_of(problem))
 
     def _finish(self, status: int = Status.OK, text: str = "") -> None:
@@ -330,12 +388,12 @@ class AnnounceStream:
             return
         self._holds = False
         notified = not self._grace_ms and self._hints.withdrawing(self._key, self._lease_id, self._session)
-        end, context = self._end_command(self._grace_ms), self._context
+        context = self._context
         gone_at = context.now() - KILLED_BEFORE_S
         give_up_at = gone_at + self._ttl_ms / 1000
 
         def propose() -> None:
-            self._enqueue(Kind.ANNOUNCE_END, end, answered, notified=notified)
+            self._propose_end(self._grace_ms, answered, notified=notified)
 
         def answered(outcome: Outcome) -> None:
             if not isinstance(outcome, errors.StoreError):
@@ -344,10 +402,6 @@ class AnnounceStream:
                 context.call_later(RETRY_S, propose)
 
         propose()
-
-    def _end_command(self, grace_ms: int) -> bytes:
-        end = AnnounceEnd(lease_id=self._lease_id, session=self._session, grace_ms=grace_ms)
-        return end.SerializeToString()
 
 
 class AnnouncementLoad:
@@ -375,7 +429,7 @@ class AnnouncementLoad:
 
     def ttl_ms(self, count: int, now: float) -> int:
         """Returns the shortest TTL that this member can sustain, or 0 for no minimum. `count` is the number of
-        leases."""
+        instances."""
         rate = self._rate(now)
         expected_count = count + FORESEEN_S * rate
         if expected_count <= FEW:

@@ -1,5 +1,6 @@
-"""kvstore.v1.Readiness: routers are told of announcements before these are in the log; what a member proposes for
-announced instances, and the TTL that it can afford."""
+"""kvstore.v1.Readiness: hints to routers, the checks of an announcement, grace periods and TTLs."""
+
+from types import SimpleNamespace
 
 import pytest
 
@@ -7,6 +8,7 @@ from kvstore import errors
 from kvstore.member.api.services.hints import DELAY_S, UNREAD_MAX_BYTES
 from kvstore.member.api.services.readiness import KILLED_BEFORE_S, RETRY_S, AnnouncementLoad
 from kvstore.member.commands import Kind
+from kvstore.member.state.lessor import load_leases
 from kvstore.pb.internal_pb2 import Announce, AnnounceEnd
 from kvstore.pb.readiness_pb2 import (
     Announcement,
@@ -17,6 +19,8 @@ from kvstore.pb.readiness_pb2 import (
     KeepAlive,
     Withdraw,
 )
+from kvstore.rpc import Status
+from kvstore.shared.scheduler import run_to_end
 from tests.support.fakes import FakeCall
 
 ANNOUNCE = "/kvstore.v1.Readiness/Announce"
@@ -36,7 +40,7 @@ def announce(api, key, **times):
 
 
 def passed(api):
-    """Lets the head start of the listeners pass."""
+    """Runs the timers that delay proposals after a hint."""
     while api.timers:
         delay_s, call = api.timers.pop(0)
         assert delay_s == DELAY_S
@@ -44,7 +48,7 @@ def passed(api):
 
 
 def applied(api):
-    """Applies the last proposal, as if a majority had it."""
+    """Applies the last proposal, as if it were committed."""
     passed(api)
     kind, payload = api.proposed[-1]
     api.replica.do(Kind(kind), Announce.FromString(payload))
@@ -128,13 +132,13 @@ def test_earlier_stream_does_not_withdraw_the_instance_of_a_later_one(api):
     assert {kind for kind, _, _ in heard(call)} == {"ANNOUNCING"}
 
 
-def test_who_gets_no_hint(api):
-    """Whoever reads too slowly or has gone, and nobody of a key that somebody else holds."""
+def test_cases_without_a_hint(api):
+    """A slow or disconnected router gets no hint, and no hint is sent about a key that another lease holds."""
     slow, _ = listening(api, b"s/one")
     slow.buffered_bytes = UNREAD_MAX_BYTES
     gone, stream = listening(api, b"s/one")
     stream.cancelled()
-    held, _ = listening(api, b"a")  # which is there, under lease 5
+    held, _ = listening(api, b"a")  # this key exists, with lease 5
     announce(api, b"s/one")
     announce(api, b"a")
     assert not slow.sent and not gone.sent and not held.sent
@@ -147,7 +151,97 @@ def test_expiry_is_proposed_at_once_without_listeners(api):
     assert api.proposed[1:] == [(Kind.LEASE_EXPIRE, b"its end")]
 
 
+# The write pipeline
+
+
+def test_announcement_that_does_not_fit_is_rejected_without_a_hint(api):
+    """As for a put, the announcement's own size counts, although the database is still below its quota."""
+    hints, _ = listening(api, b"s/one")
+    space = api.replica.machine.space
+    space.quota = 1 << 20
+    space.measure()
+    space.quota = space.used + 1_000
+    assert not space.is_over_quota
+    request = AnnounceRequest(announce=Announcement(key=b"s/one", value=bytes(1_000), lease_id=9))
+    call = api.begin({}, ANNOUNCE, request)
+    assert call.ended == (Status.RESOURCE_EXHAUSTED, errors.NoSpace.text)
+    assert not hints.sent and not api.proposed and not api.timers
+
+
+def test_oversized_announcement_is_rejected(api):
+    value = bytes(api.context.config.max_request_bytes)
+    call = api.begin({}, ANNOUNCE, AnnounceRequest(announce=Announcement(key=b"k", value=value, lease_id=9)))
+    assert call.ended == (Status.INVALID_ARGUMENT, errors.RequestTooLarge.text)
+    assert not api.proposed
+
+
+@pytest.mark.parametrize("value, is_accepted", [(b"v", True), (b"changed", False)])
+def test_quotas_do_not_keep_an_instance_from_reconnecting(api, monkeypatch, value, is_accepted):
+    def admit(keys):
+        if keys:
+            raise errors.PrefixQuotaExceeded("too many requests per second")
+
+    announce(api, b"s/one")
+    applied(api)
+    api.replica.machine.space.alarmed = True
+    monkeypatch.setattr(api.replica.machine, "quotas", SimpleNamespace(rated=1))
+    monkeypatch.setattr(api.context.rates, "admit", admit)
+    request = AnnounceRequest(announce=Announcement(key=b"s/one", value=value, lease_id=9))
+    call = api.begin({}, ANNOUNCE, request)
+    assert (call.ended is None, len(api.proposed)) == (is_accepted, 1 + is_accepted)
+
+
 # Grace periods and TTLs
+
+KEEP_ALIVE = AnnounceRequest(keep_alive=KeepAlive()).SerializeToString()
+
+
+@pytest.mark.parametrize(
+    "cause, has_grace",
+    [("killed", True), ("killed during a renewal", True), ("gave up", False), ("shutdown", False)],
+)
+def test_grace_period_starts_only_if_the_announcer_is_probably_dead(api, cause, has_grace):
+    stream = announce(api, b"s/one")
+    api.waiting.pop()((2, b""))
+    api.now = 10.0
+    if cause in ("killed during a renewal", "gave up"):
+        api.lease_manager.renew = lambda lease_id, done: None
+        stream.message(KEEP_ALIVE)
+    api.now += 0.01 if cause == "killed during a renewal" else 1.0
+    api.context.is_stopping = cause == "shutdown"
+    stream.cancelled()
+    assert [kind for kind, _ in api.proposed[1:]] == [Kind.ANNOUNCE_END] * has_grace
+
+
+@pytest.mark.parametrize("error", [errors.NoLeader, errors.RequestTimeout, errors.TooManyRequests])
+def test_renewal_that_the_store_fails_starts_no_grace_period(api, error):
+    call = api.begin({}, ANNOUNCE, AnnounceRequest(announce=Announcement(key=b"k", lease_id=9)))
+    api.waiting.pop()((2, b""))
+    api.lease_manager.renew = lambda lease_id, done: done(None, error())
+    api.handler.message(KEEP_ALIVE)
+    assert call.ended == (error.status, error.text)
+    assert len(api.proposed) == 1
+
+
+def test_ordinary_leases_do_not_extend_the_ttl_of_an_instance(api):
+    for lease_id in range(100, 20_100):
+        api.replica.machine.lessor.grant(lease_id, 60_000)
+    announce(api, b"s/one", ttl_ms=2_000)
+    assert Announce.FromString(api.proposed[-1][1]).ttl_ms == 2_000
+
+
+def test_instances_are_counted_once_and_after_a_restart(api):
+    machine = api.replica.machine
+    for _ in range(2):
+        announce(api, b"s/one")
+        applied(api)
+    machine.flush()
+    loaded = run_to_end(load_leases(machine.storage.reader, machine.scheduler))
+    assert (machine.lessor.instance_count, loaded.instance_count, len(loaded)) == (1, 1, 2)
+    api.replica.revoke(5)
+    assert machine.lessor.instance_count == 1
+    api.replica.revoke(9)
+    assert machine.lessor.instance_count == 0
 
 
 def broken(api):
@@ -186,12 +280,11 @@ def test_ttl_grows_with_the_number_of_instances_and_shrinks_again(api):
     call = api.begin({}, ANNOUNCE, AnnounceRequest(announce=announcement))
     api.replica.do(Kind.ANNOUNCE, Announce.FromString(api.proposed[-1][1]))
     api.waiting.pop()((2, b""))
-    keep_alive = AnnounceRequest(keep_alive=KeepAlive()).SerializeToString()
     for count, ttl_ms in ((10_000, 15_000), (0, 2_000)):
         api.now += 60.0
         for lease_id in range(100, 100 + count):
-            lessor.grant(lease_id, 60_000)
-        api.handler.message(keep_alive)
+            lessor.claim(lessor.grant(lease_id, 60_000).id, 1)
+        api.handler.message(KEEP_ALIVE)
         kind, payload = api.proposed[-1]
         command = Announce.FromString(payload)
         assert (kind, command.value, command.ttl_ms) == (Kind.ANNOUNCE, b"v", pytest.approx(ttl_ms, rel=0.01))
@@ -208,17 +301,17 @@ def test_ttl_grows_with_the_number_of_instances_and_shrinks_again(api):
     [
         (0, [], 2_000, 0.0, 3_000),
         (0, [], 20_000, 0.0, 30_000),
-        (0, [(0.0, 2.0)], 400, 2.0, 0),  # so few may have any
-        (0, [(0.0, 1.0), (0.9, 1.0)], 1_000, 1.0, 20_000),  # a quick one changes nothing
+        (0, [(0.0, 2.0)], 400, 2.0, 0),  # few instances get no minimum
+        (0, [(0.0, 1.0), (0.9, 1.0)], 1_000, 1.0, 20_000),  # a fast announcement does not lower it
         (0, [(0.0, 1.0), (0.9, 1.0)], 1_000, 61.0, 1_500),
         (100, [], 0, 1.0, 10_000),  # hosts that are just starting
         (100, [], 0, 10.0, 0),
-        (2_000, [], 2_000, 1.0, pytest.approx(22_000, rel=0.1)),  # for all that are coming
+        (2_000, [], 2_000, 1.0, pytest.approx(22_000, rel=0.1)),  # includes the expected arrivals
         (2_000, [], 2_000, 20.0, 3_000),
     ],
 )
 def test_shortest_ttl_that_a_member_can_afford(began, late, count, now, ttl_ms):
-    """began: announcements in the first second. late: when others began and ended."""
+    """`began` announcements arrive in the first second. `late` has the start and end times of others."""
     load = AnnouncementLoad()
     for number in range(began):
         load.began(number / began)
