@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from kvstore.client.endpoints import Endpoint
-from kvstore.client.errors import ClientError
+from kvstore.client.errors import ClientError, RequestTimeout
 from kvstore.client.rpc.caller import Caller
 
 T = TypeVar("T")
 
 CONNECT_TIMEOUT_MIN_S = 2.0
 """The least number of seconds for connecting and logging in. A login can take longer than a short dial timeout."""
+LOGIN_TIMEOUT_MAX_S = 8.0
+"""The timeout doubles up to this many seconds while logins time out. A member checks one password at a time, and a
+client that gives up too early wastes its turn."""
 
 
 async def reconnecting(
@@ -27,15 +29,16 @@ async def reconnecting(
 
     An error for which `is_final` is true is raised. A rejected token is renewed. When all endpoints have failed, or one
     has failed in a way that every member would, `pause` receives the errors, and the next round begins."""
-    timeout_s = max(caller.settings.dial_timeout_s, CONNECT_TIMEOUT_MIN_S)
+    timeout_s = first_timeout_s = max(caller.settings.dial_timeout_s, CONNECT_TIMEOUT_MIN_S)
     while True:
         failures: dict[Endpoint, ClientError] = {}
         waiting = caller.order()
         while waiting:
             endpoint, token = await caller.take(waiting), ""
+            is_connected = False
             try:
                 await caller.connect(endpoint, timeout_s)
-                token = caller.token
+                token, is_connected = caller.token, True
                 return await use(endpoint)
             except ClientError as error:
                 if is_final(error):
@@ -43,8 +46,15 @@ async def reconnecting(
                 caller.note(endpoint, error)
                 failures[endpoint] = error
                 may_succeed_elsewhere = error.elsewhere
-                with contextlib.suppress(ClientError):
+                login_error = None if is_connected else error
+                try:
                     may_succeed_elsewhere |= await caller.renewed(endpoint, error, token, timeout_s)
+                except ClientError as renewal_error:
+                    login_error = renewal_error
+                if isinstance(login_error, RequestTimeout):
+                    timeout_s = max(first_timeout_s, min(2 * timeout_s, LOGIN_TIMEOUT_MAX_S))
+                elif login_error is None:
+                    timeout_s = first_timeout_s
                 if not may_succeed_elsewhere:
                     break
         await pause(failures)
