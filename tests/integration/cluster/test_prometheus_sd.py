@@ -1,6 +1,7 @@
 """A member's endpoint for Prometheus's HTTP service discovery."""
 
 import asyncio
+import contextlib
 import json
 from base64 import b64encode
 
@@ -13,6 +14,7 @@ from kvstore.shared.instance import Instance, drain_key, encode
 from tests.support.http import fetch
 from tests.support.programs import run_kvctl
 from tests.support.prometheus import running_prometheus
+from tests.support.relay import Gateway
 from tools.launcher.cluster import running_cluster
 from tools.launcher.routing import environment
 from tools.launcher.waiting import wait_for
@@ -105,3 +107,21 @@ async def test_prometheus_follows_the_start_and_exit_of_an_instance(endpoint, tm
             await asyncio.to_thread(wait_for, lambda: active() == [expected], "the new target")
             await announcer.stop()
             await asyncio.to_thread(wait_for, lambda: active() == [], "the removal of the target")
+
+
+@pytest.mark.deep
+def test_prometheus_behind_a_gateway_drops_an_instance_after_a_member_is_lost(tmp_path):
+    """This is the setup that docs/how-to/monitoring.md recommends. Each member is lost in turn."""
+    with (
+        running_cluster(size=3) as cluster,
+        contextlib.closing(Gateway(tmp_path, *cluster.endpoints)) as gateway,
+        running_prometheus(tmp_path, gateway.endpoint) as active,
+    ):
+        for member in cluster.members:
+            cluster.leader().calls.put(WEB.key, encode(WEB))
+            wait_for(active, "the new target", 30.0)
+            member.kill()
+            cluster.wait_ready()
+            cluster.leader().calls.delete(WEB.key)
+            wait_for(lambda: active() == [], "the removal of the target", 30.0)
+            member.serve()
