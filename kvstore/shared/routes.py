@@ -17,6 +17,7 @@ letters, digits and `*._~-/`, and therefore cannot break out of a quoted string 
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -26,6 +27,17 @@ CLAIM_VALUE = b'{"version":1}'
 MAX_ROUTES = 32  # per instance
 MAX_HOST_LENGTH = 253
 MAX_PATH_LENGTH = 255
+UNTRUSTED_HEADERS = (
+    "Forwarded",
+    "X-Forwarded-Port",
+    "X-Forwarded-Prefix",
+    "X-Forwarded-Protocol",
+    "X-Forwarded-Scheme",
+    "X-Forwarded-Ssl",
+    "X-Real-IP",
+)
+"""Request headers that applications expect from a proxy, so no proxy may pass on a client's values. Proxies also set
+X-Forwarded-For, X-Forwarded-Host and X-Forwarded-Proto themselves."""
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,127}")  # of a service or an instance
 _LABEL = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)")
@@ -94,6 +106,9 @@ def parse_route(text: str) -> Route:
         )
     if len(host) > MAX_HOST_LENGTH or not all(_LABEL.fullmatch(label) for label in labels):
         raise InvalidRoute(text, f"{host!r} is not a host name")
+    for label in labels:
+        if label.startswith("xn--") and not _is_punycode(label.removeprefix("xn--")):
+            raise InvalidRoute(text, f"{label!r} begins with xn--, but is not valid Punycode")
     if len(path) > MAX_PATH_LENGTH:
         raise InvalidRoute(text, f"the path is longer than {MAX_PATH_LENGTH} characters")
     if not all(_SEGMENT.fullmatch(segment) for segment in path.split("/")[1:]):
@@ -101,6 +116,21 @@ def parse_route(text: str) -> Route:
             text, "a path segment consists of letters, digits, '.', '_', '~' and '-', and is not '.' or '..'"
         )
     return Route(host, path)
+
+
+def _is_punycode(encoded: str) -> bool:
+    """Returns whether the text is the canonical Punycode (RFC 3492) of a label. Caddy rejects its entire configuration
+    if it cannot decode one host name.
+
+    The label itself is hardly checked. Python's `idna` codec implements IDNA 2003, which rejects valid names such as
+    straße.example, and routers with different Unicode versions must agree on which routes are valid.
+    """
+    try:
+        label = encoded.encode().decode("punycode")
+    except UnicodeError:
+        return False
+    has_control_or_surrogate = any(unicodedata.category(each) in ("Cc", "Cs") for each in label)
+    return label.encode("punycode").decode() == encoded and not has_control_or_surrogate
 
 
 def canonical_routes(texts: Iterable[str]) -> tuple[str, ...]:

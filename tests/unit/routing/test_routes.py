@@ -33,6 +33,20 @@ def test_a_route_is_normalized(text, canonical):
     assert str(parse_route(text)) == canonical
 
 
+# The last four are valid only since IDNA 2008. The Persian name has a zero-width non-joiner.
+@pytest.mark.parametrize("name", ["bücher", "日本語", "straße", "βόλος", "نامه\u200cای", "ꭓ"])
+def test_an_international_host_name_is_accepted_in_punycode(name):
+    host = f"xn--{name.encode('punycode').decode()}.example"
+    assert parse_route(host.upper()).host == host
+
+
+def test_a_stored_claim_with_invalid_punycode_is_left_out_of_the_table():
+    invalid_key = b"/kvstore/routes/books/xn--bcher-kv.example/"
+    table, invalid = read_table([(invalid_key, 1), (b"/kvstore/routes/news/news.example/", 2)])
+    assert table.hosts == ["news.example"]
+    assert "not valid Punycode" in invalid[invalid_key]
+
+
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
@@ -41,6 +55,13 @@ def test_a_route_is_normalized(text, canonical):
         ("/api", "expected a host name"),
         ("", "expected a host name"),
         ("bücher.example", "Punycode"),
+        ("xn--bcher-kv.example", "'xn--bcher-kv' begins with xn--, but is not valid Punycode"),
+        ("*.shop.XN--0", "not valid Punycode"),
+        ("xn--a_b.example", "not valid Punycode"),
+        ("xn--a.example", "not valid Punycode"),  # U+0080, a control character
+        ("xn--ib9b.example", "not valid Punycode"),  # U+D800, a surrogate
+        ("xn---tda.example", "not valid Punycode"),  # a second spelling of xn--tda
+        ("xn--99999999a.example", "not valid Punycode"),  # beyond U+10FFFF
         ("*", "only as the first label"),
         ("a.*.example", "only as the first label"),
         ("shop.example/api/*", "always a prefix"),
