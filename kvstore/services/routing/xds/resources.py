@@ -23,12 +23,13 @@ from envoy.config.route.v3 import route_pb2
 from envoy.extensions.filters.http.router.v3 import router_pb2
 from envoy.extensions.filters.network.http_connection_manager.v3 import http_connection_manager_pb2
 from envoy.extensions.filters.network.tcp_proxy.v3 import tcp_proxy_pb2
+from envoy.extensions.http.early_header_mutation.header_mutation.v3 import header_mutation_pb2
 from envoy.extensions.upstreams.http.v3 import http_protocol_options_pb2
 from google.protobuf import any_pb2, message
 
 from kvstore.services.routing.xds.kinds import Resource, resource
 from kvstore.shared.instance import join_address
-from kvstore.shared.routes import RouteTable
+from kvstore.shared.routes import UNTRUSTED_HEADERS, RouteTable
 
 HTTP2 = frozenset(("h2c", "h2", "http2", "grpc"))  # values of an instance's protocol that mean HTTP/2
 OPTIONS = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
@@ -42,6 +43,10 @@ RETRIES = 3
 # Envoy's circuit breakers for each service. By default they allow 1024 concurrent requests and 3 concurrent retries.
 # The limits are raised because many requests are retried at the same moment when an instance dies.
 UNLIMITED, MAX_CONCURRENT_RETRIES = 1_000_000, 1024
+FORWARDING_HEADERS = {
+    "X-Forwarded-For": "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%",
+    "X-Forwarded-Host": "%REQ(:AUTHORITY)%",
+}
 ALL_ROUTES = "routes@kvstore"  # "@" keeps the name apart from services
 MAX_WILDCARD_LABELS = 12
 """Envoy rejects all routes if one regular expression has more than 100 instructions. The expression for a wildcard
@@ -177,14 +182,34 @@ def envoy_listener(wanted: EnvoyListener) -> Resource:
         chain.typed_config.CopyFrom(_any(proxy))
     else:
         manager = _http(wanted.service or ALL_ROUTES)
-        manager.use_remote_address.value = True
+        _set_forwarding_headers(manager)
         manager.upgrade_configs.add(upgrade_type="websocket")
+        # Envoy responds with 403 to other upgrade offers unless it ignores them. RE2 cannot negate a whole word.
+        manager.http_protocol_options.ignore_http_11_upgrade.add().safe_regex.regex = "[^Ww].*"
+        manager.http_protocol_options.allow_custom_methods = True
+        # If the instance closes the connection (flag UC), other proxies respond with 502 instead of Envoy's 503.
+        closed = manager.local_reply_config.mappers.add(status_code={"value": 502})
+        closed.filter.response_flag_filter.flags.append("UC")
         # nginx and simple health checks use HTTP/1.0 by default, which does not require a Host header.
         manager.http_protocol_options.accept_http_10 = True
         manager.http_protocol_options.default_host_for_http_10 = wanted.service or "unknown.invalid"
         chain.name = "envoy.filters.network.http_connection_manager"
         chain.typed_config.CopyFrom(_any(manager))
     return resource(wanted.name, _encoded(listener))
+
+
+def _set_forwarding_headers(manager: Any) -> None:
+    """Replaces the forwarding headers that a client sent. The listener does this instead of the routes, because a
+    user's own listener may share the routes and trust a load balancer."""
+    manager.use_remote_address.value = True  # sets X-Forwarded-Proto
+    manager.skip_xff_append = True  # Envoy would report a client at 127.0.0.1 with the host's address
+    headers = header_mutation_pb2.HeaderMutation()
+    for name in (*FORWARDING_HEADERS, *UNTRUSTED_HEADERS):
+        headers.mutations.add(remove=name)
+    for name, value in FORWARDING_HEADERS.items():
+        header = headers.mutations.add().append.header
+        header.key, header.value = name, value
+    manager.early_header_mutation_extensions.add(name="forwarding").typed_config.CopyFrom(_any(headers))
 
 
 def _http(service: str) -> Any:
