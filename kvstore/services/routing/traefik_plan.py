@@ -1,9 +1,10 @@
 """Derives Traefik's keys from services and routes, and plans the transactions that store them. Pure.
 
     traefik/http/middlewares/_kv-retry/retry/attempts
+    traefik/http/middlewares/_kv-headers/headers/customrequestheaders/HEADER
     traefik/http/services/_kv-SERVICE/loadbalancer/passhostheader
     traefik/http/services/_kv-SERVICE/loadbalancer/servers/ID/{url,weight}
-    traefik/http/routers/_kv-ROUTE/{rule,priority,service,middlewares/99,entrypoints/N}
+    traefik/http/routers/_kv-ROUTE/{rule,priority,service,middlewares/98,middlewares/99,entrypoints/N}
 
 No service's name begins with an underscore, so these keys never collide with those of `kvctl announce --traefik`
 (readiness/traefik_schema.py). Other keys under the same names, such as a router's TLS settings, belong to the user.
@@ -34,11 +35,14 @@ _MIDDLEWARES, _SERVICES, _ROUTERS = PREFIXES
 # Traefik's default priority is the length of the rule. The length of a route's path, at most 255, is added to these.
 WILDCARD_PRIORITY, EXACT_PRIORITY = 1000, 2000
 _SCHEMES = {"https": "https", "h2c": "h2c", "h2": "h2c", "http2": "h2c", "grpc": "h2c"}  # otherwise http
+# The headers that Traefik accepts from any client. It checks the others against the entry point's trusted addresses.
+_PASSED_ON = ("Forwarded", "X-Forwarded-Protocol", "X-Forwarded-Scheme", "X-Forwarded-Ssl")
 _OWN_KEY = re.compile(
     rf"({_MIDDLEWARES}retry/)retry/attempts"
+    rf"|({_MIDDLEWARES}headers/)headers/customrequestheaders/[^/]+"
     rf"|({_SERVICES}[^/]+/)loadbalancer/passhostheader"
     rf"|({_SERVICES}[^/]+/loadbalancer/servers/[^/]+/)(?:url|weight)"
-    rf"|({_ROUTERS}[^/]+/)(?:rule|priority|service|middlewares/99|entrypoints/\d+)"
+    rf"|({_ROUTERS}[^/]+/)(?:rule|priority|service|middlewares/9[89]|entrypoints/\d+)"
 )
 
 
@@ -68,9 +72,11 @@ def service_objects(service: str, instances: Iterable[Instance]) -> Objects:
 
 
 def all_objects(services: Mapping[str, Objects], routes: RouteTable, entrypoints: Sequence[str]) -> Objects:
-    """Returns the objects of `services` together with the middleware and the routers. Each object comes after those
+    """Returns the objects of `services` together with the middlewares and the routers. Each object comes after those
     that it refers to, and routers are in order of precedence."""
     objects = {f"{_MIDDLEWARES}retry/": {f"{_MIDDLEWARES}retry/retry/attempts": str(ATTEMPTS)}}
+    headers = f"{_MIDDLEWARES}headers/"  # An empty value removes a header.
+    objects[headers] = {f"{headers}headers/customrequestheaders/{name}": "" for name in _PASSED_ON}
     for service in sorted(services):
         objects |= services[service]
     for route, service in routes.owners.items():
@@ -78,6 +84,7 @@ def all_objects(services: Mapping[str, Objects], routes: RouteTable, entrypoints
             "rule": _rule(route),
             "priority": str((WILDCARD_PRIORITY if route.is_wildcard else EXACT_PRIORITY) + len(route.path)),
             "service": safe_name(service),
+            "middlewares/98": f"{NAME_PREFIX}headers",
             "middlewares/99": f"{NAME_PREFIX}retry",
         } | {f"entrypoints/{number}": name for number, name in enumerate(entrypoints)}
         router = f"{ROOT}/routers/{safe_name(str(route))}/"

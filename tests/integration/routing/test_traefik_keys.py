@@ -199,17 +199,17 @@ async def test_another_copy_takes_over_and_removes_only_its_own_stale_keys(env, 
         await client.put(f"{ROUTES_ROOT}s{number}/s{number}.example/", CLAIM_VALUE)
 
     async def has_keys(count):
-        return len(await stored(client)) == len(foreign) + 1 + count
+        return len(await stored(client)) == len(foreign) + 5 + count  # the middlewares have 5 keys
 
     first = await env.kvctl("first", "route", "traefik")
-    await until(partial(has_keys, 60 * 5))
+    await until(partial(has_keys, 60 * 6))
     written = (await client.get("traefik/", prefix=True)).kvs
     second = await env.kvctl("second", "route", "traefik")
     await second.wait_line("standing by")
     await first.kill()
     await second.wait_line("writing Traefik's keys")
     await client.put(f"{ROUTES_ROOT}last/last.example/", CLAIM_VALUE)
-    await until(partial(has_keys, 61 * 5))
+    await until(partial(has_keys, 61 * 6))
     assert (
         await client.get("traefik/", prefix=True, max_mod_revision=max(kv.mod_revision for kv in written))
     ).kvs == written
