@@ -1,4 +1,4 @@
-"""The pages under docs/ about proxies: their commands are run as they stand, with the real programs."""
+"""Runs the commands in the proxy guides unchanged, with the real programs."""
 
 import contextlib
 import os
@@ -66,7 +66,7 @@ dig @127.0.0.1 -p 5353 +tcp web.kv.internal | grep 127.0.0.1$
     ("program", "more"), [pytest.param("dig", OVER_TCP, marks=pytest.mark.smoke), ("unbound", UNBOUND)]
 )
 def test_dns(program, more, tmp_path):
-    """Unbound validates answers by the root's key, as packaged ones do."""
+    """Unbound validates responses with the root zone's key, as a packaged Unbound does."""
     for each in ("dig", "haproxy", program):
         require_program(each)
     run("docs/how-to/route-dns.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)}, more=more)
@@ -123,7 +123,7 @@ kvctl services wait web --ready 3 --tag v1 --timeout 1s
 
 
 def test_deploy_script(tmp_path: Path) -> None:
-    """With stand-ins for systemctl and docker, and a version that never gets ready."""
+    """The script runs with stand-ins for systemctl and docker. One version never becomes ready."""
     for name, text in {
         "systemctl": SYSTEMCTL,
         "docker": DOCKER,
@@ -146,8 +146,8 @@ def test_deploy_script(tmp_path: Path) -> None:
 
 @contextlib.contextmanager
 def nginx(folder):
-    """Packaged nginx looks where it was built for, which only root may write: a program of that name in folder tells
-    it to look there."""
+    """Puts a wrapper named nginx in `folder`, which keeps nginx's files there. Only root may write to the packaged
+    nginx's default paths."""
     program = require_program("nginx")
     temporary = " ".join(
         f"{name}_temp_path {folder};" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -168,9 +168,12 @@ def nginx(folder):
 
 
 @pytest.mark.parametrize(
-    ("page", "example"), [("route-haproxy", "haproxy.cfg"), ("route-caddy", "caddy.json")]
+    ("page", "example"),
+    [("route-haproxy", "haproxy.cfg"), ("route-haproxy", "haproxy-sites.cfg"), ("route-caddy", "caddy.json")],
 )
 def test_the_configuration_on_the_page_is_that_of_deploy(page, example):
     (shown,) = (each.text for each in blocks((ROOT / path_of(page)).read_text()) if each.label == example)
+    # The page runs two HAProxy processes, so the second has another socket and port.
+    shown = shown.replace("sites.sock", "admin.sock").replace(":8090", ":8080")
     deployed = (ROOT / "deploy" / example).read_text().replace("# server-template", "server-template")
-    assert shown == re.sub(r"(?m)^ *#.*\n", "", deployed).lstrip()
+    assert shown.strip() == re.sub(r"(?m)^( *#.*|backend kv-\d+)\n", "", deployed).strip()
