@@ -87,7 +87,7 @@ async def test_no_request_fails_and_connections_stay_with_their_instance(env, st
         held = asyncio.ensure_future(text_of(session.get("/held")))
         upload = asyncio.ensure_future(text_of(session.post("/upload", data=body())))
         await until(
-            lambda: sum(one.long_in_progress for one in old) == (2 if proxy.buffers_uploads else 3),
+            lambda: sum(one.long_in_progress for one in old) == 3,
             lambda: f"the long requests arrive: {[one.long_in_progress for one in old]}, {held}, {upload}",
         )
 
