@@ -35,7 +35,7 @@ def caddyfile_template() -> str:
     """Returns deploy/https/Caddyfile.j2, adapted as the tutorial says if the installed Caddy is Debian 12's."""
     text = (ROOT / "deploy/https/Caddyfile.j2").read_text()
     is_old = subprocess.check_output([require_program("caddy"), "version"], text=True).startswith("2.6.2")
-    return text.replace("request_buffers 64KiB", "buffer_requests") if is_old else text
+    return text.replace("request_buffers 64KiB", "buffer_requests\nmax_buffer_size 64KiB") if is_old else text
 
 
 class Proxy:
@@ -43,7 +43,6 @@ class Proxy:
 
     name = ""
     reload_ends_websockets = False
-    buffers_uploads = False  # the proxy chooses an instance only when it has the whole request body
     retries = True  # the proxy retries a request at another instance if the first one has died
     announce_options: Sequence[str] = ()  # additional options for `kvctl announce`
 
@@ -197,6 +196,7 @@ class Envoy(ControlPlane):
         self.address, self._admin = f"127.0.0.1:{port}", f"127.0.0.1:{admin}"
         self.url = f"http://{self.address}/"
         self._starts = 0
+        self.options: Sequence[str] = ()  # additional options for Envoy
 
     async def route(self, *options: str) -> Program:
         if not any("--envoy-listener" in each for each in options):
@@ -213,7 +213,7 @@ class Envoy(ControlPlane):
         words = ["--concurrency", "1", "-l", "warning", "-c", str(path), "--drain-time-s", "1"]
         words += ["--base-id", str(self._base_id), "--restart-epoch", str(self._starts)]
         self._starts += 1
-        return await self.env.programs.start("envoy", [self._program, *words])
+        return await self.env.programs.start("envoy", [self._program, *words, *self.options])
 
     async def reload(self) -> None:
         await self.start()
@@ -294,7 +294,6 @@ class Nginx(Proxy):
     """nginx with the configuration from docs/how-to/route-nginx.md."""
 
     name = "nginx"
-    buffers_uploads = True
 
     def __init__(self, env: Environment, folder: Path) -> None:
         super().__init__(env, folder)
