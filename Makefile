@@ -174,6 +174,7 @@ docs: $(STAMP)   ## regenerate the reference pages in docs/generated/
 	$(BIN)/python -m tools.kvctl_page > docs/generated/kvctl.md
 	$(BIN)/python -m tools.kvstore_page > docs/generated/kvstore.md
 	$(BIN)/python -m tools.python_page > docs/generated/python-reference.md
+	$(BIN)/python -m tests.support.routing.behavior_page > docs/generated/proxies.md
 
 sim: $(STAMP)    ## print one simulated schedule, event by event: make sim SEED=n
 	$(RUN) -m tests.verification simulation --first-seed $(or $(SEED),1) --trace

@@ -1,4 +1,4 @@
-"""What tools/ has generated is up to date."""
+"""The generated pages are up to date."""
 
 import subprocess
 import sys
@@ -12,12 +12,13 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize(
     ("file", "tool"),
     [
-        ("docs/generated/kvctl.md", "kvctl_page"),
-        ("docs/generated/kvstore.md", "kvstore_page"),
-        ("docs/generated/python-reference.md", "python_page"),
+        ("docs/generated/kvctl.md", "tools.kvctl_page"),
+        ("docs/generated/kvstore.md", "tools.kvstore_page"),
+        ("docs/generated/python-reference.md", "tools.python_page"),
+        ("docs/generated/proxies.md", "tests.support.routing.behavior_page"),
     ],
 )
 def test_generated_file_is_up_to_date(file, tool):
-    command = [sys.executable, "-m", f"tools.{tool}"]
+    command = [sys.executable, "-m", tool]
     made = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    assert (ROOT / file).read_text() == made.stdout, f"{file} is stale: python -m tools.{tool} > {file}"
+    assert (ROOT / file).read_text() == made.stdout, f"{file} is stale: python -m {tool} > {file}"

@@ -1,7 +1,6 @@
 """HAProxy with deploy/haproxy-sites.cfg, and `kvctl route haproxy` without --service."""
 
 import asyncio
-import re
 import signal
 
 import aiohttp
@@ -12,8 +11,8 @@ from kvstore.client import Client
 from kvstore.discovery import announce
 from kvstore.services.routing.haproxy.runtime_api import ask
 from kvstore.shared.routes import ROUTES_ROOT
-from tests.support.pages import ROOT
 from tests.support.routing import sites
+from tests.support.routing.site_proxies import PooledHaproxy
 from tools.launcher.proxies import Haproxy
 from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
@@ -26,24 +25,6 @@ async def client(store):
     async with Client(store.endpoint) as connected:
         await connected.delete("/kvstore/", prefix=True)
         yield connected
-
-
-class PooledHaproxy(Haproxy):
-    def __init__(self, env, folder, size=100):
-        super().__init__(env, folder, mode="-W")
-        self.configure(size)
-
-    def configure(self, size):
-        text = (ROOT / "deploy/haproxy-sites.cfg").read_text().replace("/run/haproxy/admin.sock", self.socket)
-        text = re.sub(r"(?m)^backend kv-(\d+)\n", lambda line: line[0] if int(line[1]) <= size else "", text)
-        self.config.write_text(text.replace(":8080", f":{self.port}"))
-
-    async def route(self, *options):
-        return await self.env.kvctl("router", "route", "haproxy", f"--socket={self.socket}", *options)
-
-    async def backends(self):
-        (text,) = await ask(self.socket, ["show map /dev/null"])
-        return sorted(re.findall(r"(\S+)@backend (\S+)", text))
 
 
 @pytest.mark.smoke

@@ -10,15 +10,15 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.shared.instance import Instance, encode
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
+from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route
 from tests.support.pages import ROOT
 from tests.support.routing import sites
-from tests.support.routing.instances import name_responder
+from tests.support.routing.instances import name_responder, raw_responder
+from tests.support.routing.site_proxies import start_caddy, start_nginx
+from tests.support.tcp_server import tcp_server
 from tools.code_blocks import blocks
 from tools.launcher.certificates import Authority
 from tools.launcher.ports import free_ports
-from tools.launcher.programs import require_program
-from tools.launcher.proxies import caddyfile_template
 from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
@@ -60,44 +60,11 @@ async def put_instance(client, service, address, **fields):
     return instance.key
 
 
-async def start_nginx(env, folder):
-    """Starts nginx with deploy/nginx-routes.conf.j2, and returns its URL."""
-    (port,) = free_ports(1)
-    text = (ROOT / "deploy/nginx-routes.conf.j2").read_text()
-    template, output = folder / "routes.j2", folder / "routes.conf"
-    template.write_text(text.replace("listen 8080", f"listen 127.0.0.1:{port}"))
-    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    paths = " ".join(f"{kind}_temp_path {folder};" for kind in kinds)
-    (folder / "nginx.conf").write_text(
-        f"daemon off; pid {folder}/pid; events {{}} http {{ access_log off; {paths} include {output}; }}"
-    )
-    nginx = f"{require_program('nginx')} -c {folder}/nginx.conf -e {folder}/error.log"
-    commands = [f"--check={nginx} -t", f"--reload={nginx} -s reload"]
-    router = await env.kvctl("router", "route", "template", str(template), f"--output={output}", *commands)
-    await router.wait_line("wrote ")
-    await env.programs.start("nginx", nginx.split())
-    return f"http://127.0.0.1:{port}"
-
-
 @contextlib.asynccontextmanager
 async def running_caddy(env, folder, more="", server_name="shop.example"):
-    """Starts Caddy with deploy/https/Caddyfile.j2 and its own certificate authority. Yields the URL of a plaintext
-    relay to its HTTPS port, so that any Host header can be sent. `more` is appended to the template."""
-    caddy = require_program("caddy")
-    admin, dns, http, https = free_ports(4)
-    options = f"local_certs\ndefault_bind 127.0.0.1\nhttp_port {http}\nhttps_port {https}"
-    text = caddyfile_template().replace("# email you@example.com", options)
-    assert "local_certs" in text, "Caddy must not contact a public certificate authority"
-    template, output = folder / "Caddyfile.j2", folder / "Caddyfile"
-    template.write_text(text.replace(":2019", f":{admin}").replace(":8053", f":{dns}") + more)
-    server = await env.kvctl("dns", "route", "dns", "--zone=kv.internal", f"--listen=127.0.0.1:{dns}")
-    reload = f"--reload={caddy} reload --config {output}"
-    router = await env.kvctl("router", "route", "template", str(template), f"--output={output}", reload)
-    await router.wait_line("wrote ")
-    await server.wait_line("listening on")
-    home = dict.fromkeys(("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(folder))
-    running = await env.programs.start("caddy", [caddy, "run", "--config", str(output)], home)
-    await running.wait_line("serving initial configuration")
+    """Starts Caddy, and yields the URL of a plaintext relay to its HTTPS port, so that any Host header can be sent.
+    `more` is appended to the template."""
+    https = (await start_caddy(env, folder, more=more)).port
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
 
@@ -117,7 +84,7 @@ async def running_caddy(env, folder, more="", server_name="shop.example"):
 
 @pytest.mark.smoke
 async def test_nginx_routes_by_host_and_path(env, client, tmp_path):
-    url = await start_nginx(env, tmp_path)
+    url = (await start_nginx(env, tmp_path)).url
     await sites.check_matching(url, [("shop.example", "/", 404)])
     async with sites.all_sites(env.endpoint), odd_sites(client):
         await sites.check_matching(url, sites.CASES + ODD_CASES)
@@ -129,6 +96,38 @@ async def test_caddy_routes_by_host_and_path(env, client, tmp_path):
     async with running_caddy(env, tmp_path) as url, sites.all_sites(env.endpoint), odd_sites(client):
         await sites.check_matching(url, ODD_CASES)
         await sites.check_matching(url)
+
+
+async def test_caddy_serves_new_sites_despite_a_stored_claim_with_invalid_punycode(env, client, tmp_path):
+    await client.put(f"{ROUTES_ROOT}books/xn--bcher-kv.example/", CLAIM_VALUE)
+    international = "xn--strae-oqa.example"  # straße.example, which is valid only since IDNA 2008
+    async with (
+        running_caddy(env, tmp_path, server_name=international) as url,
+        sites.site(client, "street", [international]),
+    ):
+        await sites.check_matching(url, [(international, "/", "street"), ("xn--bcher-kv.example", "/", 404)])
+
+
+async def test_nginx_sends_an_upload_to_another_instance_if_one_refuses_the_connection(env, client, tmp_path):
+    async with http_server(name_responder("a")) as address, aiohttp.ClientSession() as session:
+        for each in (address, f"127.0.0.1:{free_ports(1)[0]}"):
+            await put_instance(client, "shop", each)
+        await client.put(claim_key("shop", parse_route("shop.example")), CLAIM_VALUE)
+        url = (await start_nginx(env, tmp_path)).url
+        await sites.check_matching(url, [("unknown.example", "/", 404)])
+        for _ in range(4):
+            async with session.post(url, headers={"Host": "shop.example"}, data=bytes(500_000)) as response:
+                assert (response.status, await response.text()) == (200, "a")
+
+
+async def test_nginx_uses_tls_for_instances_with_the_protocol_https(env, client, tmp_path):
+    pair = Authority(tmp_path).issue("instance")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pair.cert, pair.key)
+    async with tcp_server(raw_responder(b"HTTP/1.0 200 OK\r\n\r\nshop /"), context=context) as address:
+        await put_instance(client, "shop", address, protocol="https")
+        await client.put(claim_key("shop", parse_route("shop.example")), CLAIM_VALUE)
+        await sites.check_matching((await start_nginx(env, tmp_path)).url, [("shop.example", "/", "shop")])
 
 
 async def test_caddy_keeps_sessions_and_its_configuration_while_instances_change(env, client, tmp_path):
@@ -151,7 +150,9 @@ async def test_caddy_keeps_sessions_and_its_configuration_while_instances_change
 
         async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
             await until(partial(retried, answers, session, {"a", "b"}), "both instances respond")
-        async with aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True)) as session:
+        async with aiohttp.ClientSession(
+            cookie_jar=aiohttp.CookieJar(unsafe=True, treat_as_secure_origin=url)
+        ) as session:
             (chosen,) = await answers(session)
             await client.delete(keys.pop(chosen))
             await until(partial(answers, session, set(keys)), "the session moves to the other instance")

@@ -1,6 +1,7 @@
 """A set of sites and the responses that every proxy must give for them.
 
 A proxy's test starts the proxy without --service, and then calls check_matching() and check_adding_a_site().
+behavior.py has the cases for everything other than matching.
 """
 
 import asyncio
@@ -111,10 +112,10 @@ async def responder(session, url, host, target, method="GET"):
     return service if received == target else f"{service} received {received!r}"
 
 
-async def check_matching(url, cases=CASES):
+async def check_matching(url, cases=CASES, session=None):
     """Waits until the proxy at `url` gives the expected response in every case, and fails if it never does."""
     deadline = asyncio.get_running_loop().time() + SETTLE_S
-    async with aiohttp.ClientSession() as session:
+    async with contextlib.nullcontext(session) if session else aiohttp.ClientSession() as session:
         while True:
             results = [
                 (host, target, await responder(session, url, host, target)) for host, target, _ in cases
