@@ -45,12 +45,6 @@ GRPC = Behavior(
     [b"one", b"two", "127.0.0.1"],
     {
         "builtin": Difference("fails", "no", "The built-in proxy has no HTTP/2."),
-        "haproxy": Difference(
-            "fails",
-            "one service",
-            "HAProxy needs `proto h2` on each server. Give a gRPC service its own backend, and a router with "
-            "`--service` and `--server-options 'proto h2'`.",
-        ),
         "nginx": Difference(
             "fails",
             "with TLS",

@@ -47,7 +47,7 @@ To write the file once, before the application starts:
 web.conf.j2 is a Jinja2 template:
   upstream web {
   {% for one in instances %}
-    server {{ one.ip_address }} weight={{ one.weight }};
+    server {{ one.ip_address }} weight={{ one.weight }} max_fails=0;
   {% else %}
     server 127.0.0.1:9 down;
   {% endfor %}
