@@ -31,7 +31,6 @@ from kvstore.services.routing.xds.kinds import Resource, resource
 from kvstore.shared.instance import join_address
 from kvstore.shared.routes import UNTRUSTED_HEADERS, RouteTable
 
-HTTP2 = frozenset(("h2c", "h2", "http2", "grpc"))  # values of an instance's protocol that mean HTTP/2
 OPTIONS = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 PREVIOUS_HOSTS = "type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate"
 # When an instance dies, requests that it has not processed are sent to another instance. Requests with safe methods
