@@ -64,6 +64,9 @@ class LeaseClock:
         self._runs_until = math.inf
         """The real time at which the clock stops unless tick() is called, as when the process is paused."""
         self._delayed_until = 0.0
+        self._reported_until = 0.0
+        """The end of the last delay that this member has reported, including the time to recover from it."""
+        self._ticked_at = math.inf
         self._stopped_at = 0.0
         self._waits: dict[int, float] = {}
         """The start time of each request that begin_wait() has registered, oldest first."""
@@ -75,6 +78,12 @@ class LeaseClock:
 
     def now(self) -> float:
         return min(self._now(), self._runs_until) - self._behind_s
+
+    @property
+    def is_member_slow(self) -> bool:
+        """Whether this member is slow, or was a moment ago. Clients may then leave it for another member."""
+        now = self._now()
+        return now < self._reported_until or now - self._ticked_at > self._interval_s + self._tolerated_s
 
     def begin_wait(self) -> int:
         """Registers a request on which a renewal depends, and returns the argument for end_wait(). The request counts
@@ -92,6 +101,7 @@ class LeaseClock:
         if delay_s <= self._tolerated_s:
             return
         stop_s = min(delay_s, RECOVERY_S + next_report_s)
+        self._reported_until = max(self._reported_until, self._now() + stop_s)
         if self._driver.is_leader:
             self._stop_for(stop_s)
         elif self._driver.leader_id:
@@ -111,6 +121,8 @@ class LeaseClock:
         """Decides whether the clock runs until the next tick. `late_s` is the delay of this call, in seconds."""
         driver, now = self._driver, self._now()
         self._behind_s += max(0.0, now - self._runs_until)
+        self._ticked_at = now
+        self.report_delay(late_s)
         if not driver.unapplied or driver.machine.applied_index != self._applied_index:
             self._applied_index, self._applied_at = driver.machine.applied_index, now
         if self._waits:
@@ -118,7 +130,7 @@ class LeaseClock:
         is_stopped = False
         if driver.is_leader and len(driver.machine.lessor):
             stalled_s = max(now - self._applied_at, self._without_quorum_s(now))
-            self.report_delay(max(stalled_s, late_s, now - self._had_leader_at - self._interval_s))
+            self.report_delay(max(stalled_s, now - self._had_leader_at - self._interval_s))
             # A stall uses up the budget too. Otherwise alternating stalls and delays could stop the clock forever.
             is_delayed = now < self._delayed_until and self._budget.take(now, self._interval_s + late_s)
             is_stopped = is_delayed or stalled_s > self._tolerated_s

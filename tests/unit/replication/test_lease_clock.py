@@ -148,6 +148,18 @@ def test_follower_reports_a_slow_request_to_the_leader(harness):
     assert harness.notices[-1] == (2, PeerMessage.RENEWALS_DELAYED, struct.pack(">f", RECOVERY_S))
 
 
+def test_paused_follower_knows_that_it_is_slow_before_its_next_tick(harness):
+    """It may first find the connections that its clients have closed."""
+    harness.driver.is_leader, harness.driver.leader_id = False, 2
+    assert not harness.clock.is_member_slow
+    harness.now += 0.7
+    assert harness.clock.is_member_slow
+    harness.clock.tick(0.6)
+    assert harness.clock.is_member_slow and len(harness.notices) == 1
+    harness.run(0.7)
+    assert not harness.clock.is_member_slow
+
+
 @pytest.mark.parametrize(
     "payload, stop_s",
     [

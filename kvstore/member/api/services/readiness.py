@@ -168,10 +168,13 @@ class AnnounceStream:
         self._finish()
 
     def cancelled(self) -> None:
-        waited_s = self._context.now() - self._waiting_since if self._unanswered else 0.0
-        if self._context.is_stopping or waited_s > PATIENCE_SHARE * self._ttl_ms / 1000:
+        if self._context.is_stopping or self._lease_manager.clock.is_member_slow or self._has_waited_long():
             self._holds = False  # no grace period: the announcer is probably alive
         self._begin_grace()
+
+    def _has_waited_long(self) -> bool:
+        waited_s = self._context.now() - self._waiting_since
+        return self._unanswered > 0 and waited_s > PATIENCE_SHARE * self._ttl_ms / 1000
 
     def drained(self) -> None:
         """Does nothing: responses are small, and at most UNANSWERED_MAX are pending."""

@@ -198,7 +198,13 @@ KEEP_ALIVE = AnnounceRequest(keep_alive=KeepAlive()).SerializeToString()
 
 @pytest.mark.parametrize(
     "cause, has_grace",
-    [("killed", True), ("killed during a renewal", True), ("gave up", False), ("shutdown", False)],
+    [
+        ("killed", True),
+        ("killed during a renewal", True),
+        ("gave up", False),
+        ("slow member", False),
+        ("shutdown", False),
+    ],
 )
 def test_grace_period_starts_only_if_the_announcer_is_probably_dead(api, cause, has_grace):
     stream = announce(api, b"s/one")
@@ -208,6 +214,9 @@ def test_grace_period_starts_only_if_the_announcer_is_probably_dead(api, cause, 
         api.lease_manager.renew = lambda lease_id, done: None
         stream.message(KEEP_ALIVE)
     api.now += 0.01 if cause == "killed during a renewal" else 1.0
+    if cause == "slow member":
+        api.context.driver.is_leader = True
+        api.lease_manager.clock.report_delay(0.5)
     api.context.is_stopping = cause == "shutdown"
     stream.cancelled()
     assert [kind for kind, _ in api.proposed[1:]] == [Kind.ANNOUNCE_END] * has_grace
