@@ -147,9 +147,9 @@ class RouteClaims:
                 # One instance per claim is watched. It is chosen at random, so that its exit wakes few announcers.
                 instances = sorted(table, key=lambda _: random.random())
                 listed_by = {
-                    claim_key(service, parse_route(text)): key
+                    claims_prefix(service) + f"{route}/".encode(): key
                     for key, one in instances
-                    for text in one.routes
+                    for route in one.routes
                 }
                 if unlisted := [key for key in claims if key not in listed_by][:MAX_ROUTES]:
                     # An instance that is announced in the meantime may rely on the claim.

@@ -42,5 +42,5 @@ def pytest_collection_modifyitems(items):
     """Marks all tests as deep, except one for each proxy with kvstore, which `make test` runs too."""
     for item in items:
         is_smoke = item.get_closest_marker("smoke") and "[etcd]" not in item.name
-        if item.path.parent == Path(__file__).parent and not is_smoke:
+        if Path(__file__).parent in item.path.parents and not is_smoke:
             item.add_marker("deep")

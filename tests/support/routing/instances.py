@@ -12,6 +12,7 @@ from kvstore.services.routing.builtin.listener import Listener
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.service import Options
 from kvstore.shared.instance import Instance, State
+from tests.support.routing.directories import set_instances
 from tests.support.tcp_server import tcp_server
 from tools.launcher.routing import http_server
 
@@ -81,7 +82,7 @@ class LocalProxy:
         self._update_proxy()
 
     def _update_proxy(self):
-        self.proxy.update([self.instances[name] for name in sorted(self.instances)])
+        set_instances(self.proxy, [self.instances[name] for name in sorted(self.instances)])
 
     async def connect(self):
         host, _, port = self.listener.address.rpartition(":")

@@ -192,7 +192,7 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
     warnings = SettingWarnings({Setting.TLS: reason, Setting.HTTP2: reason})
     followed = following(
         settings,
-        (proxy.update_directory, reporter.update, lambda *_: reporter.settled(), warnings.update),
+        (proxy.update, reporter.update, lambda *_: reporter.settled(), warnings.update),
         reporter.run,
         service=options["service"],
         keep_empty=options["keep_empty"],

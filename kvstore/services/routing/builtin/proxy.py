@@ -13,7 +13,7 @@ free, and so may the idle client connections together. A busy service can theref
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence, Set
+from collections.abc import Set
 from typing import Final
 
 from kvstore.services.routing.builtin.access_log import AccessLog
@@ -24,7 +24,6 @@ from kvstore.services.routing.builtin.pool import idle_connections
 from kvstore.services.routing.builtin.service import Options, ServiceProxy
 from kvstore.services.routing.builtin.upstreams import Upstream
 from kvstore.services.routing.directory import Directory
-from kvstore.shared.instance import Instance
 from kvstore.shared.routes import RouteTable
 
 MAX_HELD_PER_FREE: Final = 4
@@ -52,10 +51,7 @@ class BuiltinProxy:
         if only_service:
             self._service(only_service)
 
-    def update(self, instances: Sequence[Instance]) -> None:
-        self.services[self.only_service].update(instances)
-
-    def update_directory(self, directory: Directory, changed: Set[str]) -> None:
+    def update(self, directory: Directory, changed: Set[str]) -> None:
         for name in changed:
             self._service(name).update(directory.services.get(name, ()))
         unused = self._leaving | changed

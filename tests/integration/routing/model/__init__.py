@@ -1,0 +1,1 @@
+"""Routes and instances through changes of services, routers and the store."""
