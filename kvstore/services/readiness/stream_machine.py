@@ -37,7 +37,7 @@ class State(Enum):
 
 
 class Conflict(Enum):
-    """What to do about an instance name that another announcer holds."""
+    """The ways to handle an instance name that another announcer holds."""
 
     TAKE_OVER = auto()  # announce again immediately
     STAND_BY = auto()  # another announcer has this container

@@ -1,4 +1,4 @@
-"""What clients of the built-in proxy see of failing instances, a shutdown, a lost store and process limits."""
+"""The built-in proxy with failing instances, a shutdown, a lost store, new certificates and process limits."""
 
 import asyncio
 import contextlib

@@ -111,7 +111,7 @@ async def test_end_of_one_side_closes_the_other():
 
 @pytest.mark.parametrize("way", ["drain", "withdraw", "stop"])
 async def test_both_ends_get_code_1001_at_the_limit(way):
-    """The websocket goes on until then."""
+    """The websocket keeps working until the limit."""
     async with echoing(timeouts=Timeouts(drain_s=0.8), stop_timeout_s=0.8) as (local, echo):
         async with local.client.ws_connect("/") as socket:
             if way == "stop":

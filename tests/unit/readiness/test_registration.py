@@ -1,22 +1,30 @@
-"""A Registration: what it does after a failure, when it renews, and the address of an instance that has only a port."""
+"""Registration: recovery from failures, slow logins, renewal times, and addresses that consist only of a port."""
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.services.readiness import own_address
+from kvstore.client import Client
+from kvstore.client.errors import RequestTimeout
+from kvstore.client.rpc.caller import Caller
+from kvstore.services.readiness import own_address, retry_backoff
 from kvstore.services.readiness.registration import Registration
-from kvstore.services.readiness.streamed import renewal_pause_s
+from kvstore.services.readiness.streamed import StreamRegistration, renewal_pause_s
+from kvstore.services.readiness.terms import Terms
+from kvstore.shared.backoff import Backoff
 from kvstore.shared.instance import Instance, at_host, default_id
+from tools.launcher.cluster import running_cluster
+from tools.launcher.waiting import until
 
 
-async def test_it_begins_again_after_an_exception_that_nobody_expects():
-    """The service is healthy, and needs its traffic."""
+async def test_registration_restarts_after_an_unexpected_exception():
+    """A bug in the announcer must not take the traffic away from a healthy service."""
     again = asyncio.Event()
-    failures = [KeyError("nobody expects it")]
+    failures = [KeyError("unexpected")]
 
     async def prefer_leader():
         if failures:
@@ -30,9 +38,51 @@ async def test_it_begins_again_after_an_exception_that_nobody_expects():
     running.cancel()
 
 
+async def test_instance_stays_announced_while_a_login_waits_for_20_s(monkeypatch):
+    """The wait is simulated: each login uses up its timeout immediately, until 20 s have been used."""
+    instance, leases, logins = Instance("web", "a", "10.0.0.1:80"), [], []
+    authenticate = Caller._authenticate
+
+    async def queued_login(caller, endpoint, timeout_s):
+        logins.append(timeout_s)
+        if sum(logins) < 20:
+            raise RequestTimeout("the login is still queued")
+        return await authenticate(caller, endpoint, timeout_s)
+
+    monkeypatch.setattr(Caller, "_authenticate", queued_login)
+    monkeypatch.setattr(retry_backoff, "store_backoff", lambda ttl_s=0.0: Backoff(0.001, 0.001))
+    with running_cluster(flags=["--bcrypt-cost=4"]) as cluster:
+        async with Client(cluster.endpoints) as client:
+            await client.user_add("root", "secret")
+            await client.user_grant_role("root", "root")
+            await client.auth_enable()
+        async with Client(cluster.endpoints, user="root", password="secret") as client:
+            terms = Terms(
+                60_000, 60_000, False, AsyncMock(), lambda lease_id, _: leases.append(lease_id), Mock()
+            )
+            registration = StreamRegistration(client, terms)
+            registration.hold(instance)
+            running = asyncio.create_task(registration.run())
+            await until(lambda: leases, "the announcement after the first login")
+            (before,) = (await client.get(instance.key)).kvs
+            logins.clear()
+            client.caller._login.token = (
+                "lost.1"  # a restart of the member loses the token and breaks the stream
+            )
+            registration._stream.cancel()
+            await until(lambda: len(leases) > 1, "the announcement after the second login")
+            (after,) = (await client.get(instance.key)).kvs
+            assert leases == [before.lease] * 2
+            assert after.create_revision == before.create_revision
+            assert sum(logins[:-1]) < 20 <= sum(logins), "no login follows the one that succeeded"
+            assert len(logins) <= 4
+            running.cancel()
+            await asyncio.wait([running])
+
+
 @given(st.floats(0, 1e6), st.floats(0, 1e6), st.floats(0, 0.999))
 def test_instances_of_a_process_are_renewed_together(one, other, phase):
-    """Whenever they were announced: after one pause both are at a multiple of the same interval."""
+    """After one pause, two instances are at a multiple of the same interval, whenever they were announced."""
     every_s = 0.5
     pauses = [renewal_pause_s(every_s, now, phase) for now in (one, other)]
     assert all(every_s / 10 <= pause_s <= 1.1 * every_s for pause_s in pauses)
@@ -64,13 +114,13 @@ def test_store_on_this_machine_is_reached_over_loopback(endpoint):
         ("127.0.0.1:2379", [], "127.0.0.1"),
     ],
 )
-async def test_advertised_addresses_count_where_the_store_is_reached_over_loopback(
+async def test_advertised_addresses_are_used_if_the_store_is_reached_over_loopback(
     endpoint, advertised, host, monkeypatch
 ):
     monkeypatch.setattr(own_address, "local_host", lambda name: "10.0.0.1" if "10.0" in name else "127.0.0.1")
 
     async def ask():
-        assert advertised is not None, "it is not needed"
+        assert advertised is not None, "the member list is not needed for a remote endpoint"
         return advertised
 
     assert await own_address.own_host(endpoint, ask) == host

@@ -114,8 +114,7 @@ async def test_probes_of_a_half_closed_client_become_the_start_of_its_response(e
     assert (rest[:10], rest[-6:]) == (b"1 200 OK\r\n", b"\r\n\r\nok")
 
 
-async def test_client_that_leaves_a_silent_stream_cancels_its_request(monkeypatch):
-    monkeypatch.setattr(client_module, "PROBE_S", -1.0)  # the response began longer ago than this
+async def test_client_that_leaves_a_silent_stream_cancels_its_request():
     is_closed = asyncio.Event()
 
     async def stream(reader, writer):
@@ -128,6 +127,8 @@ async def test_client_that_leaves_a_silent_stream_cancels_its_request(monkeypatc
         reader, writer = await local.connect()
         writer.write(GET)
         await read_head(reader)
+        (connection,) = local.proxy.connections
+        connection.streaming_since -= client_module.PROBE_S  # as if that time had passed
         writer.close()
         await asyncio.wait_for(is_closed.wait(), 10)
 
