@@ -43,9 +43,8 @@ class ClientConnection(Connection):
     def eof_received(self) -> bool:
         self.end(None)
         has_request = bool(self.buffer) or self in self._proxy.busy_connections
-        is_late = (
-            self._loop.time() > self.streaming_since + PROBE_S
-        )  # a half-close follows the request directly
+        # A half-close follows the request directly, so a later one is a disconnect.
+        is_late = self._loop.time() > self.streaming_since + PROBE_S
         if not has_request or is_late or self.transport.get_extra_info("sslcontext"):
             self._task.cancel()
             return False
@@ -83,7 +82,6 @@ class ClientConnection(Connection):
         ip = address[0] if address else "unknown"
         scheme = b"https" if self.transport.get_extra_info("sslcontext") else b"http"
         peer = Peer(ip, scheme, ip in options.trusted)
-        may_idle = proxy.may_idle
         while True:
             request = Request(self)
             self.set_timeout(KEEPALIVE_S)
@@ -92,7 +90,7 @@ class ClientConnection(Connection):
             except InvalidMessage as error:
                 self.write(error_response(request, 400, f"invalid request: {error}", keeps_alive=False))
                 return False
-            exchange = Exchange(request, peer, options.timeouts.read_s, may_idle)
+            exchange = Exchange(request, peer, options.timeouts.read_s, proxy.may_idle)
             await proxy.handle(exchange)
             self.write(exchange.buffered_response)
             if not exchange.keeps_alive:

@@ -26,7 +26,7 @@ from kvstore.services.routing.builtin.upstreams import Upstream
 from kvstore.services.routing.directory import Directory
 from kvstore.shared.routes import RouteTable
 
-MAX_HELD_PER_FREE: Final = 4
+MAX_HELD_PER_FREE: Final = 4  # a single busy service gets 80% of the descriptors
 
 
 class BuiltinProxy:
