@@ -37,10 +37,10 @@ async def good(backend):
 
 
 class Load:
-    """Long answers, uploads and websockets, one after another. failures: of those that were cut off."""
+    """Repeats long downloads, uploads and WebSocket sessions, and records those that fail."""
 
-    def __init__(self, url):
-        self._url = url
+    def __init__(self, url, *, keep_alive):
+        self._url, self._keep_alive = url, keep_alive
         self.failures = []
         self.done = dict.fromkeys((self.download, self.upload, self.talk), 0)
 
@@ -66,7 +66,9 @@ class Load:
                 await asyncio.sleep(CHUNK_INTERVAL_S)
 
     async def run(self, kind):
-        async with aiohttp.ClientSession() as session:
+        async with aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(force_close=not self._keep_alive)
+        ) as session:
             while True:
                 try:
                     await kind(session)
@@ -158,7 +160,8 @@ async def run_deployments(kind, env, folder, behaviours):
         await until(lambda: all(one.names for one in clients), "requests are answered")
         for one in clients:
             one.failures.clear()
-        load = Load(proxy.url)
+        # A reload of nginx closes idle connections, and a client does not repeat a POST that races with that.
+        load = Load(proxy.url, keep_alive=kind != "nginx")
         loading = [group.create_task(load.run(each)) for each in load.done]
         for number, behaviour in enumerate(behaviours, start=1):
             version = f"v{number}"
