@@ -55,8 +55,9 @@ from kvstore.member.server.startup.data_directory import Predecessor, TakeOver, 
 from kvstore.member.server.startup.first_election import wait_for_leader
 from kvstore.member.server.startup.repair_host import RepairHost
 from kvstore.member.server.weekly_check import WeeklyCheck
+from kvstore.member.settings.certs_dir import refuse_unused_certificate
 from kvstore.member.settings.config import Config, ConfigError
-from kvstore.member.settings.data_dir import DataDir, DataDirError, warn_about_nested_data
+from kvstore.member.settings.data_dir import DataDir, DataDirError, refuse_misplaced_data
 from kvstore.member.settings.memory import available_bytes
 from kvstore.member.state.machine import MAP_BYTES, StateMachine, is_corrupt, stored_conf
 from kvstore.member.state.storage.backend import DATABASE, StorageFailed
@@ -169,6 +170,7 @@ class MemberServer:
         self._token_options = token_options(config.auth_token)
         # The etcd member that this member replaces may still be running and hold the ports.
         self._sockets = None if has_etcd(config.data_dir) else self._bind()
+        given_data_dir = config.data_dir  # in an etcd's directory, the member uses a subdirectory
         directory, predecessor = open_directory(config, self._take_over)
         config = self.config = replace(config, data_dir=directory.path)
         self._open_tls(directory.path)
@@ -179,7 +181,9 @@ class MemberServer:
         elif stored_conf(directory.db):
             raise MemberFailed(fatal.lost_log_text(directory))
         else:
-            warn_about_nested_data(directory.path)
+            refuse_misplaced_data(given_data_dir)
+            if config.client_tls.is_empty and config.peer_tls.is_empty:
+                refuse_unused_certificate(os.environ)
             config = await self._find_members()
             if config.initial_cluster_state == "existing":
                 new_log = await bootstrap.join_cluster(config, self._peer_dialing), EMPTY_CONF

@@ -57,6 +57,22 @@ def expand(values: dict[str, Any], given: Mapping[str, Given]) -> list[Notice]:
     return [Notice("client certificates are also accepted on the peer port", where, reason)]
 
 
+def refuse_unused_certificate(environment: Mapping[str, str]) -> None:
+    """Raises ConfigError if kvstore.service has started this member and its host has a member certificate. It is called
+    for a new member without TLS, which would otherwise form a separate cluster that anybody can use."""
+    configuration = environment.get("CONFIGURATION_DIRECTORY", "")  # set by systemd
+    directory = os.path.join(configuration, "certs")
+    if os.path.basename(configuration) == "kvstore" and (
+        os.path.exists(os.path.join(directory, MEMBER_CERT))
+        or (os.path.isdir(directory) and not os.access(directory, os.X_OK))
+    ):
+        raise ConfigError(
+            f"{directory} holds a member's certificate, but no setting enables TLS: run `kvctl host add` for this "
+            "host and copy its directory again, which then includes member.env; for a member without TLS, remove "
+            f"{directory}"
+        )
+
+
 def _use_https(values: dict[str, Any], explicit: Mapping[str, str], where: str) -> None:
     """Changes the default URLs to https, and rejects http URLs that were set explicitly."""
     for name in (*_URLS, "initial-cluster"):

@@ -124,22 +124,20 @@ def acquire(path: str) -> DataDir:
         time.sleep(0.01)
 
 
-def warn_about_nested_data(path: str) -> None:
-    """Logs a warning if a subdirectory of a new data directory is the data directory of kvstore or etcd. The usual
-    cause is a volume that is mounted one level too high. It is not an error, because the subdirectory may be a
-    backup."""
-    for name in sorted(os.listdir(path)):
-        nested = os.path.join(path, name)
+def refuse_misplaced_data(path: str) -> None:
+    """Raises DataDirError if the parent or a subdirectory of a new data directory is the data directory of kvstore or
+    etcd. The usual causes are a restore into the wrong directory, and a volume that is mounted one level too high. An
+    empty store would look healthy, and would have authentication off."""
+    path = os.path.abspath(path)
+    for other in (os.path.dirname(path), *(os.path.join(path, name) for name in sorted(os.listdir(path)))):
         try:
-            if not DataDir(nested, lock_fd=-1).has_log:
+            if not DataDir(other, lock_fd=-1).has_log:
                 continue
         except OSError:  # it belongs to another user
             continue
-        log.warn(
-            "starting with an empty data directory, although a subdirectory contains a member's data",
-            data_dir=path,
-            found=nested,
-            hint=f"to use that data, stop this member and start it with --data-dir {nested}",
+        raise DataDirError(
+            f"data directory {path} is empty, but {other} contains a member's data: to use that data, set --data-dir "
+            f"{other} or move {other}/member into {path}; to start without it, move it elsewhere"
         )
 
 

@@ -21,11 +21,11 @@ Examples:
   kvstore
       start a single member for local clients at http://localhost:2379, with data in default.etcd
 
-  kvstore --data-dir /var/lib/kvstore \\
+  kvstore --data-dir /var/lib/kvstore/member.etcd \\
       --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://10.0.0.1:2379
       start a single member that clients on other hosts can reach
 
-  kvstore --name n1 --data-dir /var/lib/kvstore \\
+  kvstore --name n1 --data-dir /var/lib/kvstore/member.etcd \\
       --listen-client-urls http://10.0.0.1:2379 --listen-peer-urls http://10.0.0.1:2380 \\
       --initial-advertise-peer-urls http://10.0.0.1:2380 \\
       --initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380

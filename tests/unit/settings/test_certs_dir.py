@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.member.settings.certs_dir import refuse_unused_certificate
 from kvstore.member.settings.config import ConfigError, load
 from kvstore.shared.certs_layout import MEMBER_MARKER
 from tests.support.programs import run_kvctl
@@ -73,3 +74,13 @@ def test_a_certificate_from_another_tool_needs_a_restriction_on_peers(tmp_path):
     config = load([DIRECTORY], {})
     assert not config.peer_tls.allowed_hostnames and "peer port" in config.notices[0].message
     assert not load([DIRECTORY, "--peer-cert-allowed-cn=n1"], {}).notices
+
+
+def test_a_member_certificate_that_the_unit_does_not_use_is_refused(tmp_path):
+    environment = {"CONFIGURATION_DIRECTORY": str(tmp_path / "kvstore")}
+    (tmp_path / "kvstore/certs").mkdir(parents=True)
+    refuse_unused_certificate(environment)
+    (tmp_path / "kvstore/certs/member.crt").touch()
+    refuse_unused_certificate({})
+    with pytest.raises(ConfigError, match="no setting enables TLS"):
+        refuse_unused_certificate(environment)

@@ -1,6 +1,8 @@
 """A member's directory: only its own files are removed, and --wal-dir puts the log on a separate disk."""
 
+import contextlib
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -111,16 +113,21 @@ def test_wrong_directories_for_the_log(tmp_path):
 @pytest.mark.parametrize(
     ("file", "found"),
     [
-        ("default.etcd/member/wal/0000000000000000-0000000000000000.wal", ["default.etcd"]),
-        (".hidden/member/wal/1.wal", [".hidden"]),
-        ("other/member/wal/notes.txt", []),
-        ("lost+found/file", []),
+        ("new/default.etcd/member/wal/0000000000000000-0000000000000000.wal", "new/default.etcd"),
+        ("new/.hidden/member/wal/1.wal", "new/.hidden"),
+        ("member/wal/1.wal", "."),
+        ("sibling/member/wal/1.wal", None),
+        ("new/other/member/wal/notes.txt", None),
+        ("new/lost+found/file", None),
     ],
 )
-def test_data_in_a_subdirectory_of_a_new_data_directory_is_reported(tmp_path, monkeypatch, file, found):
-    volume, warnings = tmp_path / "volume[1]", []
+def test_data_above_or_below_a_new_data_directory_is_refused(tmp_path, file, found):
+    volume = tmp_path / "volume[1]"
+    (volume / "new").mkdir(parents=True)
     (volume / file).parent.mkdir(parents=True)
     (volume / file).touch()
-    monkeypatch.setattr(data_dir.log, "warn", lambda message, **fields: warnings.append(fields["found"]))
-    data_dir.warn_about_nested_data(str(volume))
-    assert warnings == [str(volume / name) for name in found]
+    expected = pytest.raises(
+        DataDirError, match=re.escape(f"set --data-dir {volume / (found or '')} or move")
+    )
+    with expected if found else contextlib.nullcontext():
+        data_dir.refuse_misplaced_data(str(volume / "new"))

@@ -26,7 +26,7 @@ _WORDS = {"copy": "Copying", "follow": "Following", "compare": "Comparing"}
 @click.command(
     "migrate",
     cls=Command,
-    epilog="\b\nExamples:\n  kvctl migrate --from etcd-snapshot.db --data-dir /var/lib/kvstore\n"
+    epilog="\b\nExamples:\n  kvctl migrate --from etcd-snapshot.db --data-dir /var/lib/kvstore/member.etcd\n"
     "  kvctl migrate --from http://old-etcd:2379 --endpoints http://new:2379 --follow",
 )
 @click.argument("arguments", nargs=-1, metavar="")

@@ -220,10 +220,11 @@ restore_flags = all_of(
 
 @snapshot.command(
     "restore",
-    epilog="\b\nExample:\n  kvctl snapshot restore backup.db --name n1 --data-dir /var/lib/kvstore \\\n"
+    epilog="\b\nExample:\n  kvctl snapshot restore backup.db --name n1 --data-dir /var/lib/kvstore/member.etcd \\\n"
     "    --initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380 \\\n"
     "    --initial-advertise-peer-urls http://10.0.0.1:2380\n"
-    "  kvctl snapshot restore --archive file:///backup/kv --at 2026-12-20T14:03:10Z --data-dir /var/lib/kvstore",
+    "  kvctl snapshot restore --archive file:///backup/kv --at 2026-12-20T14:03:10Z \\\n"
+    "    --data-dir /var/lib/kvstore/member.etcd",
 )
 @click.argument("arguments", nargs=-1, metavar="[FILE]")
 @flag("--archive URL", "Restore from the archive of --archive-url instead of FILE.", default=None)
