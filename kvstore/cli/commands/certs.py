@@ -14,10 +14,10 @@ import click
 from click.core import ParameterSource
 
 from kvstore.certs import listing, rotation
-from kvstore.certs.authority import Identity
-from kvstore.certs.cluster import INSTALLED_AT, Cluster
+from kvstore.certs.cluster import create_clients, create_cluster, create_members
 from kvstore.certs.directory import Directory, Holder
 from kvstore.certs.names import CertsError, check_users, parse_members
+from kvstore.certs.settings import INSTALLED_AT, Ports, endpoints, membership
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import CommandGroup, Settings
 from kvstore.cli.run import write
@@ -55,8 +55,9 @@ valid_for_option = _validity("--valid-for", VALIDITY, "member and client certifi
 ca_valid_for_option = _validity("--valid-for", CA_VALIDITY, "the CA")
 
 
-def in_directory(function: Callable[..., None]) -> Callable[..., None]:
-    """Adds --dir to a command, whose function receives a Directory, and turns its errors into one line."""
+def in_directory(function: Callable[..., None], *, connects: bool = False) -> Callable[..., None]:
+    """Adds --dir to a command, whose function receives a Directory, and turns its errors into one line. `connects` says
+    that the command also connects to the cluster."""
 
     @click.option(
         "--dir", "path", default="certs", show_default=True, metavar="DIR", help="Directory of the CA."
@@ -64,7 +65,9 @@ def in_directory(function: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(function)
     def run(path: str, **flags: Any) -> None:
         context: click.Context | None = click.get_current_context()
-        while context is not None:  # ignoring the similar flag would change the wrong directory
+        while (
+            context is not None and not connects
+        ):  # ignoring the similar flag would change the wrong directory
             if context.get_parameter_source("certs_dir") is ParameterSource.COMMANDLINE:
                 raise bad_arguments("--certs-dir is for connecting to a cluster: `kvctl certs` takes --dir")
             context = context.parent
@@ -80,6 +83,9 @@ def in_directory(function: Callable[..., None]) -> Callable[..., None]:
             raise CommandFailed(f"{error.filename or path}: {error.strerror}") from None
 
     return run
+
+
+in_directory_and_cluster = functools.partial(in_directory, connects=True)
 
 
 def _report(verb: str, directory: Directory, holders: Sequence[Holder]) -> None:
@@ -124,13 +130,14 @@ def init(
 
     Each argument is one member. Its URLs use the first HOST, and its certificate is valid for every HOST.
     """
-    cluster = Cluster(parse_members(members), client_port, peer_port)
-    _report("Created", directory, cluster.create(directory, valid_for, ca_valid_for))
+    ports, parsed = Ports(client_port, peer_port), parse_members(members)
+    _report("Created", directory, create_cluster(directory, parsed, ports, valid_for, ca_valid_for))
+    urls = endpoints(ports, {member.name: ports.peer_url(member) for member in parsed})
     root = shlex.quote(str(directory.holder("client", "root").path.absolute()))
     click.echo(
         f"\nKeep {directory.path / 'ca.key'} private. Copy each member's directory to {INSTALLED_AT} on its host,\n"
         "owned by the user kvstore, and start kvstore.service. Then enable authentication:\n\n"
-        f"  export KVCTL_CERTS_DIR={root} KVCTL_ENDPOINTS={shlex.quote(','.join(cluster.endpoints))}\n"
+        f"  export KVCTL_CERTS_DIR={root} KVCTL_ENDPOINTS={shlex.quote(urls)}\n"
         "  kvctl user add root --no-password\n"
         "  kvctl auth enable"
     )
@@ -150,13 +157,16 @@ def create_ca(directory: Directory, valid_for: timedelta) -> None:
 @valid_for_option
 @in_directory
 def create_member(directory: Directory, members: Sequence[str], valid_for: timedelta) -> None:
-    """Create a directory with a certificate for each member."""
-    identities = {
-        directory.holder("member", member.name): Identity.of_member(member)
-        for member in parse_members(members)
-    }
-    directory.create(identities, valid_for)
-    _report("Created", directory, list(identities))
+    """Create a directory with a certificate for each member.
+
+    After `kvctl certs init`, the directory also has the settings to join that cluster. `kvctl host add` runs this
+    command and adds the member.
+    """
+    _report(
+        "Created",
+        directory,
+        create_members(directory, parse_members(members), valid_for, membership(directory)),
+    )
 
 
 @certs.command("create-client", example="certs create-client alice web --valid-for 90d")
@@ -169,9 +179,7 @@ def create_client(directory: Directory, users: Sequence[str], valid_for: timedel
     Add the user to the cluster with `kvctl user add USER --no-password`.
     """
     check_users(users)
-    identities = {directory.holder("client", user): Identity.of_user(user) for user in users}
-    directory.create(identities, valid_for)
-    _report("Created", directory, list(identities))
+    _report("Created", directory, create_clients(directory, users, valid_for))
 
 
 @certs.command("list", example="certs list -w table")

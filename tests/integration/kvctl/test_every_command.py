@@ -49,6 +49,8 @@ INVOCATIONS = {
             "certs list": "",
             "certs renew": "",
             **{f"certs rotate-ca {stage}": "" for stage in ("start", "reissue", "finish")},
+            "host add": "127.0.0.2",
+            **{f"host {verb}": "127.0.0.1 127.0.0.2" for verb in ("replace", "move")},
             "context list": "",
             "context set": f"a --endpoints {NOWHERE}",
             "context use": "a",

@@ -73,7 +73,7 @@ def initialized(tmp_path, monkeypatch):
 
 def test_files_and_modes():
     member = [f"members/n1/{name}" for name in ("ca.crt", "member.crt", "member.key", "member.env")]
-    client = [f"clients/root/{name}" for name in ("ca.crt", "client.crt", "client.key")]
+    client = [f"clients/root/{name}" for name in ("ca.crt", "client.crt", "client.key", "client.env")]
     assert set(contents()) == {f"certs/{name}" for name in ("ca.crt", "ca.key", *member, *client)}
     assert {path.stat().st_mode & 0o777 for path in Path().rglob("*.key")} == {0o600}
     assert listed()["n1"]["hosts"] == ["10.0.0.1", "n1.example.com", "localhost", "127.0.0.1", "::1"]

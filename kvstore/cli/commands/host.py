@@ -1,0 +1,178 @@
+"""kvctl host add, replace, move: change the members of a secure cluster, with their certificates and settings."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from urllib.parse import urlsplit
+
+import click
+
+from kvstore import client as aio
+from kvstore.certs import settings as settings_files
+from kvstore.certs.cluster import create_members
+from kvstore.certs.directory import Directory
+from kvstore.certs.names import CertsError, Member, parse_members
+from kvstore.certs.settings import INSTALLED_AT, Ports
+from kvstore.cli.commands.certs import MEMBERS, in_directory_and_cluster, valid_for_option
+from kvstore.cli.commands.member import PROMOTE, members_of
+from kvstore.cli.lazy import methods, pb
+from kvstore.cli.options import CommandGroup
+from kvstore.cli.run import with_client
+
+GUIDE = "Guide: docs/how-to/members.md."
+
+
+@dataclass(frozen=True)
+class Peer:
+    """A current member of the cluster."""
+
+    id: int
+    name: str
+    url: str
+    has_started: bool
+
+
+Change = Callable[[aio.Client, str, Peer | None], Awaitable[None]]
+"""Changes the membership, given the new peer URL and the member that makes way, if any."""
+
+
+@click.group("host", cls=CommandGroup, epilog=GUIDE)
+def host() -> None:
+    """Add, replace and move the hosts of a cluster from `kvctl certs init`.
+
+    Each command changes the membership, issues a certificate, updates the settings in the directory of the CA, and
+    prints the commands that start the member. It can be repeated if it was interrupted.
+    """
+
+
+@host.command("add", example="host add 10.0.0.4")
+@click.argument("new", metavar=MEMBERS)
+@valid_for_option
+@in_directory_and_cluster
+def add(directory: Directory, new: str, valid_for: timedelta) -> None:
+    """Add a member. It becomes a voter once it has caught up."""
+    _change_host(directory, "", new, valid_for, _add, "enable --now")
+
+
+@host.command("replace", example="host replace 10.0.0.3 10.0.0.5")
+@click.argument("old", metavar="OLD")
+@click.argument("new", metavar=MEMBERS)
+@valid_for_option
+@in_directory_and_cluster
+def replace(directory: Directory, old: str, new: str, valid_for: timedelta) -> None:
+    """Replace the member OLD (a name, host or ID) with one that starts without data.
+
+    The new member takes over the vote once it has caught up. It may have the same address, as after a reinstallation.
+    """
+    _change_host(directory, old, new, valid_for, _add, "enable --now")
+
+
+@host.command("move", example="host move 10.0.0.2 10.0.0.9")
+@click.argument("old", metavar="OLD")
+@click.argument("new", metavar=MEMBERS)
+@valid_for_option
+@in_directory_and_cluster
+def move(directory: Directory, old: str, new: str, valid_for: timedelta) -> None:
+    """Give the member OLD (a name, host or ID) a new address. It keeps its data."""
+    _change_host(directory, old, new, valid_for, _move, "restart")
+
+
+async def _add(client: aio.Client, url: str, old: Peer | None) -> None:
+    metadata: tuple[tuple[str, str], ...] = PROMOTE
+    if old is not None and old.url == url:  # Two members cannot have the same URL.
+        await client.caller.write(methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=old.id))
+    elif old is not None:
+        metadata += (("kvstore-replaces", f"{old.id:x}"),)
+    request = pb.MemberAddRequest(peerURLs=[url], isLearner=True)
+    await client.caller.write(methods.OWN_MEMBER_ADD, request, metadata=metadata)
+
+
+async def _move(client: aio.Client, url: str, old: Peer | None) -> None:
+    assert old is not None
+    await client.caller.write(methods.MEMBER_UPDATE, pb.MemberUpdateRequest(ID=old.id, peerURLs=[url]))
+
+
+def _change_host(
+    directory: Directory, old_text: str, new_text: str, valid_for: timedelta, change: Change, verb: str
+) -> None:
+    """Changes the cluster first and the files afterward, so that a rejected change leaves the files alone."""
+    (new,) = parse_members([new_text])
+    directory.authority()
+
+    async def do(client: aio.Client) -> tuple[Ports, list[Peer], str]:
+        ports, peers = _read_members(directory, await members_of(client))
+        url = ports.peer_url(new)
+        old = next((one for one in peers if old_text in (one.name, f"{one.id:x}", _host(one.url))), None)
+        others = [one for one in peers if one != old]
+        added = next((one for one in others if one.url == url), None)
+        old_name = old.name if old else old_text
+        # An interrupted command has left a member that has not started, or a directory for the old address.
+        is_repeated = added is not None and (
+            old is None and directory.holder("member", old_text).path.exists()
+            if change is _move
+            else not added.has_started
+        )
+        if not is_repeated:
+            if old_text and old is None:
+                known = ", ".join(one.name for one in peers)
+                raise CertsError(f'the cluster has no member "{old_text}"; its members are {known}')
+            if taken := next((one for one in others if one == added or one.name == new.name), None):
+                raise CertsError(
+                    f"{taken.name} is already a member at {taken.url}: if it has lost its data, "
+                    f"run `kvctl host replace {taken.name} {new_text}`"
+                )
+            await change(client, url, old)
+        return ports, [one for one in others if one != added], old_name
+
+    ports, remaining, old_name = with_client(click.get_current_context().obj, do)
+    peers = {one.name: one.url for one in remaining} | {new.name: ports.peer_url(new)}
+    shutil.rmtree(directory.holder("member", new.name).path, ignore_errors=True)
+    create_members(directory, [new], valid_for, (ports, peers))
+    if old_name not in ("", new.name):
+        shutil.rmtree(directory.holder("member", old_name).path, ignore_errors=True)
+    settings_files.update_membership(directory, ports, peers)
+    _print_next_steps(directory, new, verb, settings_files.endpoints(ports, peers))
+    if old_name not in ("", new.name) and change is _add:
+        click.echo(f"If others may get the old host's disk, run `kvctl certs revoke members/{old_name}`.")
+
+
+def _read_members(directory: Directory, listed: pb.MemberListResponse) -> tuple[Ports, list[Peer]]:
+    """Returns the cluster's ports and members. A member's directory names it, because a member that has not started has
+    no name yet. Raises CertsError if the directory belongs to another cluster."""
+    names = {
+        settings.get("ETCD_INITIAL_ADVERTISE_PEER_URLS"): holder.path.name
+        for holder, settings in settings_files.members(directory).items()
+    }
+    started = next(one for one in listed.members if one.clientURLs)
+    peers = [
+        Peer(one.ID, names.get(one.peerURLs[0]) or one.name or f"{one.ID:x}", one.peerURLs[0], bool(one.name))
+        for one in listed.members
+    ]
+    directories = {holder.path.name for holder in directory.holders() if holder.kind == "member"}
+    if not any(one.url.startswith("https:") and one.name in directories for one in peers):
+        raise CertsError(
+            f"{directory.path} has no directory for any member at these endpoints: pass this cluster's directory with "
+            "--dir, or use `kvctl member` if its certificates do not come from `kvctl certs`"
+        )
+    client_port, peer_port = (urlsplit(urls[0]).port for urls in (started.clientURLs, started.peerURLs))
+    return Ports(client_port or 2379, peer_port or 2380), peers
+
+
+def _host(url: str) -> str:
+    return urlsplit(url).hostname or ""
+
+
+def _print_next_steps(directory: Directory, member: Member, verb: str, endpoints: str) -> None:
+    path, address = directory.holder("member", member.name).path, member.hosts[0]
+    target = f"root@[{address}]" if ":" in address else f"root@{address}"
+    click.echo(
+        f"Created {path}. Copy it to the host, and start the member:\n\n"
+        f"  rsync -ac --mkpath --chown=kvstore:kvstore {shlex.quote(f'{path}/')} {target}:{INSTALLED_AT}/\n"
+        f"  ssh root@{address} systemctl {verb} kvstore\n\n"
+        "The client directories have the new endpoints. For this shell:\n\n"
+        f"  export KVCTL_ENDPOINTS={shlex.quote(endpoints)}\n"
+    )
