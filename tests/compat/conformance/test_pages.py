@@ -46,7 +46,13 @@ PAGES = [
     if path.stem not in (*PAGES_WITH_PROXIES, *ELSEWHERE)
     if any(each.is_runnable for each in blocks(path.read_text()))
 ]
-REPLACED = {"backup": {"/var/lib/kvstore": "restored", "etcd-snapshot.db": "backup.db"}}
+REPLACED = {
+    "backup": {
+        "/var/lib/kvstore/member.etcd": "restored",
+        "/var/lib/kvstore-from-etcd": "migrated",
+        "etcd-snapshot.db": "backup.db",
+    }
+}
 VARYING = (
     r'"(?:cluster_id|member_id|raft_term)":"[\d*]+"',
     r'"(?:since|host|answer)": "[^"]*"',

@@ -1,10 +1,17 @@
-"""Follows docs/how-to/disaster-recovery.md after the loss of a whole cluster, with an archive on a real S3 server."""
+"""Follows docs/how-to/disaster-recovery.md after the loss of a whole cluster, with an archive on a real S3 server.
+
+The hosts are directories on loopback addresses, with stand-ins for ssh and systemctl. tests/system/deploy/test_year.py
+follows the same guide on real hosts, with a snapshot.
+"""
 
 import contextlib
 import json
+import os
 import re
 import secrets
 import shutil
+import signal
+import subprocess
 import sys
 import urllib.request
 
@@ -13,22 +20,40 @@ import pytest
 from tests.support import pages
 from tests.support.buckets import KEY, SECRET, running_bucket_server
 from tests.support.programs import run_kvctl
-from tools.launcher.certificates import Authority, client_context
-from tools.launcher.cluster import member_flags
+from tools.launcher.certificates import client_context
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Process
-from tools.launcher.programs import KVCTL, KVSTORE
+from tools.launcher.programs import BIN, KVCTL
 from tools.launcher.waiting import wait_for
 
-HOSTS = {"n1": "127.0.0.1", "n2": "127.0.0.2", "n3": "127.0.0.3"}
+HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
+PROGRAMS = {
+    "copy-certs": """
+for host in $(ls certs/members); do
+    cp -a certs/members/$host/. $host/etc/kvstore/certs
+    sed -i "s|=/etc/|=$PWD/$host/etc/|" $host/etc/kvstore/certs/member.env
+done
+""",
+    "ssh": """
+cd "$(dirname "$0")/${1#root@}"
+shift
+exec env -i PATH="$PATH" bash -c "$(echo "$*" | sed "s, /\\(etc\\|var\\)/, $PWD/\\1/,g")"
+""",
+    "systemctl": """
+[ "$1" != stop ] || exit 0
+set -a; . etc/kvstore/certs/member.env; . etc/kvstore/member.env
+kvstore --data-dir var/lib/kvstore/member.etcd </dev/null >log 2>&1 &
+echo $! >pid
+until grep -qs 'ready to serve client requests' log; do kill -0 $!; sleep 0.1; done
+""",
+}
 PASSWORD = "password-of-app"
 WATCHER = """
 import asyncio, sys
-from kvstore.client import Client, Tls
+from kvstore.client import Client
 
 async def main():
-    tls = Tls(ca_file="ca.pem", cert_file="root.pem", key_file="root.key")
-    async with Client(sys.argv[1:], tls=tls) as client:
+    async with Client(sys.argv[1:], certs_dir="certs/clients/root") as client:
         async for batch in client.watch("config/release", start_revision=1):
             print([event.kv.value for event in batch.events])
 
@@ -60,45 +85,46 @@ until grep -q ended watcher.log; do sleep 0.1; done
 kvctl put config/after recovery
 ```
 ```sh
-until curl -s --cacert ca.pem --cert root.pem --key root.key https://127.0.0.1:2379/metrics |
-    grep -x 'kvstore_archive_behind_seconds 0.0'; do sleep 0.1; done
+root=certs/clients/root
+for host in $HOSTS; do
+    until curl -s --cacert $root/ca.crt --cert $root/client.crt --key $root/client.key https://$host:2379/metrics |
+        grep -x 'kvstore_archive_behind_seconds 0.0'; do sleep 0.1; done
+done
 ```
 """
 
 
 class Original:
-    """The cluster before the disaster. Its certificates and archive key are in `directory`, named as in the guide."""
+    """The cluster before the disaster. `directory` is the workstation, and holds a directory for each host."""
 
     def __init__(self, directory, archive_url):
         self.directory = directory
-        authority = Authority(directory)
-        root = authority.issue("root", cn="root")
-        self.context = client_context(authority.cert)
-        self.context.load_cert_chain(root.cert, root.key)
-        (directory / "archive.key").write_text(secrets.token_hex(32) + "\n")
-
         client_port, peer_port = free_ports(2)
-        self.endpoints = [f"https://{host}:{client_port}" for host in HOSTS.values()]
-        self.client_flags = [f"--endpoints={','.join(self.endpoints)}", f"--cacert={authority.cert}"]
-        self.client_flags += [f"--cert={root.cert}", f"--key={root.key}"]
-        peers = {name: f"https://{host}:{peer_port}" for name, host in HOSTS.items()}
-        cluster = ",".join(f"{name}={url}" for name, url in peers.items())
-        self.members = []
-        for (name, host), endpoint in zip(HOSTS.items(), self.endpoints):
-            # Connections between loopback addresses originate from 127.0.0.1.
-            pair = authority.issue(name, cn=name, hosts=(host, "127.0.0.1"))
-            command = [
-                *KVSTORE,
-                *member_flags(name, directory / "lost" / name, endpoint, peers[name], cluster),
-                *(*pair.flags(), "--client-cert-auth", f"--trusted-ca-file={authority.cert}"),
-                *(
-                    *pair.flags("peer-"),
-                    "--peer-client-cert-auth",
-                    f"--peer-trusted-ca-file={authority.cert}",
-                ),
-                *(f"--archive-url={archive_url}", f"--archive-key-file={directory}/archive.key"),
-            ]
-            self.members.append(Process(name, endpoint, command, directory / f"lost-{name}.log"))
+        ports = (f"--client-port={client_port}", f"--peer-port={peer_port}")
+        kvctl("certs", "init", f"--dir={directory}/certs", *ports, *HOSTS)
+        root = directory / "certs/clients/root"
+        self.context = client_context(root / "ca.crt")
+        self.context.load_cert_chain(root / "client.crt", root / "client.key")
+        self.endpoints = [f"https://{host}:{client_port}" for host in HOSTS]
+        self.client_flags = [f"--endpoints={','.join(self.endpoints)}", f"--certs-dir={root}"]
+        (directory / "archive.key").write_text(secrets.token_hex(32) + "\n")
+        for name, script in PROGRAMS.items():
+            (directory / name).write_text(f"#!/bin/bash -e{script}")
+            (directory / name).chmod(0o755)
+        for host in HOSTS:
+            etc = directory / host / "etc/kvstore"
+            (etc / "certs").mkdir(parents=True)
+            (directory / host / "var/lib/kvstore").mkdir(parents=True)
+            shutil.copy(directory / "archive.key", etc)
+            (etc / "member.env").write_text(
+                f"KVSTORE_ARCHIVE_URL='{archive_url}'\nKVSTORE_ARCHIVE_KEY_FILE={etc}/archive.key\n"
+                f"AWS_ACCESS_KEY_ID={KEY}\nAWS_SECRET_ACCESS_KEY={SECRET}\n"
+            )
+
+    def start(self):
+        script = "./copy-certs; ls certs/members | xargs -P0 -I% ssh root@% systemctl start kvstore"
+        path = f"{self.directory}:{BIN}:{os.defpath}"
+        subprocess.run(["sh", "-ec", script], cwd=self.directory, env={"PATH": path}, check=True, timeout=60)
 
     def kvctl(self, words):
         return kvctl(*self.client_flags, *words.split())
@@ -114,10 +140,11 @@ class Original:
                     return False
         return True
 
-    def destroy(self):
-        for member in self.members:
-            member.kill()
-        shutil.rmtree(self.directory / "lost")
+    def kill(self):
+        for pid_file in self.directory.glob("*/pid"):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(int(pid_file.read_text()), signal.SIGKILL)
+            pid_file.unlink()
 
 
 def kvctl(*words):
@@ -141,9 +168,8 @@ def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
             stack.callback(process.close)
             return process
 
-        for member in original.members:
-            start(member)
-        wait_for(lambda: run_kvctl([*original.client_flags, "endpoint", "health"])[0] == 0, "health", 60)
+        stack.callback(original.kill)
+        original.start()
         wait_for(original.is_archived, "the first base snapshot", 60)
         for words in (
             "user add root --no-password",
@@ -168,7 +194,7 @@ def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
         watcher.wait_output("v42")
         before = json.loads(original.kvctl("get config/ --prefix -w json"))
         wait_for(original.is_archived, "the last write is archived")
-        original.destroy()
+        original.kill()
 
         [lost] = histories(url)
         replaced = {
@@ -185,7 +211,7 @@ def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
             replaced=replaced,
             more=CHECKS.format(lease=lease),
             endpoints=original.endpoints,
-            variables={"TEST_BUCKET": url},
+            variables={"TEST_BUCKET": url, "KVCTL_CERTS_DIR": f"{tmp_path}/certs/clients/root"},
         )
 
         of_members = [json.loads(line) for line in keys.splitlines()]

@@ -14,7 +14,7 @@ from tools.launcher.hosts import make_bridge, run_shell
 from tools.launcher.programs import require_program
 from tools.launcher.waiting import wait_for
 
-PACKAGES = "systemd,systemd-sysv,dbus,python3,python3-venv,python3-pip,ca-certificates"
+PACKAGES = "systemd,systemd-sysv,dbus,python3,python3-venv,python3-pip,ca-certificates,curl,rsync,ssh"
 BOOT_S = 120.0
 NEW_NETWORK = 0x40000000  # CLONE_NEWNET
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -79,8 +79,13 @@ class Booted:
         assert result.returncode == 0, f"{script}: {result.stdout}{result.stderr}{log}"
         return result.stdout
 
+    def change_address(self, address):
+        inside = ["nsenter", "-t", self._first, "--net"]
+        run_shell(f"ip address flush dev host0; ip address add {address}/16 dev host0", enter=inside)
+        self.address = address
+
     def cut_power(self):
-        """May be called again."""
+        """Kills the machine, unless it has already ended."""
         if self._container.returncode is not None:
             return
         with contextlib.suppress(ProcessLookupError):

@@ -118,13 +118,16 @@ class Writer:
 
 def follow_guide(folder):
     init, copy, start, enable, application, etcdctl, *replacements = blocks(GUIDE.read_text())
+    replacements = [
+        each for each in replacements if "revoke" not in each.text
+    ]  # test_year.py pastes that block
     assert len((init.text + start.text + enable.text).splitlines()) <= 5
     assert len(replacements) == 4
     station = Workstation(folder)
     for block in (init, copy, start, enable, application):
         station.paste(block.text)
     assert "Authentication Status: true" in station.paste("kvctl auth status")
-    assert "Roles: web" in station.paste(etcdctl.text)
+    assert "User: web" in station.paste(etcdctl.text)
     assert "permission denied" in station.paste("! kvctl --certs-dir certs/clients/web put a b 2>&1")
     member = "certs/members/10.0.0.1/member"
     as_member = f"KVCTL_CERTS_DIR= kvctl --cacert certs/ca.crt --cert {member}.crt --key {member}.key"
@@ -169,7 +172,7 @@ def follow_guide(folder):
                 writer.wait_for_progress()
         assert station.paste(instances) == announced, (folder / "announce.log").read_text()
         print("failed writes during the restarts:", [writer.failures for writer in writers])
-    assert "Roles: web" in station.paste(etcdctl.text)
+    assert "User: web" in station.paste(etcdctl.text)
 
 
 @pytest.mark.deep
