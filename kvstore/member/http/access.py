@@ -9,6 +9,9 @@ address. A host name is therefore trusted only if it is an IP address, has no do
 URLs. In addition, --host-whitelist rejects all requests for names that it does not list. Neither check applies with
 TLS, because a certificate is valid only for specific hosts.
 
+A browser also presents its client certificate with the requests of any page. The certificate therefore identifies a
+user only for the members' own pages, whatever --cors allows.
+
 "*" allows everything, and is the default of --host-whitelist.
 """
 
@@ -21,6 +24,7 @@ from urllib.parse import urlsplit
 ANY = "*"
 METHODS = "POST, GET, OPTIONS, PUT, DELETE"
 HEADERS = "accept, content-type, authorization"
+PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Real-IP")
 
 
 class AccessControl:
@@ -49,6 +53,17 @@ class AccessControl:
         if origin in self._members():
             return True
         return urlsplit(origin).netloc == host.lower() and (secure or self._is_own_name(hostname(host)))
+
+    def certificate_applies(self, headers: Mapping[str, str]) -> bool:
+        """Returns whether a request over TLS may run as the user that the connection's certificate names. Other
+        credentials take precedence, and the certificate of a reverse proxy says nothing about the proxy's clients."""
+        if any(name in headers for name in ("Authorization", *PROXY_HEADERS)):
+            return False
+        origin = headers.get("Origin")
+        if origin is None:
+            return headers.get("Sec-Fetch-Site", "none") in ("same-origin", "none")
+        own = f"https://{headers.get('Host', '').lower()}"
+        return origin == own or (origin.startswith("https://") and origin in self._members())
 
     def _is_own_name(self, name: str) -> bool:
         """Returns whether a host name is safe from DNS rebinding."""

@@ -10,6 +10,7 @@ import asyncio
 import gzip
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from urllib.parse import quote
 
 from aiohttp import web
 
@@ -23,6 +24,8 @@ from kvstore.transport.tls.certificates import common_name
 
 LOGIN = ROOT + "/auth/authenticate"
 TARGETS = "/prometheus/targets"
+USER_HEADER = "Kvstore-Certificate-User"
+"""Tells the console which user its certificate identifies, because a page cannot read the certificate."""
 _NO_SNIFFING = {"X-Content-Type-Options": "nosniff"}
 COMPRESSED_FROM_BYTES = 4 << 10
 """Smaller pages cost more to compress than to send."""
@@ -49,15 +52,17 @@ class App:
     def application(self) -> web.Application:
         application = web.Application()
         application.router.add_route("*", "/{path:.*}", self._handle)
-        application.on_response_prepare.append(self._add_cors)
+        application.on_response_prepare.append(self._add_headers)
         return application
 
     def close(self) -> None:
         if self.gateway is not None:
             self.gateway.close()
 
-    async def _add_cors(self, request: web.Request, response: web.StreamResponse) -> None:
+    async def _add_headers(self, request: web.Request, response: web.StreamResponse) -> None:
         response.headers.update(self.access.cors_headers(request.headers.get("Origin", "")))
+        if self.gateway is not None and (user := self.gateway.certificate_user(request)):
+            response.headers[USER_HEADER] = quote(user)
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:
         host = request.headers.get("Host", "")
@@ -134,7 +139,7 @@ class App:
 
     def _expects_user_of_certificate(self, request: web.Request, path: str) -> bool:
         """Returns whether the client may wrongly expect its certificate to identify its user. That is not the case for
-        a client that is logging in or sends a token, nor for a browser, which sends the certificate regardless."""
+        a client that is logging in or sends a token, nor for a browser (AccessControl.certificate_applies)."""
         if not self.users_by_certificate() or request.transport is None or path == LOGIN:
             return False
         if "Authorization" in request.headers or "Origin" in request.headers:

@@ -39,7 +39,7 @@ class Answer(NamedTuple):
 class HttpCall:
     """The state that unary and streaming gateway requests share. For `client`, see UnaryCall.client."""
 
-    common_name = ""  # as in etcd, certificates do not identify the user of a gateway request
+    common_name = ""  # the user that the client's certificate identifies, if any; set by the gateway
     path = ""  # the method path, such as "/etcdserverpb.KV/Put"; set by the gateway
     certificate = (
         ""  # the common name of the client's certificate, for the change log only; set by the gateway

@@ -62,7 +62,10 @@ class Gateway:
         message_bytes_max: int,
         usages: Usages | None = None,
         scheduler: Scheduler | None = None,
+        certificate_user: Callable[[web.Request], str] = lambda request: "",
     ) -> None:
+        """`certificate_user` returns the user as whom a request without a token runs, or "" if there is none."""
+        self.certificate_user = certificate_user
         self._scheduler = scheduler
         self._methods = methods
         self._usages = usages or Usages()
@@ -146,6 +149,7 @@ class Gateway:
         """Sets the RPC's method path and client information."""
         call.path, call.usage = binding.method, self._usages.of(request.remote or "")
         call.certificate = common_name(request.get_extra_info("peercert") or {})
+        call.common_name = self.certificate_user(request)
 
     # Unary calls
 

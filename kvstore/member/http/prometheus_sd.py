@@ -36,7 +36,8 @@ _NEEDS_LOGIN = {errors.NoUserName.text, errors.InvalidAuthToken.text, errors.Aut
 
 
 class PrometheusTargets:
-    """Serves the list of targets. Prometheus cannot renew a token, so it may use basic authentication instead."""
+    """Serves the list of targets. Prometheus cannot renew a token, so it uses its client certificate or basic
+    authentication instead."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
@@ -57,7 +58,8 @@ class PrometheusTargets:
         except Refused as refusal:
             if refusal.text in _NEEDS_LOGIN or refusal.text == errors.AuthenticationFailed.text:
                 raise Refused(
-                    Status.UNAUTHENTICATED, f"{refusal.text}; check basic_auth in Prometheus"
+                    Status.UNAUTHENTICATED,
+                    f"{refusal.text}; check basic_auth in Prometheus, or that its client certificate names a user",
                 ) from None
             if refusal.status == Status.PERMISSION_DENIED:
                 needed = ", ".join(each.decode() for each in prefixes)

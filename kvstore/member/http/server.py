@@ -100,8 +100,22 @@ class HttpServer(LazyHttp):
         from kvstore.member.http.app import App
         from kvstore.member.http.gateway import Gateway
         from kvstore.member.http.prometheus_sd import PrometheusTargets
+        from kvstore.transport.tls.certificates import common_name
 
-        config = self._context.config
+        context, config = self._context, self._context.config
+        access = AccessControl(origins=config.cors, hosts=config.host_whitelist, members=self._member_origins)
+
+        def users_by_certificate() -> bool:
+            return context.certificates and context.guard.enabled
+
+        def certificate_user(request: web.Request) -> str:
+            if not users_by_certificate() or not access.certificate_applies(request.headers):
+                return ""
+            name = common_name(request.get_extra_info("peercert") or {})
+            return (
+                name if name in context.auth.users else ""
+            )  # without such a user, the console asks for a password
+
         gateway = None
         if config.enable_grpc_gateway and self._methods is not None:
             gateway = Gateway(
@@ -109,13 +123,13 @@ class HttpServer(LazyHttp):
                 message_bytes_max=config.max_request_bytes + (512 << 10),
                 usages=self._context.usages,
                 scheduler=self._context.machine.scheduler,
+                certificate_user=certificate_user,
             )
-        access = AccessControl(origins=config.cors, hosts=config.host_whitelist, members=self._member_origins)
         return App(
             {route.path: route.handler for route in self.routes},
             access,
             gateway,
-            users_by_certificate=lambda: self._context.certificates and self._context.guard.enabled,
+            users_by_certificate=users_by_certificate,
             targets=PrometheusTargets(gateway).serve if gateway is not None else None,
         )
 
