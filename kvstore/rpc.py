@@ -24,6 +24,10 @@ GATEWAY: Final = "grpcgateway-accept"
 """The request metadata that marks a forwarded RPC, as in etcd. The connection's certificate then belongs to the gateway
 or gRPC proxy, so its common name does not identify the user."""
 
+BACKUP_ROLE = "kvstore:backup"
+"""The role that lets a user who may read all keys save snapshots. That permission alone is not enough, because a
+snapshot also contains the password hashes. The role is stored like any other, and has no special meaning to etcd."""
+
 
 class Status(IntEnum):
     """gRPC status codes (https://grpc.github.io/grpc/core/md_doc_statuscodes.html)."""

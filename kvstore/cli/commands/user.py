@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import getpass
 import sys
+from typing import TYPE_CHECKING
 
 import click
 
@@ -12,9 +13,15 @@ from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.lazy import methods, pb, requests
 from kvstore.cli.options import CommandGroup, Settings, flag, switch, takes
 from kvstore.cli.run import ask, change, with_client, write
+from kvstore.rpc import BACKUP_ROLE
+
+if TYPE_CHECKING:
+    from kvstore.cli.presets import Preset
 
 KINDS = ("READ", "WRITE", "READWRITE")
 ROOT_WITHOUT_ROLE = "etcdserver: root user does not have root role"  # the server's error for `auth enable`
+USER_EXISTS = "etcdserver: user name already exists"
+ROLE_EXISTS = "etcdserver: role name already exists"
 interactive_option = switch(
     "--interactive",
     "Prompt for the password; =false reads it from stdin.  [default: true]",
@@ -82,7 +89,8 @@ ADD_EXAMPLE = """\b
 Examples:
   kvctl user add alice                       # prompts for the password
   kvctl user add alice --interactive=false < password
-  kvctl user add alice --no-password         # logs in with a client certificate"""
+  kvctl user add alice --no-password         # logs in with a client certificate
+  kvctl user add web --no-password --preset announcer=web --preset application=web/"""
 
 
 @user.command("add", epilog=ADD_EXAMPLE)
@@ -90,9 +98,29 @@ Examples:
 @interactive_option
 @flag("--new-user-password PASSWORD", "Password; NAME is then the name alone, colons included.")
 @switch("--no-password", "Add a user without a password, who logs in with a client certificate.")
-def add(settings: Settings, name: str, interactive: bool, new_user_password: str, no_password: bool) -> None:
-    """Add a user. It has no permissions until it gets a role."""
+@click.option(
+    "--preset",
+    multiple=True,
+    metavar="PRESET",
+    help="Grant a ready-made role: application=PREFIX, announcer, announcer=SERVICE, router, traefik, prometheus or "
+    "backup. Can be repeated.",
+)
+def add(
+    settings: Settings,
+    name: str,
+    interactive: bool,
+    new_user_password: str,
+    no_password: bool,
+    preset: tuple[str, ...],
+) -> None:
+    """Add a user. It has no permissions until it gets a role.
+
+    With --preset, the user may already exist. It then gets the roles, and keeps its password or lack of one.
+    """
+    from kvstore.cli.presets import parse_preset  # imported late, to keep --help fast
+
     printer = settings.printer()
+    presets = [parse_preset(text) for text in dict.fromkeys(preset)]
     request = pb.AuthUserAddRequest(name=name, options={"no_password": no_password})
     if new_user_password and not no_password:
         request.password = new_user_password
@@ -102,7 +130,41 @@ def add(settings: Settings, name: str, interactive: bool, new_user_password: str
             raise bad_arguments("empty user name is not allowed")
         if not colon:
             request.password = new_password(name, interactive=interactive)
-    write(printer.reply(ask(settings, methods.USER_ADD, request), f"User {request.name} created"))
+    if presets:
+        write(printer.reply(*with_client(settings, lambda client: _add_with_roles(client, request, presets))))
+    else:
+        write(printer.reply(ask(settings, methods.USER_ADD, request), f"User {request.name} created"))
+
+
+async def _add_with_roles(
+    client: aio.Client, request: pb.AuthUserAddRequest, presets: list[Preset]
+) -> tuple[pb.AuthUserGrantRoleResponse, str]:
+    """Adds the user and the roles, and returns the last response and a report. Every step can be repeated."""
+    call, name = client.caller.write, request.name
+    lines = [f"User {name} created"]
+    try:
+        await call(methods.USER_ADD, request)
+    except aio.ClientError as error:
+        if error.message != USER_EXISTS:
+            raise
+        lines = [f"User {name} already exists; its password setting and other roles are unchanged"]
+    for role, grants in presets:
+        try:
+            await call(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=role))
+        except aio.ClientError as error:
+            if error.message != ROLE_EXISTS:
+                raise
+        for grant in grants:
+            first, end = _keys((grant.key,), grant.is_prefix, from_key=False)
+            permitted = {"permType": grant.kind.upper(), "key": first, "range_end": end}
+            await call(
+                methods.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name=role, perm=permitted)
+            )
+        response = await call(methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role=role))
+        lines += [f"Role {role} is granted to user {name}", *(f"  {grant}" for grant in grants)]
+        if role == BACKUP_ROLE:
+            lines.append("  saving snapshots (etcd and older kvstore members require the role root instead)")
+    return response, "\n".join(lines)
 
 
 @user.command("delete", example="user delete alice")

@@ -28,6 +28,7 @@ class Rule(Enum):
     OPEN = "any client, without authentication"
     USER = "any user"
     ROOT = "users with the role root"
+    BACKUP = "like ROOT, and users with the role kvstore:backup who may read all keys"
     REQUEST = "depends on the contents of the request (kvstore/member/state/auth/authorize.py)"
     MESSAGE = "like REQUEST, but the service checks each message of a long-lived stream"
 
@@ -49,7 +50,8 @@ RULES: Mapping[str, Rule] = {
     **_under("kvstore.Cluster", Rule.ROOT, "MemberAdd MemberAddReadOnly Cutover Successor"),
     **_under("etcdserverpb.Maintenance", Rule.USER, "Status"),
     **_under("etcdserverpb.Maintenance", Rule.REQUEST, "Alarm"),
-    **_under("etcdserverpb.Maintenance", Rule.ROOT, "Defragment Hash HashKV Snapshot MoveLeader Downgrade"),
+    **_under("etcdserverpb.Maintenance", Rule.ROOT, "Defragment Hash HashKV MoveLeader Downgrade"),
+    **_under("etcdserverpb.Maintenance", Rule.BACKUP, "Snapshot"),
     **_under("etcdserverpb.Auth", Rule.OPEN, "AuthStatus Authenticate"),
     **_under("etcdserverpb.Auth", Rule.REQUEST, "UserGet RoleGet"),
     **_under("etcdserverpb.Auth", Rule.ROOT, "AuthEnable AuthDisable UserAdd UserList UserDelete"),

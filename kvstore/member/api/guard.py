@@ -24,7 +24,7 @@ from kvstore.member.api.tokens import TokenAhead, Tokens
 from kvstore.member.commands import Kind
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.reads import ReadDone
-from kvstore.member.state.auth.authorize import authorize
+from kvstore.member.state.auth.authorize import authorize, may_save_snapshots
 from kvstore.member.state.auth.store import Access, Identity
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.internal_pb2 import AuthorizedCommand
@@ -233,6 +233,9 @@ class Guard:
             return
         if rule is Rule.ROOT:
             if not access.is_root:
+                raise errors.PermissionDenied
+        elif rule is Rule.BACKUP:
+            if not may_save_snapshots(access):
                 raise errors.PermissionDenied
         elif rule is Rule.REQUEST:
             authorize(access, self._machine.lessor, decoded(REQUESTS[path], data))

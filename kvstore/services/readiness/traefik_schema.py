@@ -19,6 +19,7 @@ from dataclasses import dataclass
 
 from kvstore.shared.instance import Instance
 
+WRITER_KEY = "/kvstore/traefik/writer"  # held by the copy of `kvctl route traefik` that writes
 ROOT = "traefik/http"
 SCHEMES = ("http", "https", "h2c")
 ATTEMPTS = 4

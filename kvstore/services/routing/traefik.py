@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from kvstore.client import Client, ClientError
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import LeaseNotFound, PermissionDenied, TooManyOperations
-from kvstore.services.readiness.traefik_schema import ROOT
+from kvstore.services.readiness.traefik_schema import ROOT, WRITER_KEY
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater
 from kvstore.services.routing.traefik_plan import (
@@ -31,7 +31,6 @@ from kvstore.services.routing.traefik_plan import (
 )
 from kvstore.shared.routes import RouteTable
 
-WRITER_KEY = "/kvstore/traefik/writer"
 WRITER_TTL_S = 5  # how long changes are delayed after the writer has crashed
 RENEW_S = 1.0  # between renewals of the lease, and between attempts to become the writer
 COMPARE_ALL_S = 10.0  # between comparisons of all keys, which repair manual changes

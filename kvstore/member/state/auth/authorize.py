@@ -24,6 +24,7 @@ from kvstore.pb.quota_pb2 import QuotaGetRequest
 from kvstore.pb.readiness_pb2 import HintsRequest
 from kvstore.pb.v3electionpb_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
 from kvstore.pb.v3lockpb_pb2 import LockRequest, UnlockRequest
+from kvstore.rpc import BACKUP_ROLE
 
 BY_KEYS: Final[dict[int, type[Message]]] = {
     Kind.PUT: pb.PutRequest,
@@ -100,6 +101,10 @@ def _writes_keys_of(access: Access, lessor: Lessor, lease_id: int) -> bool:
     keys, and a newly attached key shares their lifetime."""
     lease = lessor.get(lease_id)
     return lease is None or _covers(access.writes, lease)
+
+
+def may_save_snapshots(access: Access) -> bool:
+    return access.is_root or (BACKUP_ROLE in access.roles and access.may_read(b"\0", b"\0"))
 
 
 def may_read_keys_of(access: Access, lease: Lease) -> bool:

@@ -1,0 +1,65 @@
+"""The ready-made roles of `kvctl user add --preset`, each with the least permissions that its job needs."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from kvstore.cli.failures import bad_arguments
+from kvstore.rpc import BACKUP_ROLE
+from kvstore.services.readiness.traefik_schema import ROOT as TRAEFIK_ROOT
+from kvstore.services.readiness.traefik_schema import WRITER_KEY
+from kvstore.shared.instance import ROOT, InvalidInstance, prefix
+from kvstore.shared.routes import ROUTES_ROOT, claims_prefix
+
+EXPECTED = "application=PREFIX, announcer, announcer=SERVICE, router, traefik, prometheus or backup"
+
+
+class Grant(NamedTuple):
+    """A permission on a prefix or on one key. `kind` is "read" or "readwrite"."""
+
+    kind: str
+    key: str
+    is_prefix: bool = True
+
+    def __str__(self) -> str:
+        if not self.key:
+            return f"{self.kind} on all keys"
+        return f"{self.kind} on the {'prefix' if self.is_prefix else 'key'} {self.key}"
+
+
+class Preset(NamedTuple):
+    """A role and its permissions."""
+
+    role: str
+    grants: tuple[Grant, ...]
+
+
+def parse_preset(text: str) -> Preset:
+    """Returns the role for a value of --preset. Raises CommandFailed."""
+    role = f"kvstore:{text}"
+    match text.split("=", 1):
+        case ["application", keys] if keys:
+            return Preset(role, (Grant("readwrite", keys),))
+        case ["announcer"]:
+            return Preset(role, (Grant("readwrite", ROOT), Grant("readwrite", ROUTES_ROOT)))
+        case ["announcer", service]:
+            try:
+                own = prefix(service), claims_prefix(service)
+            except InvalidInstance as error:
+                raise bad_arguments(f'invalid preset "{text}": {error}') from None
+            # An announcer reads the claims of other services to report conflicts, and to let a route's owner go first.
+            return Preset(
+                role, (*(Grant("readwrite", each.decode()) for each in own), Grant("read", ROUTES_ROOT))
+            )
+        case ["router"]:
+            return Preset(role, (Grant("read", ROOT), Grant("read", ROUTES_ROOT)))
+        case ["traefik"]:
+            return Preset(
+                role,
+                (Grant("readwrite", f"{TRAEFIK_ROOT}/"), Grant("readwrite", WRITER_KEY, is_prefix=False)),
+            )
+        case ["prometheus"]:
+            return Preset(role, (Grant("read", ROOT),))
+        case ["backup"]:
+            return Preset(BACKUP_ROLE, (Grant("read", ""),))
+    raise bad_arguments(f'invalid preset "{text}": expected {EXPECTED}')

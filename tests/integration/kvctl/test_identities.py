@@ -1,0 +1,206 @@
+"""Each preset suffices for its job and allows nothing else, and client certificates identify HTTP users."""
+
+import http.client
+import json
+import re
+import ssl
+
+import pytest
+
+from tests.support.programs import run_kvctl
+from tools.launcher.cluster import member_flags
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Process
+from tools.launcher.programs import program_path
+from tools.launcher.waiting import wait_for
+
+pytestmark = pytest.mark.deep
+USERS = {
+    "app": ["application=app/"],
+    "announcer": ["announcer"],
+    "web": ["announcer=web"],
+    "router": ["router"],
+    "traefik": ["router", "traefik"],
+    "prometheus": ["prometheus"],
+    "backup": ["backup"],
+}
+KEYS = {
+    "app/a": ("app backup", "app"),
+    "apple": ("backup", ""),
+    "/kvstore/services/web/x": ("announcer web router traefik prometheus backup", "announcer web"),
+    "/kvstore/services/web2/x": ("announcer router traefik prometheus backup", "announcer"),
+    "/kvstore/routes/web/x": ("announcer web router traefik backup", "announcer web"),
+    "/kvstore/routes/web2/x": ("announcer web router traefik backup", "announcer"),
+    "traefik/http/x": ("traefik backup", "traefik"),
+}
+"""The users who may read each key, and the users who may write it."""
+
+
+class Store:
+    """A member with mutual TLS, whose clients are identified by their certificates."""
+
+    def __init__(self, directory, port):
+        self.directory, self.port = directory, port
+        self.url = f"https://127.0.0.1:{port}"
+
+    def flags(self, user):
+        return [f"--endpoints={self.url}", f"--certs-dir={self.directory}/certs/clients/{user}"]
+
+    def run(self, user, words):
+        return run_kvctl([*self.flags(user), *words.split()])
+
+    def output(self, user, words):
+        status, output, errors = self.run(user, words)
+        assert status == 0, errors
+        return output if isinstance(output, str) else output.decode()
+
+    def http(self, user, path, body=None, headers=None):
+        files = self.directory / "certs/clients" / user
+        context = ssl.create_default_context(cafile=files / "ca.crt")
+        context.load_cert_chain(files / "client.crt", files / "client.key")
+        connection = http.client.HTTPSConnection("127.0.0.1", self.port, context=context, timeout=30)
+        try:
+            connection.request("POST" if body else "GET", path, body, headers or {})
+            response = connection.getresponse()
+            return response.status, response.read().decode(), response.getheader("Kvstore-Certificate-User")
+        finally:
+            connection.close()
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("identities")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(directory)
+        for words in (
+            "init n1=127.0.0.1",
+            *(f"create-client {user}" for user in (*USERS, "reader", "stranger")),
+        ):
+            assert run_kvctl(["certs", *words.split()])[0] == 0
+    port, peer_port = free_ports(2)
+    store, peer_url = Store(directory, port), f"https://127.0.0.1:{peer_port}"
+    flags = member_flags("n1", directory / "data", store.url, peer_url, f"n1={peer_url}")
+    flags += [f"--certs-dir={directory}/certs/members/n1", "--cors=*"]
+    process = Process("member", store.url, [program_path("kvstore"), *flags], directory / "log")
+    process.start()
+    try:
+        process.wait_output("ready to serve client requests")
+        store.output("root", "user add root --no-password")
+        store.output("root", "auth enable")
+        for user, presets in USERS.items():
+            store.output("root", f"user add {user} --no-password --preset {' --preset '.join(presets)}")
+        yield store
+    finally:
+        process.close()
+
+
+@pytest.fixture
+def start(store, tmp_path, request):
+    def start(user, words):
+        command = [program_path("kvctl"), *store.flags(user), *words.split()]
+        process = Process(user, "", command, tmp_path / f"{user}-{words.split()[1]}.log")
+        process.start()
+        request.addfinalizer(process.close)
+        return process
+
+    return start
+
+
+@pytest.mark.parametrize("user", USERS)
+def test_preset_allows_only_its_keys(store, user, tmp_path):
+    for key, (readers, writers) in KEYS.items():
+        assert (store.run(user, f"get {key}")[0] == 0) == (user in readers.split()), key
+        assert (store.run(user, f"del {key}")[0] == 0) == (user in writers.split()), key
+    for words in ("user list", f"user grant-role {user} root", "auth disable", "compaction 1", "defrag"):
+        assert store.run(user, words)[0] != 0, words
+    assert (store.run(user, f"snapshot save {tmp_path}/a.db")[0] == 0) == (user == "backup")
+
+
+def test_snapshot_needs_both_the_backup_role_and_all_keys(store, tmp_path):
+    save = f"snapshot save {tmp_path}/a.db"
+    for words in ("user add reader --no-password", "role add all", "user grant-role reader all"):
+        store.output("root", words)
+    assert (
+        run_kvctl([*store.flags("root"), "role", "grant-permission", "all", "read", "", "--prefix"])[0] == 0
+    )
+    assert store.run("reader", save)[0] != 0
+    assert (
+        run_kvctl([*store.flags("root"), "role", "revoke-permission", "kvstore:backup", "", "--prefix"])[0]
+        == 0
+    )
+    store.output("root", "role grant-permission kvstore:backup read a --prefix")
+    assert (
+        run_kvctl([*store.flags("root"), "role", "grant-permission", "kvstore:backup", "read", "\0"])[0] == 0
+    )
+    assert store.run("backup", save)[0] != 0
+    # Repeating the command restores whatever is missing.
+    assert "already exists" in store.output("root", "user add backup --no-password --preset backup")
+    store.output("backup", save)
+
+
+def test_announcers_routers_and_prometheus_do_their_jobs(store, start, tmp_path):
+    (port,) = free_ports(1)
+    start("traefik", "route traefik")
+    start("router", f"route builtin --listen 127.0.0.1:{port}")
+    for user, service in (("web", "web"), ("announcer", "shop")):
+        start(user, f"announce {service} --address 127.0.0.1:{port} --check none --route {service}.example")
+
+    def is_stored(prefix, *texts):
+        return all(text in store.output("root", f"get --prefix {prefix}") for text in texts)
+
+    wait_for(lambda: is_stored("/kvstore/routes/", "web.example", "shop.example"), "the claims", 60)
+    wait_for(lambda: is_stored("traefik/", "web.example", "shop.example"), "Traefik's keys", 60)
+    status, text, _ = store.http("prometheus", "/prometheus/targets")
+    assert (status, sorted(each["labels"]["service"] for each in json.loads(text))) == (200, ["shop", "web"])
+
+    def has_reports():
+        return re.search(
+            "kvstore_ready_to_routed_seconds_count [1-9]", store.http("prometheus", "/metrics")[1]
+        )
+
+    # Routers report only the instances that became ready after their start.
+    start("announcer", f"announce later --address 127.0.0.1:{port} --check none")
+    wait_for(has_reports, "a router's report", 60)
+    for log in tmp_path.glob("*.log"):
+        assert "permission" not in log.read_text()
+
+
+def test_service_discovery_checks_the_certificate_user(store):
+    assert store.http("app", "/prometheus/targets")[0] == 403
+    assert store.http("stranger", "/prometheus/targets")[0] == 401
+    assert store.http("prometheus", "/prometheus/targets", headers={"Sec-Fetch-Site": "cross-site"})[0] == 401
+
+
+def test_certificate_identifies_the_user_only_for_the_members_own_pages(store):
+    def put(user, **headers):
+        headers = {name.replace("_", "-"): value for name, value in headers.items()}
+        return store.http(user, "/v3/kv/put", '{"key": "YXBwL2E="}', headers)
+
+    assert put("app", Origin=store.url)[::2] == (200, "app")
+    assert put("router", Origin=store.url)[::2] == (403, "router")
+    for status, text, user in (
+        put("stranger", Origin=store.url),
+        put("app", Origin="https://other.example"),  # although --cors allows every origin
+        put("app", Origin="null"),
+        put("app", Origin=store.url.replace("https", "http")),
+        put("app", Origin=store.url, X_Forwarded_For="10.0.0.9"),
+    ):
+        assert (status, "user name is empty" in text, user) == (400, True, None)
+    assert put("app")[0] == 400  # as in etcd
+    assert put("app", Origin=store.url, Authorization="wrong")[0] == 401
+
+
+@pytest.mark.parametrize("preset", ["", "root", "application", "application=", "announcer=a/b", "router=web"])
+def test_invalid_preset_creates_no_user(store, preset):
+    status, _, errors = store.run("root", f"user add new --no-password --preset router --preset={preset}")
+    assert status == 128 and "invalid preset" in str(errors)
+    assert "new" not in store.output("root", "user list").split()
+
+
+def test_preset_works_with_a_password(store):
+    assert store.output("root", "user add ci:secret --preset application=ci/").splitlines() == [
+        "User ci created",
+        "Role kvstore:application=ci/ is granted to user ci",
+        "  readwrite on the prefix ci/",
+    ]
+    store.output("stranger", "--user ci:secret put ci/a b")
