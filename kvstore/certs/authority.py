@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -59,6 +60,12 @@ class Authority:
 
     certificate: x509.Certificate
     key: Key
+    issuers: tuple[x509.Certificate, ...] = ()  # the CAs above an intermediate CA, from the bottom up
+
+    @property
+    def intermediates(self) -> list[x509.Certificate]:
+        """The certificates that a holder presents after its own, for peers that trust only the root."""
+        return [each for each in (self.certificate, *self.issuers) if each.issuer != each.subject]
 
     @classmethod
     def create(cls, key: Key, valid_for: timedelta) -> Authority:
@@ -69,7 +76,13 @@ class Authority:
         return cls(builder.sign(key, hashes.SHA256()), key)
 
     def issue(
-        self, identity: Identity, key: Key, valid_for: timedelta, *, is_server: bool
+        self,
+        identity: Identity,
+        key: Key,
+        valid_for: timedelta,
+        *,
+        is_server: bool,
+        start: datetime | None = None,
     ) -> x509.Certificate:
         """Returns a certificate that expires no later than the CA. Raises CertsError if the CA has expired."""
         now, ca_expiry = datetime.now(UTC), self.certificate.not_valid_after_utc
@@ -79,7 +92,7 @@ class Authority:
             )
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if is_server else [])]
         builder = (
-            _builder(identity.subject, key, min(now + valid_for, ca_expiry), is_ca=False)
+            _builder(identity.subject, key, min(now + valid_for, ca_expiry), is_ca=False, start=start)
             .issuer_name(self.certificate.subject)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
             .add_extension(self._key_identifier(), critical=False)
@@ -106,7 +119,25 @@ def has_issued(ca: x509.Certificate, certificate: x509.Certificate) -> bool:
     return True
 
 
-def _builder(subject: x509.Name, key: Key, expiry: datetime, *, is_ca: bool) -> x509.CertificateBuilder:
+def label_of(certificate: x509.Certificate) -> str:
+    """Returns the holder of a certificate as members determine it: clients/USER, or else members/NAME."""
+    if users := certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME):
+        return f"clients/{users[-1].value!s}"
+    units = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
+    return f"members/{units[-1].value!s}" if units else ""
+
+
+def issuers_of(ca: x509.Certificate, candidates: Sequence[x509.Certificate]) -> tuple[x509.Certificate, ...]:
+    """Returns the candidates that are above a CA, from the bottom up."""
+    chain = [ca]
+    while above := [each for each in candidates if each not in chain and has_issued(each, chain[-1])]:
+        chain += above
+    return tuple(chain[1:])
+
+
+def _builder(
+    subject: x509.Name, key: Key, expiry: datetime, *, is_ca: bool, start: datetime | None = None
+) -> x509.CertificateBuilder:
     usage = x509.KeyUsage(
         digital_signature=True,
         content_commitment=False,
@@ -123,7 +154,7 @@ def _builder(subject: x509.Name, key: Key, expiry: datetime, *, is_ca: bool) -> 
         .subject_name(subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(datetime.now(UTC) - CLOCK_SKEW)
+        .not_valid_before(start or datetime.now(UTC) - CLOCK_SKEW)
         .not_valid_after(expiry)
         .add_extension(x509.BasicConstraints(ca=is_ca, path_length=0 if is_ca else None), critical=True)
         .add_extension(usage, critical=True)

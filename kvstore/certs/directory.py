@@ -5,18 +5,20 @@ Operations validate all their input before they write. They raise CertsError and
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Literal
 
 from cryptography import x509
 
 from kvstore.certs import files
-from kvstore.certs.authority import Authority, Identity, has_issued, new_key
+from kvstore.certs.authority import CLOCK_SKEW, Authority, Identity, has_issued, issuers_of, label_of, new_key
+from kvstore.certs.ledger import Ledger, Record, start_of
 from kvstore.certs.names import CertsError
 from kvstore.shared.certs_layout import CA_CERT, CA_KEY
 
@@ -46,6 +48,13 @@ class Holder:
 
     def certificate(self) -> x509.Certificate:
         return files.read_certificates(self.certificate_path)[0]
+
+    def named(self) -> str:
+        """Returns the label that the certificate names, or "" if the certificate is unreadable."""
+        try:
+            return label_of(self.certificate())
+        except (CertsError, OSError):
+            return ""
 
 
 class Directory:
@@ -100,8 +109,17 @@ class Directory:
         key = files.read_key(path)
         for certificate in trusted:
             if certificate.public_key() == key.public_key():
-                return Authority(certificate, key)
+                return Authority(certificate, key, issuers_of(certificate, trusted))
         raise CertsError(f"{path} is not the key of {self.path / CA_CERT}: restore both from the same copy")
+
+    def ledger(self) -> Ledger:
+        """Returns the record of what was issued, completed with the directories that an earlier release created."""
+        ledger = Ledger(self.path)
+        for holder in self.holders():
+            ledger.records.setdefault(holder.label, Record())
+            with contextlib.suppress(CertsError, OSError):
+                ledger.note(holder.label, holder.certificate())
+        return ledger
 
     def create_ca(self, valid_for: timedelta) -> Authority:
         """Creates the directory, if necessary, and a CA in it."""
@@ -135,14 +153,20 @@ class Directory:
                     f"{holder.path} already exists: renew its certificate with `kvctl certs renew`, "
                     "or delete the directory first"
                 )
+        ledger, issued = self.ledger(), []
         for holder, identity in identities.items():
-            key = new_key()
-            certificate = authority.issue(identity, key, valid_for, is_server=holder.kind == "member")
+            key, start = new_key(), ledger.next_start(holder.label, has_new_key=True)
+            is_server = holder.kind == "member"
+            issued.append(
+                (holder, key, authority.issue(identity, key, valid_for, is_server=is_server, start=start))
+            )
+        ledger.save()
+        for holder, key, certificate in issued:
             holder.path.parent.mkdir(mode=0o700, exist_ok=True)
             draft = Holder(holder.kind, Path(tempfile.mkdtemp(prefix=".", dir=holder.path.parent)))
             try:
                 files.write_key(draft.key_path, key)
-                files.write_certificates(draft.certificate_path, [certificate])
+                files.write_certificates(draft.certificate_path, [certificate, *authority.intermediates])
                 files.write_certificates(draft.path / CA_CERT, trusted)
                 for name, text in (extra_files or {}).get(holder, {}).items():
                     files.write(draft.path / name, text.encode())
@@ -162,24 +186,52 @@ class Directory:
             )
         return Identity.of_certificate(certificate)
 
+    def has_lapsed(self, holder: Holder) -> bool:
+        """Returns whether a user's certificate has run out, which may be intended. Members and root are always needed,
+        and a certificate that expired with its CA was cut short."""
+        if holder.kind == "member" or holder.label == "clients/root" or self._ends_with_ca(holder):
+            return False
+        return holder.certificate().not_valid_after_utc <= datetime.now(UTC)
+
+    def _ends_with_ca(self, holder: Holder) -> bool:
+        expiry = holder.certificate().not_valid_after_utc
+        return any(ca.not_valid_after_utc == expiry for ca in self.trusted())
+
+    def _period(self, holder: Holder, longest: timedelta) -> timedelta:
+        """Returns the validity period that a user's certificate was issued for, up to `longest`."""
+        if holder.kind == "member" or self._ends_with_ca(holder):
+            return longest
+        certificate = holder.certificate()
+        period = certificate.not_valid_after_utc - certificate.not_valid_before_utc - CLOCK_SKEW
+        return min(longest, max(period, timedelta(seconds=1)))
+
     def renew(
         self,
         holders: Sequence[Holder],
         valid_for: timedelta,
         *,
         new_keys: bool = False,
+        keeps_periods: bool = False,
         authority: Authority | None = None,
     ) -> None:
         """Replaces certificates. Keys are kept by default: then only one file changes, so a process that starts during
-        the renewal cannot read a mismatched pair."""
+        the renewal cannot read a mismatched pair. With `keeps_periods`, short-term users stay short-term."""
         authority, renewed = authority or self.authority(), []
+        ledger = self.ledger()
         for holder in holders:
             identity = self.identity(holder)
+            if start_of(holder.certificate()) <= ledger.records[holder.label].revoked_until:
+                raise CertsError(
+                    f"{holder.path} is revoked: remove it with `kvctl certs revoke {holder.label}`"
+                )
             key = new_key() if new_keys else files.read_key(holder.key_path)
+            period = self._period(holder, valid_for) if keeps_periods else valid_for
+            start, is_server = ledger.next_start(holder.label, has_new_key=new_keys), holder.kind == "member"
             renewed.append(
-                (holder, key, authority.issue(identity, key, valid_for, is_server=holder.kind == "member"))
+                (holder, key, authority.issue(identity, key, period, is_server=is_server, start=start))
             )
+        ledger.save()
         for holder, key, certificate in renewed:
             if new_keys:
                 files.write_key(holder.key_path, key, replace=True)
-            files.write_certificates(holder.certificate_path, [certificate])
+            files.write_certificates(holder.certificate_path, [certificate, *authority.intermediates])

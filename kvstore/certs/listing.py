@@ -27,12 +27,16 @@ class Entry:
     issuer: str
     hosts: tuple[str, ...] = ()
 
+    def has_expired(self, now: datetime) -> bool:
+        return bool(self.expires) and datetime.fromisoformat(self.expires) <= now
+
 
 def entries(directory: Directory, now: datetime) -> list[Entry]:
     """Returns the CAs, members and clients. A damaged member or client directory does not hide the others."""
     trusted = directory.trusted()
     found = [
-        Entry("ca", _name(ca.subject), _expiry(ca), _validity(ca, now), _name(ca.issuer)) for ca in trusted
+        Entry("ca", short_name(ca.subject), _expiry(ca), validity(ca, now), short_name(ca.issuer))
+        for ca in trusted
     ]
     own = [Holder(kind, directory.path) for kind in KINDS]
     for holder in [*(each for each in own if each.certificate_path.exists()), *directory.holders()]:
@@ -45,7 +49,7 @@ def entries(directory: Directory, now: datetime) -> list[Entry]:
 
 def _entry(holder: Holder, trusted: list[x509.Certificate], now: datetime) -> Entry:
     certificate = holder.certificate()
-    status = _validity(certificate, now)
+    status = validity(certificate, now)
     if not any(has_issued(ca, certificate) for ca in trusted):
         status = "unknown CA"
     elif files.read_key(holder.key_path).public_key() != certificate.public_key():
@@ -56,15 +60,15 @@ def _entry(holder: Holder, trusted: list[x509.Certificate], now: datetime) -> En
     hosts = tuple(name for name in names if name != MEMBER_MARKER)
     return Entry(
         holder.kind,
-        _name(certificate.subject),
+        short_name(certificate.subject),
         _expiry(certificate),
         status,
-        _name(certificate.issuer),
+        short_name(certificate.issuer),
         hosts,
     )
 
 
-def _validity(certificate: x509.Certificate, now: datetime) -> str:
+def validity(certificate: x509.Certificate, now: datetime) -> str:
     left = certificate.not_valid_after_utc - now
     if left <= timedelta(0):
         return "expired"
@@ -77,6 +81,6 @@ def _expiry(certificate: x509.Certificate) -> str:
     return f"{certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}"
 
 
-def _name(name: x509.Name) -> str:
+def short_name(name: x509.Name) -> str:
     attributes = name.get_attributes_for_oid(x509.NameOID.COMMON_NAME) or list(name)
     return str(attributes[-1].value) if attributes else ""

@@ -5,6 +5,8 @@ The files alone record the stage, and an interrupted stage is completed by runni
     start    ca.next.key exists, and ca.crt has both CAs
     reissue  the new key has become ca.key, and ca.crt has both CAs
     finish   ca.crt has only the new CA
+
+The CAs above an intermediate CA belong to that CA, and do not indicate a rotation.
 """
 
 from __future__ import annotations
@@ -28,7 +30,8 @@ def next_stage(directory: Directory) -> Literal["start", "reissue", "finish"]:
     """Returns the stage to run next, which is "start" if no rotation is in progress."""
     if (directory.path / NEXT_KEY).exists():
         return "reissue"
-    return "finish" if len(directory.trusted()) > 1 else "start"
+    authority = directory.authority()
+    return "finish" if set(directory.trusted()) - {authority.certificate, *authority.issuers} else "start"
 
 
 def start(directory: Directory, valid_for: timedelta) -> None:
@@ -48,8 +51,9 @@ def start(directory: Directory, valid_for: timedelta) -> None:
     _distribute(directory, trusted)
 
 
-def reissue(directory: Directory, valid_for: timedelta) -> None:
-    """Signs every certificate with the new CA, and destroys the key of the old CA."""
+def reissue(directory: Directory, valid_for: timedelta, *, keeps_periods: bool = False) -> None:
+    """Gives every holder a new key with a certificate from the new CA, and destroys the key of the old CA. The keys are
+    replaced because a rotation is the remedy for a leak."""
     stage, holders = next_stage(directory), directory.holders()
     if stage == "start":
         raise CertsError("no rotation is in progress: run `kvctl certs rotate-ca start` first")
@@ -61,7 +65,12 @@ def reissue(directory: Directory, valid_for: timedelta) -> None:
             "not every directory trusts the new CA: run `kvctl certs rotate-ca start` again, and copy the directories"
         )
     outdated = [each for each in holders if not has_issued(authority.certificate, each.certificate())]
-    directory.renew(outdated, valid_for, authority=authority)
+    if lapsed := [each.label for each in outdated if directory.has_lapsed(each)]:
+        raise CertsError(
+            f"reissuing would revive the expired certificates of {', '.join(lapsed)}: renew them by name, "
+            "or remove them with `kvctl certs revoke` or by deleting their directories"
+        )
+    directory.renew(outdated, valid_for, new_keys=True, keeps_periods=keeps_periods, authority=authority)
     if stage == "reissue":
         (directory.path / NEXT_KEY).replace(directory.path / CA_KEY)
         files.sync_directory(directory.path)
@@ -72,14 +81,15 @@ def finish(directory: Directory) -> None:
     stage = next_stage(directory)
     if stage == "start":
         raise CertsError("no rotation is in progress: there is no old CA to remove")
-    current = directory.authority().certificate
+    authority = directory.authority()
+    current = authority.certificate
     if stage == "reissue" or not all(has_issued(current, each.certificate()) for each in directory.holders()):
         raise CertsError(
             "certificates from the old CA are still in use: run `kvctl certs rotate-ca reissue` first, "
             "and copy the directories"
         )
-    _distribute(directory, [current])
-    files.write_certificates(directory.path / CA_CERT, [current])
+    _distribute(directory, [current, *authority.issuers])
+    files.write_certificates(directory.path / CA_CERT, [current, *authority.issuers])
 
 
 def _next_authority(directory: Directory) -> Authority | None:

@@ -56,7 +56,10 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "kvstore.cli.commands.user",
         "Manage roles: add, delete, get, list, grant-permission, revoke-permission",
     ),
-    "certs": ("kvstore.cli.commands.certs", "Manage TLS certificates: init, list, renew, rotate-ca"),
+    "certs": (
+        "kvstore.cli.commands.certs_live",
+        "Manage TLS certificates: init, status, renew, revoke, rotate-ca",
+    ),
     "quota": ("kvstore.cli.commands.quota", "Manage quotas on prefixes: set, get, list, remove"),
     "defrag": ("kvstore.cli.commands.cluster", "Free unused disk space"),
     "downgrade": ("kvstore.cli.commands.cluster", "Downgrade etcd: validate, enable, cancel"),

@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
 import ssl
 import stat
 import sys
+import time
+import weakref
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import asyncio
 
 log = logging.getLogger(__name__)
 
 CLIENT_FILES = ("ca.crt", "client.crt", "client.key")
 """The files of a client's certificate directory, in the order of the fields of Tls."""
+EXPIRY_WARNING_S = 30 * 86_400
+"""How long before its expiry a client warns about its certificate. Members use the same period."""
+EXPIRY_CHECK_S = 60.0
+"""The seconds between checks. A connection can outlast its certificate, so checking at each dial is not enough."""
 
 
 @dataclass(frozen=True)
@@ -93,7 +104,7 @@ def from_directory(directory: str | os.PathLike[str], *, insecure_skip_verify: b
 
 class TlsContext:
     """Provides the SSL context for each new connection. It reloads changed files, and keeps the previous context if the
-    new files are unusable."""
+    new files are unusable. It logs a warning once a day while the client's certificate expires soon or has expired."""
 
     def __init__(self, tls: Tls) -> None:
         """Reads the files. Raises ValueError."""
@@ -101,9 +112,43 @@ class TlsContext:
 
         paths = [path for path in (tls.ca_file, tls.cert_file, tls.key_file) if path]
         self._files = Reloaded(paths, tls.context, ValueError, self._tell)
+        self._cert_file = tls.cert_file
+        self._warned: tuple[float, int] | None = None  # the expiry time, and the days that were left
+        self._timer: asyncio.TimerHandle | None = None
 
     def current(self) -> ssl.SSLContext:
+        self._check_expiry()
         return self._files.current()
+
+    def _check_expiry(self) -> None:
+        """Warns if that is due, and schedules the next check. The timer does not keep this object alive."""
+        import asyncio
+
+        from kvstore.transport.tls.der import first_to_expire
+
+        if not os.path.isfile(self._cert_file):  # unset, or a pipe
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        check = weakref.WeakMethod(self._check_expiry)
+        with contextlib.suppress(RuntimeError):  # no event loop is running
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(EXPIRY_CHECK_S, lambda: (alive := check()) and alive())
+        try:
+            with open(self._cert_file, "rb") as file:
+                not_after_s, name = first_to_expire(file.read())
+        except (OSError, ValueError):
+            return  # Loading the file reports the error.
+        left_s = not_after_s - time.time()
+        if left_s < EXPIRY_WARNING_S and (state := (not_after_s, int(left_s // 86_400))) != self._warned:
+            self._warned = state
+            log.warning(
+                'the client certificate of "%s" in %s %s %s: renew it; the new file is loaded without a restart',
+                name,
+                self._cert_file,
+                "expired at" if left_s < 0 else "expires at",
+                time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(not_after_s)),
+            )
 
     def _tell(self, changed: list[str], problem: str) -> None:
         if problem:

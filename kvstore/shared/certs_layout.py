@@ -1,4 +1,6 @@
-"""The names that `kvctl certs` and a member's --certs-dir agree on."""
+"""The names that `kvctl certs` and members agree on."""
+
+from collections.abc import Iterable
 
 CA_CERT, CA_KEY = "ca.crt", "ca.key"
 MEMBER_CERT, MEMBER_KEY = "member.crt", "member.key"
@@ -6,3 +8,26 @@ MEMBER_CERT, MEMBER_KEY = "member.crt", "member.key"
 MEMBER_MARKER = "member.kvstore.invalid"
 """A subject alternative name that every member certificate has, and no client certificate. One CA signs both kinds, so
 without this name any user could connect to the peer port as a member. The domain .invalid never resolves (RFC 6761)."""
+
+REVOCATION_ROLE = "kvstore-revoked:"
+"""The prefix of the roles that record revocations. The role kvstore-revoked:clients/web:1700000000 revokes every
+certificate of that holder whose validity begins at or before that Unix time.
+
+Roles are replicated and backed up like keys, but only root can change them, and no deletion of keys affects them. The
+roles have no permissions, and members of earlier releases store them without interpreting them."""
+
+
+def revocation_role(label: str, issued_until_s: int) -> str:
+    """Returns the name of the role that records a revocation. `label` is clients/USER or members/NAME."""
+    return f"{REVOCATION_ROLE}{label}:{issued_until_s}"
+
+
+def revocations(roles: Iterable[str]) -> dict[str, int]:
+    """Returns the time up to which certificates are revoked, by label. Other roles are ignored."""
+    found: dict[str, int] = {}
+    for role in roles:
+        if role.startswith(REVOCATION_ROLE):
+            label, _, digits = role.removeprefix(REVOCATION_ROLE).rpartition(":")
+            if label and digits.isascii() and digits.isdigit() and len(digits) <= 11:
+                found[label] = max(int(digits), found.get(label, 0))
+    return found

@@ -1,4 +1,4 @@
-"""The subcommands of kvctl certs. They work on local files, and do not connect to a cluster."""
+"""The subcommands of kvctl certs that work on local files. certs_live.py adds those that connect to a cluster."""
 
 from __future__ import annotations
 
@@ -88,6 +88,10 @@ def in_directory(function: Callable[..., None], *, connects: bool = False) -> Ca
 in_directory_and_cluster = functools.partial(in_directory, connects=True)
 
 
+def _has_default_validity() -> bool:
+    return click.get_current_context().get_parameter_source("valid_for") is ParameterSource.DEFAULT
+
+
 def _report(verb: str, directory: Directory, holders: Sequence[Holder]) -> None:
     ca_expiry, is_capped = directory.authority().certificate.not_valid_after_utc, False
     for holder in holders:
@@ -104,7 +108,7 @@ def _report(verb: str, directory: Directory, holders: Sequence[Holder]) -> None:
 
 @click.group("certs", cls=CommandGroup)
 def certs() -> None:
-    """Create, list and renew TLS certificates for members and users.
+    """Create, renew and revoke TLS certificates for members and users.
 
     The directory of the CA has ca.crt, ca.key, members/NAME/ and clients/USER/. Pass one of these subdirectories as
     --certs-dir to a member or a client. Keep ca.key private: it can issue a certificate for any user.
@@ -187,11 +191,12 @@ def create_client(directory: Directory, users: Sequence[str], valid_for: timedel
 def list_(directory: Directory) -> None:
     """Print the kind, name, expiry, status, issuer and hosts of each certificate.
 
-    --dir may also be a member or client directory.
+    --dir may also be a member or client directory. The exit status is 1 if a certificate has expired.
     """
     settings: Settings = click.get_current_context().obj
     printer = settings.printer(table=True, fields=False, protobuf=False)
-    found = listing.entries(directory, datetime.now(UTC))
+    now = datetime.now(UTC)
+    found = listing.entries(directory, now)
     rows = [[one.kind, one.name, one.expires, one.status, one.issuer, " ".join(one.hosts)] for one in found]
     columns = ("Kind", "Name", "Expires", "Status", "Issuer", "Hosts")
     write(printer.rows(columns, rows, [asdict(one) for one in found]))
@@ -199,6 +204,8 @@ def list_(directory: Directory) -> None:
         click.echo(
             f"A CA rotation is in progress; the next stage is `kvctl certs rotate-ca {stage}`", err=True
         )
+    if expired := [f"{one.kind} {one.name}" for one in found if one.has_expired(now)]:
+        raise CommandFailed(f"expired: {', '.join(expired)}; see `kvctl certs renew --help`")
 
 
 RENEW_EXAMPLES = """\b
@@ -215,13 +222,18 @@ Examples:
 def renew(directory: Directory, names: Sequence[str], valid_for: timedelta, new_key: bool) -> None:
     """Replace the certificates of the named members and users, or of all.
 
-    The previous certificates stay valid until they expire or the CA is rotated.
+    Without names, users whose certificates have expired are skipped, except root, and short-term certificates keep
+    their period unless --valid-for is given. The previous certificates stay valid: see `kvctl certs revoke`.
     """
     directory.authority()
     holders = directory.find(names) if names else directory.holders()
+    for holder in [] if names else [each for each in holders if directory.has_lapsed(each)]:
+        holders.remove(holder)
+        remedy = f"kvctl certs renew {shlex.quote(holder.label)}"
+        click.echo(f"Skipped {holder.path}, which has expired; to revive it, run `{remedy}`", err=True)
     if not holders:
         raise CommandFailed(f"{directory.path} has no member or client certificates to renew")
-    directory.renew(holders, valid_for, new_keys=new_key)
+    directory.renew(holders, valid_for, new_keys=new_key, keeps_periods=not names and _has_default_validity())
     _report("Renewed", directory, holders)
     click.echo(COPY)
 
@@ -230,7 +242,7 @@ def renew(directory: Directory, names: Sequence[str], valid_for: timedelta, new_
 def rotate_ca() -> None:
     """Replace the CA without downtime, in three stages: start, reissue, finish.
 
-    After each stage, copy the directories to all members and clients before you run the next stage.
+    After each stage, copy the directories to all members and clients, and confirm with `kvctl certs status`.
     """
 
 
@@ -248,8 +260,8 @@ def start(directory: Directory, valid_for: timedelta) -> None:
 @valid_for_option
 @in_directory
 def reissue(directory: Directory, valid_for: timedelta) -> None:
-    """Stage 2: sign all certificates with the new CA, and delete the old CA's key."""
-    rotation.reissue(directory, valid_for)
+    """Stage 2: issue new keys and certificates from the new CA, and delete the old CA's key."""
+    rotation.reissue(directory, valid_for, keeps_periods=_has_default_validity())
     _report("Reissued", directory, directory.holders())
     click.echo(f"{COPY}\nWhen all members and clients have their copy, run `kvctl certs rotate-ca finish`.")
 
@@ -260,3 +272,6 @@ def finish(directory: Directory) -> None:
     """Stage 3: stop trusting the old CA."""
     rotation.finish(directory)
     click.echo(f"Every directory in {directory.path} trusts only the new CA.\n{COPY}")
+    click.echo(
+        "A member without its copy still accepts the old certificates: confirm with `kvctl certs status`."
+    )

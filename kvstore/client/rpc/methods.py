@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 from kvstore.pb import changes_pb2 as changes
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb import quota_pb2 as quota
+from kvstore.pb.certificates_pb2 import CertificatesStatusRequest, CertificatesStatusResponse
 from kvstore.pb.overview_pb2 import ClientsRequest, ClientsResponse
 from kvstore.pb.readiness_pb2 import AnnounceRequest, AnnounceResponse, Hint, HintsRequest
 
@@ -59,6 +60,9 @@ CLIENTS = Method("/kvstore.v1.Overview/Clients", ClientsRequest, ClientsResponse
 CHANGES_LIST = Method("/kvstore.v1.Changes/List", changes.ChangesListRequest, changes.ChangesListResponse)
 CHANGES_VERSIONS = Method(
     "/kvstore.v1.Changes/Versions", changes.ChangesVersionsRequest, changes.ChangesVersionsResponse
+)
+CERTIFICATES_STATUS = Method(
+    "/kvstore.v1.Certificates/Status", CertificatesStatusRequest, CertificatesStatusResponse
 )
 QUOTA_SET = Method("/kvstore.v1.Quota/Set", quota.QuotaSetRequest, quota.QuotaSetResponse)
 QUOTA_GET = Method("/kvstore.v1.Quota/Get", quota.QuotaGetRequest, quota.QuotaGetResponse)

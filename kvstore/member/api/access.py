@@ -64,6 +64,7 @@ RULES: Mapping[str, Rule] = {
     **_under("kvstore.v1.Readiness", Rule.REQUEST, "Hints"),
     **_under("kvstore.v1.Overview", Rule.USER, "Watch Routed"),
     **_under("kvstore.v1.Overview", Rule.ROOT, "Clients"),
+    **_under("kvstore.v1.Certificates", Rule.ROOT, "Status"),
     **_under("kvstore.v1.Changes", Rule.REQUEST, "List Versions"),
     **_under("kvstore.v1.Quota", Rule.ROOT, "Set Remove"),
     **_under("kvstore.v1.Quota", Rule.REQUEST, "Get"),

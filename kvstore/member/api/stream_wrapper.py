@@ -33,6 +33,7 @@ NEEDS_NO_LEADER = frozenset(
         "/grpc.health.v1.Health/Watch",
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
         "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+        "/kvstore.v1.Certificates/Status",
         "/kvstore.v1.Overview/Clients",
         "/kvstore.v1.Overview/Routed",
         "/kvstore.v1.Overview/Watch",

@@ -41,6 +41,7 @@ from kvstore.member.replication import recovery, repair
 from kvstore.member.replication.recovery import Start, StateBehindLog
 from kvstore.member.server import fatal
 from kvstore.member.server.auto_compaction import AutoCompaction
+from kvstore.member.server.certificate_service import CertificateService
 from kvstore.member.server.cutover import Cutover
 from kvstore.member.server.fatal import MemberFailed
 from kvstore.member.server.monitoring import Monitoring, open_call_metrics
@@ -301,6 +302,9 @@ class MemberServer:
         self._peer_acceptor = TlsAcceptor(peers) if peers is not None else None
         self._peer_dialing = Dialing(peers) if peers is not None else None
 
+    def _acceptors(self) -> list[TlsAcceptor]:
+        return [each for each in (self._client_acceptor, self._peer_acceptor) if each is not None]
+
     def _rebuild_state(self, directory: DataDir, disk: Disk) -> None:
         """Handles a missing member/snap, which operators delete to purge a corrupt etcd member.
 
@@ -363,6 +367,7 @@ class MemberServer:
             tls_acceptor=self._peer_acceptor,
             tls_dialing=self._peer_dialing,
         )
+        self._certificates = CertificateService(self._replica.member.context, self._acceptors())
         mode, retention = self.config.auto_compaction
         self._auto_compaction = AutoCompaction(mode, retention, now=self._loop.time())
         self._weekly_check = WeeklyCheck(
@@ -435,7 +440,9 @@ class MemberServer:
             console = Console(context, replica.transport, replica.log_writer, call_metrics)
         cutover = Cutover(self._given_data_dir, context)
         console_methods = console.methods() if console is not None else {}
-        methods = member.methods(more={**cutover.methods(), **console_methods})
+        methods = member.methods(
+            more={**cutover.methods(), **console_methods, **self._certificates.methods()}
+        )
         self._http = HttpServer(context, methods)
         if console is not None:
             self._http.routes += console_routes(context)
@@ -448,7 +455,7 @@ class MemberServer:
             log_writer=replica.log_writer,
             console=console,
             archive_behind_s=None if self._archiving is None else self._archiving.behind_s,
-            tls_acceptors=[each for each in (self._client_acceptor, self._peer_acceptor) if each is not None],
+            tls_acceptors=self._acceptors(),
         )
         add_tls = self._client_acceptor.add_tls if self._client_acceptor is not None else None
         tls_per_socket = [add_tls if url.is_secure else None for url in config.listen_metrics_urls]

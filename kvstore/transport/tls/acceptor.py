@@ -18,16 +18,19 @@ import contextlib
 import socket
 import ssl
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import cast
+from weakref import WeakKeyDictionary
 
 from kvstore import log
 from kvstore.shared.token_bucket import TokenBucket
 from kvstore.transport.tls import certificates
 from kvstore.transport.tls.contexts import refusal
+from kvstore.transport.tls.rejection import Rejection
 from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.tls.stream import TlsStream
+from kvstore.transport.tls.verification import take_rejected_name
 
 HANDSHAKE_TIMEOUT_S = 10.0
 HALF_OPEN_MAX = 512
@@ -61,6 +64,7 @@ class TlsAcceptor:
         self.handshake_timeout_s = handshake_timeout_s
         self.half_open_max = half_open_max
         self.half_open: OrderedDict[Handshake, None] = OrderedDict()
+        self.accepted: WeakKeyDictionary[TlsStream, certificates.Issued] = WeakKeyDictionary()
         self.tasks: set[asyncio.Task[None]] = set()
         self.pool = ThreadPoolExecutor(1, thread_name_prefix=f"tls-{reloader.settings.side}")
         self._log_limit = TokenBucket(per_s=REFUSALS_LOGGED_PER_S, burst=REFUSALS_LOGGED_BURST, now=0.0)
@@ -72,6 +76,21 @@ class TlsAcceptor:
         As in etcd, `common_name` is the verified certificate's CN with --client-cert-auth, and "" otherwise. With
         `optional`, clients may also connect without TLS."""
         return lambda: Handshake(self, inner, is_optional=optional)
+
+    def revoke(self, revocations: Mapping[str, int]) -> None:
+        """Rejects the certificates that are revoked from now on, and aborts their open connections. `revocations`
+        replaces the previous ones, and has the latest revoked start of validity by holder."""
+        self.reloader.revocations = revocations
+        closed = [
+            (stream, issued.holder)
+            for stream, issued in self.accepted.items()
+            if issued.refusal(revocations) and not stream.is_closing()
+        ]
+        for stream, _ in closed:
+            stream.abort()
+        if closed:
+            holders = sorted({holder for _, holder in closed})
+            log.info("closed connections with revoked certificates", count=len(closed), holders=holders)
 
     def add(self, handshake: Handshake) -> None:
         if len(self.half_open) >= self.half_open_max:
@@ -190,6 +209,9 @@ class Handshake(asyncio.Protocol):
             self._ssl.do_handshake()
         except ssl.SSLWantReadError:
             return False
+        except ssl.SSLCertVerificationError as error:
+            name = take_rejected_name()
+            raise Refused(explain(error) + (f' (common name "{name}")' if name else "")) from None
         self._check_certificate()
         return True
 
@@ -258,14 +280,23 @@ class Handshake(asyncio.Protocol):
         transport, ssl_object = self._transport, self._ssl
         assert transport is not None and ssl_object is not None, "accepted without a connection"
         self._end()
-        name = ""
-        if self._acceptor.reloader.settings.client_cert_auth:
-            name = certificates.common_name(ssl_object.getpeercert() or {})
+        reloader, certificate = self._acceptor.reloader, ssl_object.getpeercert() or {}
+        issued = certificates.issued(certificate)
+        # This check runs on the loop, so that no revocation can arrive between it and the entry in `accepted`.
+        reason = issued.refusal(reloader.revocations)
+        if reason and reloader.settings.side == "peer":
+            self.refuse(reason)
+            return
+        name = certificates.common_name(certificate) if reloader.settings.client_cert_auth else ""
         stream = TlsStream(transport, ssl_object, self._incoming, self._outgoing)
         for data in self._received:
             self._incoming.write(data)
         self._received = []
-        stream.attach(self._inner(name))
+        if reason:
+            self._acceptor.log_refusal(self._address, reason)
+        elif issued.holder:
+            self._acceptor.accepted[stream] = issued
+        stream.attach(Rejection(reason) if reason else self._inner(name))
 
     def refuse(self, reason: str) -> None:
         """Closes the connection after sending pending data. `reason` is logged unless it is empty."""

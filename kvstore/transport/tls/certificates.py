@@ -8,11 +8,42 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
 
 from kvstore.transport.tls.settings import TlsSettings
 
 Certificate = Mapping[str, Any]
+_MONTHS = "Jan Feb Mar Apr May Jun Jul Aug Sep Oct Nov Dec".split()
+
+
+class Issued(NamedTuple):
+    """What identifies a certificate for `kvctl certs revoke`."""
+
+    holder: str  # clients/USER, members/NAME or ""
+    not_before_s: int
+
+    def refusal(self, revocations: Mapping[str, int]) -> str:
+        """Returns why the certificate is rejected, or "" if it is not revoked."""
+        if self.holder in revocations and self.not_before_s <= revocations[self.holder]:
+            return f'the certificate of "{self.holder}" has been revoked'
+        return ""
+
+
+def issued(certificate: Certificate) -> Issued:
+    """Returns the holder and the start of validity. A member's certificate has its name as the OU, and no CN."""
+    subject = {name: value for attributes in certificate.get("subject", ()) for name, value in attributes}
+    if "commonName" in subject:
+        holder = f"clients/{subject['commonName']}"
+    elif "organizationalUnitName" in subject:
+        holder = f"members/{subject['organizationalUnitName']}"
+    else:
+        return Issued("", 0)
+    # ssl.cert_time_to_seconds() would load three more modules.
+    month, day, time, year, *_ = certificate["notBefore"].split()
+    hour, minute, second = (int(float(part)) for part in time.split(":"))
+    start = datetime(max(int(year), 1), _MONTHS.index(month) + 1, int(day), hour, minute, second, tzinfo=UTC)
+    return Issued(holder, int(start.timestamp()))
 
 
 def common_name(certificate: Certificate) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kvstore.transport.tls import certificates, ciphers
+from kvstore.transport.tls.der import read_der
 from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.tls.expiry import Expiry, read_expiries
 from kvstore.transport.tls.settings import TlsSettings
@@ -28,6 +29,8 @@ class Material:
     client: ssl.SSLContext | None
     revoked: frozenset[int]
     expiries: tuple[Expiry, ...] = ()
+    certificates: tuple[bytes, ...] = ()  # the server certificate and its chain, in DER
+    trusted: tuple[bytes, ...] = ()
 
 
 def load(settings: TlsSettings) -> Material:
@@ -38,7 +41,8 @@ def load(settings: TlsSettings) -> Material:
     if settings.side == "peer":
         client = _client(settings)
     revoked = _revoked(settings.crl_file) if settings.crl_file else frozenset()
-    return Material(server, client, revoked, read_expiries(settings))
+    own, trusted = read_der(settings.cert_file), read_der(settings.trusted_ca_file)
+    return Material(server, client, revoked, read_expiries(settings), own, trusted)
 
 
 def _server(settings: TlsSettings) -> ssl.SSLContext:

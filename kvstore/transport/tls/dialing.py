@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 
+from kvstore.transport.tls.certificates import issued
 from kvstore.transport.tls.contexts import refusal
 from kvstore.transport.tls.reloader import CertificateReloader
 
@@ -42,4 +43,5 @@ class Dialing:
     def refusal(self, ssl_object: ssl.SSLObject) -> str:
         """Returns the reason to reject a dialed member's certificate that passed the handshake, or "" if there is none.
         Unlike this method, etcd checks the revocation list only for incoming connections."""
-        return refusal(self._reloader.settings, ssl_object, self._reloader.revoked)
+        reason = refusal(self._reloader.settings, ssl_object, self._reloader.revoked)
+        return reason or issued(ssl_object.getpeercert() or {}).refusal(self._reloader.revocations)

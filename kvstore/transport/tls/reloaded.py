@@ -26,7 +26,7 @@ class Reloaded(Generic[T]):
         self._load = load
         self._failure = failure
         self._tell = tell
-        self._problem = ""
+        self.problem = ""  # why the changed files are not in use
         self._stamps = {path: _stamp(path) for path in paths}  # before loading, to catch a concurrent change
         self.last = load()
 
@@ -35,15 +35,16 @@ class Reloaded(Generic[T]):
         stamps = {path: _stamp(path) for path in self._stamps}
         changed = [path for path, stamp in stamps.items() if stamp != self._stamps[path]]
         if not changed:
+            self.problem = ""
             return self.last
         try:
             self.last = self._load()
         except self._failure as error:
-            if str(error) != self._problem:
-                self._problem = str(error)
-                self._tell(changed, self._problem)
+            if str(error) != self.problem:
+                self.problem = str(error)
+                self._tell(changed, self.problem)
         else:
-            self._stamps, self._problem = stamps, ""
+            self._stamps, self.problem = stamps, ""
             self._tell(changed, "")
         return self.last
 

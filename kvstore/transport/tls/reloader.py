@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from kvstore import log
@@ -59,6 +59,7 @@ class CertificateReloader:
     def __init__(self, settings: TlsSettings) -> None:
         """Reads all files. Raises TlsError."""
         self.settings = settings
+        self.revocations: Mapping[str, int] = {}  # from the cluster; see TlsAcceptor.revoke()
         self._lock = threading.Lock()
         self._files = Reloaded(settings.files, lambda: load(settings), TlsError, self._tell)
         self._expiry_log = ExpiryLog(is_self_signed=settings.self_signed)
@@ -77,6 +78,11 @@ class CertificateReloader:
     def expiries(self) -> tuple[Expiry, ...]:
         """The expiry dates of the certificates in use, as of the last check."""
         return self._files.last.expiries
+
+    @property
+    def problem(self) -> str:
+        """Why changed files are not in use, as of the last check, or ""."""
+        return self._files.problem
 
     @property
     def revoked(self) -> frozenset[int]:

@@ -25,6 +25,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 _STORE_CLASS = 4  # CRYPTO_EX_INDEX_X509_STORE
+_COMMON_NAME = 13  # NID_commonName
 _OK, _INVALID_PURPOSE = 0, 26  # X509_V_OK, X509_V_ERR_INVALID_PURPOSE
 _NO_EXTENDED_USAGE, _ANY_USAGE = 0xFFFF_FFFF, 0x100  # of X509_get_extended_key_usage
 _USAGE = {ssl.PROTOCOL_TLS_SERVER: 0x2, ssl.PROTOCOL_TLS_CLIENT: 0x1}
@@ -52,6 +53,9 @@ class _OpenSsl:
         self._error = self._function("X509_STORE_CTX_get_error", _int, _pointer)
         self._set_error = self._function("X509_STORE_CTX_set_error", None, _pointer, _int)
         self._certificate = self._function("X509_STORE_CTX_get_current_cert", _pointer, _pointer)
+        self._leaf = self._function("X509_STORE_CTX_get0_cert", _pointer, _pointer)
+        self._subject = self._function("X509_get_subject_name", _pointer, _pointer)
+        self._name_text = self._function("X509_NAME_get_text_by_NID", _int, _pointer, _int, _pointer, _int)
         self._set_check_issued = self._function("X509_STORE_set_check_issued", None, _pointer, _CheckIssued)
         self._set_verified = self._function("X509_STORE_set_verify_cb", None, _pointer, _Verified)
         self._mark_errors = self._function("ERR_set_mark", _int)
@@ -105,8 +109,13 @@ class _OpenSsl:
     def _verifier(self, required_usage: int) -> Callable[[int, int], int]:
         def verified(is_good: int, verification: int) -> int:
             """Called with the result for each certificate. Returns 1 to accept it."""
-            if is_good or self._error(verification) != _INVALID_PURPOSE:
+            if is_good:
                 return is_good
+            name = ctypes.create_string_buffer(256)
+            self._name_text(self._subject(self._leaf(verification)), _COMMON_NAME, name, len(name))
+            _rejected.name = name.value.decode(errors="replace")
+            if self._error(verification) != _INVALID_PURPOSE:
+                return 0
             usage = self._extended_usage(self._certificate(verification))
             if usage != _NO_EXTENDED_USAGE and not usage & (required_usage | _ANY_USAGE):
                 return 0
@@ -125,6 +134,13 @@ def _openssl() -> _OpenSsl | None:
 
 
 _loading = threading.Lock()
+_rejected = threading.local()
+
+
+def take_rejected_name() -> str:
+    """Returns the common name of the certificate that has just failed verification on this thread, or "" if it is
+    unknown. The ssl module does not expose such a certificate. The name is only a claim, and is meant for the log."""
+    return str(vars(_rejected).pop("name", ""))
 
 
 def new_context(protocol: ssl._SSLMethod) -> ssl.SSLContext:

@@ -48,6 +48,8 @@ INVOCATIONS = {
             "certs create-client": "alice",
             "certs list": "",
             "certs renew": "",
+            "certs revoke": "alice",
+            "certs status": "",
             **{f"certs rotate-ca {stage}": "" for stage in ("start", "reissue", "finish")},
             "host add": "127.0.0.2",
             **{f"host {verb}": "127.0.0.1 127.0.0.2" for verb in ("replace", "move")},

@@ -48,7 +48,7 @@ ANY_REQUEST = {
         etcdserverpb.Auth/UserGrantRole etcdserverpb.Auth/UserRevokeRole etcdserverpb.Auth/RoleAdd
         etcdserverpb.Auth/RoleList etcdserverpb.Auth/RoleDelete etcdserverpb.Auth/RoleGrantPermission
         etcdserverpb.Auth/RoleRevokePermission kvstore.v1.Overview/Clients kvstore.v1.Quota/Set
-        kvstore.v1.Quota/Remove
+        kvstore.v1.Quota/Remove kvstore.v1.Certificates/Status
     """,
 }
 EXPECTED = {

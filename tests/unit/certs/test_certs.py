@@ -1,18 +1,23 @@
 """kvctl certs: the files that it writes, what it rejects, and CA rotations that are interrupted."""
 
+import asyncio
 import contextlib
 import itertools
 import json
+import logging
 import os
+import random
 import shutil
 import ssl
+import subprocess
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
-from kvstore.certs import files
+from kvstore.certs import files, revocation
 from kvstore.certs.directory import Directory
+from kvstore.client import tls
 from tests.support.programs import run_kvctl
 
 STAGES = ("start", "reissue", "finish")
@@ -40,7 +45,9 @@ def contents():
 def changed_by(words):
     before = contents()
     certs(words)
-    return {path for path, content in contents().items() if before.get(path) != content}
+    return {path for path, content in contents().items() if before.get(path) != content} - {
+        "certs/issued.json"
+    }
 
 
 def connects(client, server):
@@ -74,7 +81,9 @@ def initialized(tmp_path, monkeypatch):
 def test_files_and_modes():
     member = [f"members/n1/{name}" for name in ("ca.crt", "member.crt", "member.key", "member.env")]
     client = [f"clients/root/{name}" for name in ("ca.crt", "client.crt", "client.key", "client.env")]
-    assert set(contents()) == {f"certs/{name}" for name in ("ca.crt", "ca.key", *member, *client)}
+    assert set(contents()) == {
+        f"certs/{name}" for name in ("ca.crt", "ca.key", "issued.json", *member, *client)
+    }
     assert {path.stat().st_mode & 0o777 for path in Path().rglob("*.key")} == {0o600}
     assert listed()["n1"]["hosts"] == ["10.0.0.1", "n1.example.com", "localhost", "127.0.0.1", "::1"]
     assert connects("certs", "certs")
@@ -198,7 +207,7 @@ def test_stages_cannot_be_skipped_and_include_new_users():
     assert [each["status"] for each in listed().values()] == ["ok"] * 5
 
 
-@pytest.mark.parametrize(("stage", "writes"), [("start", 4), ("reissue", 2), ("finish", 3)])
+@pytest.mark.parametrize(("stage", "writes"), [("start", 4), ("reissue", 5), ("finish", 3)])
 def test_an_interrupted_stage_can_be_repeated(stage, writes, monkeypatch):
     old_ca = Path("certs/ca.crt").read_bytes()
     for earlier in STAGES[: STAGES.index(stage)]:
@@ -216,9 +225,105 @@ def test_an_interrupted_stage_can_be_repeated(stage, writes, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(files, "write", failing)
             assert "No space left" in kvctl(["certs", "rotate-ca", stage, "--dir", copy])[2]
-        assert connects(copy, copy)
+        is_between_key_and_certificate = stage == "reissue" and allowed in (2, 4)
+        assert is_between_key_and_certificate or connects(copy, copy)
         if stage != "finish":
             assert kvctl(["certs", "rotate-ca", STAGES[STAGES.index(stage) + 1], "--dir", copy])[0] == 1
         for remaining in STAGES[STAGES.index(stage) :]:
             certs(f"rotate-ca {remaining} --dir {copy}")
         assert connects(copy, copy) and old_ca not in Path(copy, "members/n1/ca.crt").read_bytes()
+
+
+def test_a_rotation_replaces_every_key():
+    keys = {path: path.read_bytes() for path in Path().rglob("*.key")}
+    for stage in STAGES:
+        certs(f"rotate-ca {stage}")
+    assert len(keys) == 3 and all(path.read_bytes() != key for path, key in keys.items())
+
+
+def test_only_a_renewal_by_name_extends_a_short_term_certificate():
+    certs("create-client expired short --valid-for 2d")
+    directory = Directory(Path("certs"))
+    directory.renew(directory.find(["expired", "n1"]), timedelta(minutes=-1))
+    status, _, err = kvctl(["certs", "list"])
+    assert status == 1 and "expired: member n1, client expired" in err
+    assert "certs renew clients/expired" in kvctl(["certs", "renew"])[2]
+    assert "expired: client expired;" in kvctl(["certs", "list"])[2]
+    certs("rotate-ca start")
+    assert "would revive" in kvctl("certs rotate-ca reissue".split())[2]
+    certs("renew expired")
+    certs("rotate-ca reissue")
+    assert [listed()[name]["status"] for name in ("expired", "short", "n1")] == ["ok", "expires soon", "ok"]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_revocation_covers_exactly_the_earlier_certificates(seed):
+    choices, directory = random.Random(seed), Directory(Path("certs"))
+    holder, revoked, valid = directory.holder("client", "web"), [], []
+    for _ in range(15):
+        step = choices.choice(["renew web", "renew web --new-key", "delete", "revoke"])
+        if step == "revoke" and valid:
+            planned = revocation.plan(directory, ["web"], keeps_current=False)
+            revocation.record(directory, planned, keeps_current=False)
+            revoked, valid = revoked + valid, []
+        elif step == "delete":
+            shutil.rmtree(holder.path, ignore_errors=True)
+        elif step != "revoke":
+            certs(step if holder.path.exists() else "create-client web")
+            valid.append(holder.certificate())
+        recorded = directory.ledger().revocations()
+        assert [each for each in revoked + valid if revocation.is_revoked(each, recorded)] == revoked
+
+
+@pytest.mark.parametrize("chain", ["issuing.crt root.crt", "root.crt issuing.crt", "issuing.crt"])
+def test_an_intermediate_ca_is_not_a_rotation(chain):
+    shutil.rmtree("certs")
+    script = f"""
+        mkdir certs; new="-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 999"
+        new="$new -addext keyUsage=critical,keyCertSign"
+        openssl req -x509 $new -keyout root.key -out root.crt -subj /CN=Root
+        openssl req -x509 $new -keyout certs/ca.key -out issuing.crt -subj /CN=Issuing -CA root.crt -CAkey root.key
+        cat {chain} >certs/ca.crt"""
+    subprocess.run(["sh", "-ec", script], check=True, capture_output=True)
+    certs("init n1=10.0.0.1")
+    certs("renew")
+    assert kvctl(["certs", "list"])[::2] == (0, "")
+    assert "no rotation is in progress" in kvctl("certs rotate-ca finish".split())[2]
+    shutil.copytree("certs", "only-root")
+    for path in Path("only-root").rglob("ca.crt"):
+        shutil.copy("root.crt", path)
+    assert connects("only-root", "only-root")
+    for stage in STAGES:
+        certs(f"rotate-ca {stage}")
+    assert len(Directory(Path("certs")).trusted()) == 1 and connects("certs", "certs")
+
+
+def test_a_client_warns_before_and_after_its_certificate_expires(caplog, monkeypatch):
+    monkeypatch.setattr(tls, "EXPIRY_CHECK_S", 0.01)
+    monkeypatch.setattr(tls, "log", logging.getLogger(__name__))  # kvctl reconfigures the package's logger
+    directory = Directory(Path("certs"))
+
+    async def run():
+        context = tls.TlsContext(tls.from_directory("certs/clients/root"))
+        context.current()
+        assert not caplog.messages
+        for count, period in enumerate((timedelta(days=2), timedelta(minutes=-1)), 1):
+            directory.renew(directory.find(["root"]), period)
+            while len(caplog.messages) < count:  # noqa: ASYNC110 - the timer must notice without a new connection
+                await asyncio.sleep(0.01)
+            context.current()
+
+    asyncio.run(asyncio.wait_for(run(), 30))
+    before, after = caplog.messages
+    assert '"root"' in before and "expires at" in before and "expired at" in after
+
+
+def test_a_client_keeps_its_pair_until_both_new_files_have_arrived():
+    shutil.copytree("certs/clients/root", "host")
+    context = tls.TlsContext(tls.from_directory("host"))
+    for order in itertools.permutations(("client.key", "client.crt")):
+        old = context.current()
+        certs("renew root --new-key")
+        for name, is_complete in zip(order, (False, True), strict=True):
+            shutil.copy(f"certs/clients/root/{name}", "host")
+            assert (context.current() is not old) == is_complete

@@ -12,7 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore import log
-from kvstore.transport.tls.expiry import DAY_S, Expiry, ExpiryLog, first_to_expire
+from kvstore.transport.tls.der import first_to_expire
+from kvstore.transport.tls.expiry import DAY_S, Expiry, ExpiryLog
 
 KEY = ed25519.Ed25519PrivateKey.from_private_bytes(bytes(32))
 DATES = st.datetimes(datetime(1960, 1, 1), datetime(2100, 1, 1)) | st.just(datetime(9999, 12, 31, 23, 59, 59))

@@ -1,0 +1,116 @@
+"""Compares the TLS state of the running members with each other and with the operator's directory."""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+
+from cryptography import x509
+
+from kvstore.certs import listing
+from kvstore.certs.authority import label_of
+from kvstore.certs.directory import Directory
+from kvstore.certs.revocation import is_revoked
+
+REAPPLY = "kvctl certs revoke --reapply"
+
+
+@dataclass(frozen=True)
+class MemberState:
+    """What one member reports. `certificates` and `trusted` are by side, "client" or "peer"."""
+
+    name: str
+    address: str
+    has_started: bool = True
+    error: str = ""  # why the member has not reported
+    certificates: Mapping[str, Sequence[x509.Certificate]] = field(default_factory=dict)
+    trusted: Mapping[str, frozenset[x509.Certificate]] = field(default_factory=dict)
+    reload_error: str = ""
+    revocations: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def own(self) -> list[x509.Certificate]:
+        """The member's certificates, without their chains."""
+        return list(dict.fromkeys(chain[0] for chain in self.certificates.values() if chain))
+
+    @property
+    def cas(self) -> frozenset[x509.Certificate]:
+        return frozenset().union(*self.trusted.values())
+
+    def lacks(self, revocations: Mapping[str, int]) -> list[str]:
+        """Returns the labels of the revocations that the member does not enforce."""
+        return [label for label, until_s in revocations.items() if self.revocations.get(label, 0) < until_s]
+
+
+def names(certificates: frozenset[x509.Certificate]) -> list[str]:
+    return sorted(listing.short_name(each.subject) for each in certificates)
+
+
+def findings(
+    members: Sequence[MemberState], directory: Directory | None, now: datetime
+) -> tuple[list[str], list[str]]:
+    """Returns the problems and the warnings, each with its remedy."""
+    revocations = directory.ledger().revocations() if directory else {}
+    for member in members:
+        revocations |= {label: member.revocations[label] for label in _newer(member, revocations)}
+    problems, warnings = list[str](), list[str]()
+    for member in members:
+        found = [member.error] if member.error else _disagreements(member, members, directory, revocations)
+        problems += [f"{member.address}: {text}" for text in dict.fromkeys(found)]
+        in_use = {each for chain in member.certificates.values() for each in chain} | member.cas
+        for each in sorted(in_use, key=lambda certificate: certificate.not_valid_after_utc):
+            if (status := listing.validity(each, now)) != "ok":
+                remedy = "run `kvctl certs renew`" if each in member.own else "rotate the CA"
+                text = (
+                    f'{member.address}: certificate "{listing.short_name(each.subject)}": {status} '
+                    f"(valid until {each.not_valid_after_utc:%Y-%m-%d}); {remedy}, and copy the directories"
+                )
+                (warnings if status == "expires soon" else problems).append(text)
+    for holder in directory.holders() if directory else ():
+        label = shlex.quote(holder.label)
+        if not holder.named():
+            problems.append(f"{holder.certificate_path} is unreadable: restore it, or revoke {label}")
+        elif is_revoked(certificate := holder.certificate(), revocations):
+            problems.append(f"{holder.path} is revoked: remove it with `kvctl certs revoke {label}`")
+        elif holder.kind == "client" and (status := listing.validity(certificate, now)) != "ok":
+            (warnings if status == "expires soon" else problems).append(
+                f"{holder.path}: {status} (valid until {certificate.not_valid_after_utc:%Y-%m-%d}); "
+                f"run `kvctl certs renew {label}` or `kvctl certs revoke {label}`"
+            )
+    return problems, warnings
+
+
+def _newer(member: MemberState, revocations: Mapping[str, int]) -> list[str]:
+    return [label for label, until_s in member.revocations.items() if until_s > revocations.get(label, 0)]
+
+
+def _disagreements(
+    member: MemberState,
+    members: Sequence[MemberState],
+    directory: Directory | None,
+    revocations: Mapping[str, int],
+) -> Iterator[str]:
+    if not member.certificates:
+        yield "the member does not use TLS: start it with --certs-dir"
+        return
+    label = label_of(member.own[0]) if member.own else ""
+    holder = next((each for each in directory.holders() if each.label == label), None) if directory else None
+    copy = f"copy {holder.path} to that host" if holder else "update the files on that host"
+    if member.reload_error:
+        yield f"the member cannot use its changed files ({member.reload_error}): {copy}"
+    for side, trusted in member.trusted.items():
+        if directory:
+            expected, source = frozenset(directory.trusted()), f"{directory.path} has"
+        else:
+            counts = Counter(each.trusted[side] for each in members if side in each.trusted)
+            expected, source = counts.most_common(1)[0][0], "other members trust"
+        if trusted != expected:
+            found, wanted = (", ".join(names(each)) or "no CA" for each in (trusted, expected))
+            yield f"the member trusts {found}, but {source} {wanted}: {copy}"
+    if holder and holder.named() and member.own != [holder.certificate()]:
+        yield f"the member does not use its latest certificate: {copy}"
+    if missing := member.lacks(revocations):
+        yield f"the member accepts the revoked certificates of {', '.join(missing)}: run `{REAPPLY}`"

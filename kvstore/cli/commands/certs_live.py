@@ -1,0 +1,210 @@
+"""kvctl certs revoke, status: the certificate commands that connect to the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shlex
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+from click.core import ParameterSource
+from cryptography import x509
+
+from kvstore import client as aio
+from kvstore.certs import files, live, revocation, rotation
+from kvstore.certs.authority import label_of
+from kvstore.certs.directory import Directory
+from kvstore.certs.live import MemberState
+from kvstore.certs.names import CertsError
+from kvstore.cli.commands.certs import certs, in_directory_and_cluster
+from kvstore.cli.commands.member import members_of
+from kvstore.cli.failures import CommandFailed, bad_arguments
+from kvstore.cli.lazy import methods, pb
+from kvstore.cli.options import Settings
+from kvstore.cli.run import with_client, write
+from kvstore.client.endpoints import parse_endpoints
+from kvstore.shared.certs_layout import CA_KEY, revocation_role
+
+__all__ = ["certs"]
+POLL_S = 0.1
+LEADER_WITHIN_S = 1.0
+
+REVOKE_EXAMPLES = """\b
+Examples:
+  kvctl certs revoke web members/10.0.0.3
+  kvctl certs renew root --new-key && kvctl certs revoke root --keep-current"""
+
+
+@certs.command("revoke", epilog=REVOKE_EXAMPLES)
+@click.argument("names", nargs=-1, metavar="NAME...")
+@click.option("--keep-current", is_flag=True, help="Revoke only the certificates for earlier keys.")
+@click.option("--reapply", is_flag=True, help="Send the recorded revocations again, as after a restore.")
+@in_directory_and_cluster
+def revoke(directory: Directory, names: Sequence[str], keep_current: bool, reapply: bool) -> None:
+    """Revoke all certificates of the named users and former members, and delete their directories.
+
+    Members close the connections that use these certificates. The command succeeds when every member has confirmed.
+    """
+    if not names and not reapply:
+        raise bad_arguments("no name is given: expected a user or members/NAME")
+    settings: Settings = click.get_current_context().obj
+    directory.authority()
+    planned = revocation.plan(directory, names, keeps_current=keep_current)
+    wanted = directory.ledger().revocations() | planned
+    if not wanted:
+        raise CertsError(f"{directory.path} has no record of a revocation")
+
+    async def do(client: aio.Client) -> list[MemberState]:
+        members = await _ask_members(client)
+        _check_cluster(directory, members)
+        _check_lockout(settings, members, wanted)
+        # The cluster changes first, so that a rejected command leaves the files alone.
+        existing = (await client.caller.read(methods.ROLE_LIST, pb.AuthRoleListRequest())).roles
+        for label, until_s in wanted.items():
+            if (role := revocation_role(label, until_s)) not in existing:
+                await client.caller.write(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=role))
+        revocation.record(directory, planned, keeps_current=keep_current)
+        return await _unconfirmed(client, wanted, settings.command_timeout_s)
+
+    if unconfirmed := with_client(settings, do):
+        reasons = "; ".join(f"{each.address}: {each.error or 'it is lagging'}" for each in unconfirmed)
+        raise CommandFailed(
+            f"the cluster has stored the revocation, but not every member has confirmed it ({reasons}); a member "
+            "enforces it once it has caught up, which `kvctl certs status` shows"
+        )
+    for label in planned or wanted:
+        which = "the certificates for the earlier keys" if keep_current or not planned else "all certificates"
+        click.echo(f"Revoked {which} of {label} on every member")
+
+
+def _check_cluster(directory: Directory, members: Sequence[MemberState]) -> None:
+    if all(each.error for each in members):
+        raise CertsError("; ".join(f"{each.address}: {each.error}" for each in members))
+    if not any(each.cas.intersection(directory.trusted()) for each in members):
+        raise CertsError(
+            f"no member at these endpoints trusts the CA in {directory.path}: pass this cluster's directory with --dir"
+        )
+
+
+def _check_lockout(settings: Settings, members: Sequence[MemberState], wanted: Mapping[str, int]) -> None:
+    """Raises CertsError if the revocations cover this command's own certificate, or possibly a member's."""
+    tls = settings.tls()
+    if tls is not None and tls.cert_file:
+        own = files.read_certificates(Path(tls.cert_file))[0]
+        if revocation.is_revoked(own, wanted):
+            label = shlex.quote(label_of(own))
+            raise CertsError(
+                f"this command connects with a certificate of {label}, so revoking it would lock you out: run "
+                f"`kvctl certs renew {label} --new-key`, and then, with the new certificate, "
+                f"`kvctl certs revoke {label} --keep-current`"
+            )
+    enforced = [each for each in members if not each.error]
+    for member in members:
+        labels = [label_of(each) for each in member.own if revocation.is_revoked(each, wanted)]
+        if member.error:  # Its certificate is unknown, so any new revocation of its name may cover it.
+            new = {label for each in enforced for label in each.lacks(wanted)}
+            labels = [label for label in new if label == f"members/{member.name}"]
+        if labels:
+            raise CertsError(
+                f"{labels[0]} is a current member ({member.address}): remove or replace it first, or run "
+                f"`kvctl certs renew {labels[0]} --new-key`, copy its directory, and revoke with --keep-current"
+            )
+
+
+async def _unconfirmed(client: aio.Client, wanted: Mapping[str, int], timeout_s: float) -> list[MemberState]:
+    """Returns the members that do not enforce the revocations in time. A member that has never started is left out,
+    because it serves no request before it has the cluster's data."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + timeout_s
+    while True:
+        waiting = [each for each in await _ask_members(client) if each.has_started and each.lacks(wanted)]
+        if not waiting or clock() >= deadline:
+            return waiting
+        await asyncio.sleep(POLL_S)
+
+
+@certs.command("status", example="certs status -w table")
+@in_directory_and_cluster
+def status(directory: Directory) -> None:
+    """Ask every member which CAs it trusts, when its certificate expires and what is revoked.
+
+    The exit status is 1 if a member is unreachable, if the members disagree with each other or with the directory of
+    the CA, or if a certificate has expired.
+    """
+    context = click.get_current_context()
+    settings: Settings = context.obj
+    printer = settings.printer(table=True, fields=False, protobuf=False)
+    is_compared = directory.has_ca or context.get_parameter_source("path") is not ParameterSource.DEFAULT
+    if is_compared:
+        directory.trusted()
+    members = with_client(settings, _ask_members)
+    records = [
+        {
+            "member": each.name,
+            "address": each.address,
+            "expires": min((f"{one.not_valid_after_utc:%Y-%m-%d}" for one in each.own), default=""),
+            "trusts": live.names(each.cas),
+            "revoked": sorted(each.revocations),
+        }
+        for each in members
+    ]
+    rows = [[cell if isinstance(cell, str) else " + ".join(cell) for cell in one.values()] for one in records]
+    write(printer.rows(("Member", "Address", "Expires", "Trusts", "Revoked"), rows, records))
+    problems, warnings = live.findings(members, directory if is_compared else None, datetime.now(UTC))
+    for text in warnings:
+        click.echo(f"Warning: {text}", err=True)
+    if problems:
+        raise CommandFailed("\nError: ".join(problems))
+    summary = f"All members agree with {directory.path}."
+    if not is_compared:
+        summary = f"All members agree. They were not compared with a CA, because {directory.path} has none."
+    elif (directory.path / CA_KEY).exists() and (stage := rotation.next_stage(directory)) != "start":
+        done = "start" if stage == "reissue" else "reissue"
+        summary += (
+            f" They have completed the stage `{done}`. When all clients have their copy, "
+            f"run `kvctl certs rotate-ca {stage}`."
+        )
+    click.echo(summary, err=True)
+
+
+async def _ask_members(client: aio.Client) -> list[MemberState]:
+    listed = None
+    with contextlib.suppress(aio.NoLeader, aio.RequestTimeout):  # mismatched CAs can cost the quorum
+        listed = await members_of(client, timeout_s=LEADER_WITHIN_S)
+    listed = listed or await members_of(client, linearizable=False)
+    states = await asyncio.gather(*(_ask_member(client, each) for each in listed.members))
+    return sorted(states, key=lambda each: each.address)
+
+
+async def _ask_member(client: aio.Client, member: pb.Member) -> MemberState:
+    if not member.clientURLs:
+        url = member.peerURLs[0]
+        name = member.name or url.partition("://")[2].rpartition(":")[0].strip("[]").replace(":", "_")
+        return MemberState(
+            name, url, has_started=False, error="the member has not started: start or remove it"
+        )
+    url = max(member.clientURLs, key=lambda each: each.startswith("https:"))
+    method = methods.CERTIFICATES_STATUS
+    try:
+        response = await client.caller.at(parse_endpoints([url])[0], method, method.request())
+    except aio.PermissionDenied:
+        raise CertsError("permission denied: this command requires a user with the role root") from None
+    except aio.ClientError as error:
+        if error.code.name == "UNIMPLEMENTED":
+            return MemberState(member.name, url, error="the member does not support revocation: upgrade it")
+        remedy = "check that the member runs and has its current directory"
+        return MemberState(member.name, url, error=f"cannot ask the member ({error.message}): {remedy}")
+    if response.header.member_id != member.ID:
+        return MemberState(member.name, url, error="another member responds: correct --advertise-client-urls")
+    load = x509.load_der_x509_certificate
+    return MemberState(
+        member.name,
+        url,
+        certificates={each.side: [load(der) for der in each.certificates] for each in response.sides},
+        trusted={each.side: frozenset(map(load, each.trusted)) for each in response.sides},
+        reload_error=next((each.reload_error for each in response.sides if each.reload_error), ""),
+        revocations={each.holder: each.issued_until_s for each in response.revocations},
+    )

@@ -1,0 +1,73 @@
+"""Enforces the cluster's revocations on this member's connections, and implements kvstore.v1.Certificates."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from kvstore import errors, log
+from kvstore.member.api.context import Context
+from kvstore.pb import certificates_pb2 as pb
+from kvstore.rpc import Methods, UnaryCall
+from kvstore.shared.certs_layout import revocations
+
+if TYPE_CHECKING:  # a member without TLS must not load OpenSSL
+    from kvstore.transport.tls.acceptor import TlsAcceptor
+
+
+class CertificateService:
+    """Passes the revocations from the replicated roles to the TLS acceptors, and reports what they enforce."""
+
+    def __init__(self, context: Context, acceptors: Sequence[TlsAcceptor]) -> None:
+        self._context = context
+        self._acceptors = acceptors
+        self._revocations: dict[str, int] = {}
+        if acceptors:
+            context.guard.changed.append(self._enforce)
+            self._enforce()
+
+    def methods(self) -> Methods:
+        status = self._context.unary(pb.CertificatesStatusRequest, self._status)
+        return {"/kvstore.v1.Certificates/Status": status}
+
+    def _enforce(self) -> None:
+        found = revocations(self._context.auth.roles)
+        if found != self._revocations:
+            self._revocations = found
+            for acceptor in self._acceptors:
+                acceptor.revoke(found)
+
+    def _status(self, call: UnaryCall, request: pb.CertificatesStatusRequest) -> None:
+        def respond(reading: asyncio.Future[list[pb.TlsSide]]) -> None:
+            if call.cancelled or reading.cancelled():
+                return
+            if isinstance(error := reading.exception(), Exception):
+                log.unexpected(error)
+                errors.fail(call, errors.Internal())
+                return
+            response = pb.CertificatesStatusResponse(sides=reading.result())
+            for holder, until_s in sorted(self._revocations.items()):
+                response.revocations.add(holder=holder, issued_until_s=until_s)
+            self._context.reply(call, response)
+
+        if self._acceptors:
+            loop = asyncio.get_running_loop()
+            loop.run_in_executor(self._acceptors[0].pool, self._read_sides).add_done_callback(respond)
+        else:
+            self._context.reply(call)
+
+    def _read_sides(self) -> list[pb.TlsSide]:
+        """Reloads changed files. This blocks."""
+        sides = []
+        for acceptor in self._acceptors:
+            material = acceptor.reloader.current()
+            sides.append(
+                pb.TlsSide(
+                    side=acceptor.reloader.settings.side,
+                    certificates=material.certificates,
+                    trusted=material.trusted,
+                    reload_error=acceptor.reloader.problem.encode(errors="backslashreplace").decode(),
+                )
+            )
+        return sides

@@ -1,0 +1,79 @@
+"""Reads certificate files without an X.509 library.
+
+The ssl module does not expose the certificates that a context has loaded, and cryptography would add 11 MB to every
+member with TLS. So this module reads the two fields that it needs from the DER encoding (RFC 5280 4.1).
+"""
+
+from __future__ import annotations
+
+import binascii
+import os
+import re
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Final
+
+_PEM: Final = re.compile(rb"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----([^-]*)-----END")
+_VERSION_TAG: Final = 0xA0
+_UTC_TIME_TAG: Final = 0x17
+_BMP_STRING_TAG: Final = 0x1E
+_COMMON_NAME: Final = b"\x55\x04\x03"
+
+
+def read_der(path: str) -> tuple[bytes, ...]:
+    """Returns the certificates in a PEM file, or nothing if it is not a readable, regular file. This blocks."""
+    if not os.path.isfile(path):
+        return ()
+    try:
+        with open(path, "rb") as file:
+            return tuple(map(binascii.a2b_base64, _PEM.findall(file.read())))
+    except (OSError, ValueError):
+        return ()
+
+
+def first_to_expire(pem: bytes) -> tuple[float, str]:
+    """Returns the Unix time of the earliest expiry in a PEM file, and that certificate's common name. Raises
+    ValueError."""
+    try:
+        return min(_read_certificate(binascii.a2b_base64(body)) for body in _PEM.findall(pem))
+    except (IndexError, ValueError):
+        raise ValueError("expected X.509 certificates in PEM format") from None
+
+
+def _read_certificate(der: bytes) -> tuple[float, str]:
+    signed = _first(_first(der))
+    _serial, _algorithm, _issuer, validity, subject, *_ = (
+        content for tag, content in _elements(signed) if tag != _VERSION_TAG
+    )
+    _, (tag, digits) = _elements(validity)
+    text = digits.decode()
+    if tag == _UTC_TIME_TAG:
+        text = ("19" if text >= "50" else "20") + text
+    not_after = datetime.fromisoformat(f"{text[:8]}T{text[8:]}")
+    common_name = ""
+    for _, names in _elements(subject):
+        for _, attribute in _elements(names):
+            (_, identifier), (tag, value) = _elements(attribute)
+            if identifier == _COMMON_NAME:
+                common_name = value.decode("utf-16-be" if tag == _BMP_STRING_TAG else "utf-8", "replace")
+    return not_after.timestamp(), common_name
+
+
+def _first(der: bytes) -> bytes:
+    for _, content in _elements(der):
+        return content
+    raise ValueError("empty sequence")
+
+
+def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yields the tag and the content of consecutive DER elements."""
+    at = 0
+    while at < len(der):
+        tag, size = der[at], der[at + 1]
+        at += 2
+        if size & 0x80:
+            width = size & 0x7F
+            size = int.from_bytes(der[at : at + width])
+            at += width
+        yield tag, der[at : at + size]
+        at += size
