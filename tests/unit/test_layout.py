@@ -28,13 +28,18 @@ CLIENT = SHARED | {
     # HTTP/2 as numbers and gRPC's framing, which are the same at both ends; nothing of the server.
     *("kvstore.transport.wire.frames", "kvstore.transport.wire.messages"),
     # Certificates are judged the same at both ends, and renewed.
-    *("kvstore.transport.tls.verification", "kvstore.transport.tls.reloaded"),
+    *("kvstore.transport.tls.verification", "kvstore.transport.tls.reloaded", "kvstore.transport.tls.der"),
 }
 # The builtin proxy serves TLS as a member does.
 SERVICES = CLIENT | {"kvstore.services", "kvstore.transport.tls"}
 ALLOWED = {
     "raft": {"raft"},
-    "kvstore/transport/tls": {"kvstore.transport.tls", "kvstore.log", "kvstore.shared.token_bucket"},
+    "kvstore/transport/tls": {
+        "kvstore.transport.tls",
+        "kvstore.log",
+        "kvstore.shared.token_bucket",
+        "kvstore.transport.wire.frames",
+    },
     "kvstore/transport/wire": SHARED | {"kvstore.transport.wire"},
     # A member stands without what surrounds it. The client is for a discovery service.
     "kvstore/member": API | CLIENT | {"kvstore.member", "kvstore.etcd_db"},

@@ -35,7 +35,7 @@ LEADER_WITHIN_S = 1.0
 REVOKE_EXAMPLES = """\b
 Examples:
   kvctl certs revoke web members/10.0.0.3
-  kvctl certs renew root --new-key && kvctl certs revoke root --keep-current"""
+  kvctl certs revoke root --keep-current    # after `kvctl certs renew root --new-key`"""
 
 
 @certs.command("revoke", epilog=REVOKE_EXAMPLES)
@@ -75,8 +75,10 @@ def revoke(directory: Directory, names: Sequence[str], keep_current: bool, reapp
             f"the cluster has stored the revocation, but not every member has confirmed it ({reasons}); a member "
             "enforces it once it has caught up, which `kvctl certs status` shows"
         )
-    for label in planned or wanted:
-        which = "the certificates for the earlier keys" if keep_current or not planned else "all certificates"
+    if reapply:
+        click.echo(f"Every member enforces the revocations of {', '.join(wanted)}")
+    for label in planned:
+        which = "the certificates for the earlier keys" if keep_current else "all certificates"
         click.echo(f"Revoked {which} of {label} on every member")
 
 

@@ -186,7 +186,6 @@ def test_a_revocation_reaches_new_members_and_survives_restarts_and_rotations(si
         site.copy(SECOND)
         assert summary in (printed := site.kvctl("certs status")) and printed.count("clients/web") == 2
 
-    site.kvctl("certs create-client late")
     site.members[SECOND].stop()
     assert SECOND in site.kvctl("certs status --command-timeout=2s", 1)
 
@@ -217,6 +216,11 @@ def test_status_names_the_repair_after_a_restore(site):
     site.kvctl("certs status")
     assert "revoked" in site.kvctl("get a", 1, holder="web")
     site.kvctl("get a", holder="certs/clients/web")
+
+
+def test_status_works_without_the_directory_of_the_ca(site):
+    Path("certs").rename("elsewhere")
+    assert "not compared with a CA" in site.kvctl("certs status", holder="elsewhere/clients/root")
 
 
 def test_an_expired_user_is_named_by_status_and_in_the_log(site):
