@@ -197,6 +197,14 @@ class InvalidAuthManagement(InvalidRequest, text="etcdserver: invalid auth manag
     """The change would lock all users out, for example by revoking the root role from the root user."""
 
 
+class UserWithoutPassword(
+    StoreError,
+    text="kvstore: this user was added with --no-password and can log in only with a client certificate; "
+    "to use a password, add another user",
+):
+    """A password was given for a user who can never log in with one."""
+
+
 class AuthStoreOld(InvalidRequest, text="etcdserver: revision of auth store is old"):
     """The token was issued before its user was changed."""
 

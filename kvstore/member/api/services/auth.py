@@ -91,8 +91,17 @@ class AuthService:
             self._with_hash(call, Kind.USER_ADD, request, empty_password=True)
 
     def user_change_password(self, call: UnaryCall, request: pb.AuthUserChangePasswordRequest) -> None:
-        """If the request has neither a password nor a hash, password login is disabled for the user, as in etcd."""
-        self._with_hash(call, Kind.USER_CHANGE_PASSWORD, request, empty_password=False)
+        """If the request has neither a password nor a hash, password login is disabled for the user, as in etcd. Unlike
+        etcd, the member rejects a password that could never be used."""
+
+        def change() -> None:
+            self._context.guard.check(call, request)
+            record = self._auth.users.get(request.name)
+            if record and record.user.options.no_password and (request.password or request.hashedPassword):
+                raise errors.UserWithoutPassword
+            self._with_hash(call, Kind.USER_CHANGE_PASSWORD, request, empty_password=False)
+
+        self._context.read(call, change)  # another member may have just added the user
 
     def _with_hash(
         self,
