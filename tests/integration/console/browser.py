@@ -143,7 +143,7 @@ def serving(folder):
 
 
 @contextlib.contextmanager
-def chromium(extra=()):
+def chromium(extra=(), preferences=None):
     """A browser that remembers nothing, for as long as the context lasts."""
     program, driver = require_program("chromium"), require_program("chromedriver")
     is_root = hasattr(os, "geteuid") and os.geteuid() == 0
@@ -161,6 +161,7 @@ def chromium(extra=()):
         try:
             wait_for(lambda: '"ready":true' in fetch(f"{url}/status")[1], "chromedriver", START_TIMEOUT_S)
             options = {"binary": program, "args": [*flags, f"--user-data-dir={profile}"]}
+            options["prefs"] = preferences or {}
             capabilities = {"goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"}}
             session = call(f"{url}/session", {"capabilities": {"alwaysMatch": capabilities}})["sessionId"]
             yield Browser(url, session)

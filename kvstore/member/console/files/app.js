@@ -143,7 +143,9 @@ function drawFoot() {
     store.user
       ? h(
           "button",
-          { class: "quiet", title: "Log out", onclick: () => store.logout() },
+          store.hasToken
+            ? { class: "quiet", title: "Log out", onclick: () => store.logout() }
+            : { class: "quiet", title: "Log in as another user", onclick: askLogin },
           icon("user"),
           h("span", {}, store.user),
         )

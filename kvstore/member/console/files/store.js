@@ -47,6 +47,7 @@ export class Store extends EventTarget {
   #others = [];
   #finding = null;
   #login = null; // {name, token}
+  #certificateUser = ""; // the user that the browser's client certificate names
 
   constructor() {
     super();
@@ -83,6 +84,7 @@ export class Store extends EventTarget {
           "The connection was lost before the member responded. Check whether the change was applied before you retry.",
         );
       }
+      if (!login && this.member === HOME) this.#identify(reply.headers.get("Kvstore-Certificate-User") ?? "");
       if (reply.ok) return body;
       const error = new StoreError(sentence(body.message), body.code);
       if (again && body.code === UNAVAILABLE && attempt < 10) {
@@ -377,7 +379,19 @@ export class Store extends EventTarget {
 
   /** The name of the user who is logged in, or "". */
   get user() {
-    return this.#login?.name ?? "";
+    return this.#login?.name ?? this.#certificateUser;
+  }
+
+  /** Whether the user logged in with a password, and can therefore log out. */
+  get hasToken() {
+    return Boolean(this.#login);
+  }
+
+  #identify(encodedName) {
+    const name = decodeURIComponent(encodedName);
+    if (name === this.#certificateUser) return;
+    this.#certificateUser = name;
+    this.dispatchEvent(new Event("user"));
   }
 
   /** The parts of a range that the user may read, as [{key, end}]. */
