@@ -34,7 +34,7 @@ async def copy_auth(source: MigrationStore, target: MigrationStore, found: Copie
         roles = {name: await client.role_get(name) for name in await client.roles()}
         users = {name: await client.user_get(name) for name in await client.users()}
     except (PermissionDenied, Unauthenticated, Unimplemented) as error:
-        found.problem = f"cannot read users and roles of the source: {error.message}"
+        found.problem = f"cannot read users and roles of the source: {error}"
         return
     if not roles and not users:
         return
@@ -59,4 +59,4 @@ async def copy_auth(source: MigrationStore, target: MigrationStore, found: Copie
     except ClientError as error:
         if may_pass(error):
             raise
-        found.problem = f"the target rejected them: {error.message}"
+        found.problem = f"the target rejected them: {error}"

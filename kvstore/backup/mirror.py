@@ -143,7 +143,7 @@ class Mirror:
                     raise CopyAgain(EXPIRED) from None
                 except ClientError as error:
                     if not (may_pass(error) if self.count else error.elsewhere):
-                        raise MigrationFailed(f"destination: {error.message}") from None
+                        raise MigrationFailed(f"destination: {error}") from None
                     if not has_warned:
                         self._warn(f"the destination does not respond ({error.message}); trying again")
                         has_warned = True

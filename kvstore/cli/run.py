@@ -167,7 +167,9 @@ def _one_call(
     except Unusual:
         return None
     except Failed as failed:
-        raise failed.error from None
+        from kvstore.client.rpc.permissions import advise
+
+        raise advise(failed.error, method.path, request) from None
     except DecodeError as error:
         raise (aio.OutcomeUnknown if write else aio.ClientError)(
             f"the response cannot be read: {error}"
@@ -227,7 +229,7 @@ def explain(error: aio.ClientError, settings: Settings) -> str:
         return f"no response within {settings.command_timeout_s:g} s ({error.message}); see --command-timeout"
     if isinstance(error, aio.NoLeader):
         return f"{error.message}: `kvctl endpoint status --cluster` shows which members are missing"
-    return error.message or type(error).__name__
+    return str(error) if error.advice else error.message or type(error).__name__
 
 
 def write(data: bytes) -> None:

@@ -41,8 +41,10 @@ class Declared(TypedDict, total=False):
 
 
 class ClientError(Exception):
-    """The base class of all client errors. `message` is the server's error text, if it sent one."""
+    """The base class of all client errors. `message` is the server's error text, if it sent one. After
+    "permission denied", `advice` names the permission that the request needs, and str() includes it."""
 
+    advice: str = ""
     code: Status = Status.UNKNOWN
     definite: bool = True
     elsewhere: bool = False
@@ -64,6 +66,9 @@ class ClientError(Exception):
         self.message = message
         if code is not None:
             self.code = code
+
+    def __str__(self) -> str:
+        return f"{self.message}; {self.advice}" if self.advice else super().__str__()
 
 
 class OutcomeUnknown(ClientError, code=Status.UNAVAILABLE, definite=False):

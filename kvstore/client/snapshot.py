@@ -10,9 +10,10 @@ import tempfile
 from collections.abc import AsyncIterator, Callable
 
 from kvstore.client.endpoints import Endpoint
-from kvstore.client.errors import ClientError, NoLeader, RequestTimeout
+from kvstore.client.errors import ClientError, NoLeader, PermissionDenied, RequestTimeout
 from kvstore.client.rpc.caller import Caller
 from kvstore.client.rpc.methods import RANGE, SNAPSHOT, STATUS
+from kvstore.client.rpc.permissions import advise
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 DIGEST_BYTES = 32
@@ -55,6 +56,8 @@ async def latest(caller: Caller) -> tuple[Endpoint, bool]:
     Raises ClientError if no member responds."""
     try:
         await caller.read(RANGE, pb.RangeRequest(key=b"\0", count_only=True))
+    except PermissionDenied as error:
+        raise advise(error, SNAPSHOT.path, None) from None
     except (NoLeader, RequestTimeout):
         await caller.read(STATUS, pb.StatusRequest(), leader=False)
         return caller.choice.pinned, False

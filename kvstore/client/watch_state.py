@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 
 from kvstore.client.errors import ClientError, Compacted, NoLeader, StoreReplaced, WatchCanceled, from_reason
 from kvstore.client.results import Event, Header, WatchBatch, event, header
+from kvstore.client.rpc.permissions import advise
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 NO_LEADER = "etcdserver: no leader"
@@ -66,7 +67,7 @@ class WatchState:
 
     def feed(self, response: pb.WatchResponse) -> Step:
         if response.canceled:
-            return Step(failure=_cancellation(response))
+            return Step(failure=advise(_cancellation(response), "Watch", self.request))
         if response.created:
             self.is_created = True
             if not self.created_revision:

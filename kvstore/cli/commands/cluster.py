@@ -286,4 +286,4 @@ def _short(error: aio.ClientError, settings: Settings) -> str:
         return "; ".join(error.reasons.values())
     if isinstance(error, aio.RequestTimeout):
         return f"no response within {settings.command_timeout_s:g} s"
-    return error.message
+    return str(error) if error.advice else error.message

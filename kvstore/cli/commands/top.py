@@ -149,7 +149,7 @@ async def _follow(
             try:
                 await follow(client, ROOT.encode(), on_change)
             except aio.PermissionDenied as refusal:
-                page.problem = refusal.message
+                page.problem = str(refusal)
                 return
             except aio.ClientError as error:
                 page.problem = error.message

@@ -135,7 +135,9 @@ def import_(settings: Settings, file: str, prefix: str, dry_run: bool) -> None:
         changes = await _changes(client, values, advance)
         if denied := await guarded_writes.denied_keys(client, changes):
             list_keys("This user may not write {}:", denied)
-            raise CommandFailed("permission denied; nothing was imported")
+            raise CommandFailed(
+                "permission denied; nothing was imported; grant readwrite with `kvctl role grant-permission`"
+            )
 
         def proceed() -> bool:
             advance("importing", outcome.written, len(changes))

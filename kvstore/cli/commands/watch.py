@@ -134,7 +134,7 @@ async def follow(
                 if command:
                     await _run_command(command, batch)
     except (aio.Compacted, aio.WatchCanceled) as ended:
-        click.echo(f"watch was canceled ({ended.message})", err=True)
+        click.echo(f"watch was canceled ({ended.message}){ended.advice and '; '}{ended.advice}", err=True)
         has_begun = isinstance(ended, aio.Compacted) or not ended.refused
         end = pb.WatchResponse(
             header=asdict(ended.header) if has_begun else {},

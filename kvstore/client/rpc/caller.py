@@ -30,6 +30,7 @@ from kvstore.client.errors import (
 from kvstore.client.interceptors import Interceptor, OutgoingCall
 from kvstore.client.rpc.login import Login
 from kvstore.client.rpc.methods import AUTHENTICATE, Method
+from kvstore.client.rpc.permissions import advise
 from kvstore.client.threads import forks
 from kvstore.client.tls import Tls, TlsContext
 from kvstore.client.transport.channel import Channel
@@ -331,7 +332,7 @@ class Caller:
         if self.closed:
             is_unknown = write and ending.delivery is Delivery.SENT
             raise (OutcomeUnknown if is_unknown else ClientClosed)("the client was closed")
-        raise from_ending(ending, write=write)
+        raise advise(from_ending(ending, write=write), method.path, question.request)
 
     def open_stream(
         self,

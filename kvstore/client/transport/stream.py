@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientError, ConnectionLost, RequestTimeout, from_ending
 from kvstore.client.rpc.methods import Method, Request, Response
+from kvstore.client.rpc.permissions import advise
 from kvstore.client.transport.channel import Channel
 from kvstore.client.transport.heads import Metadata
 from kvstore.client.transport.replies import Ending
@@ -35,6 +36,7 @@ class Stream(Generic[Request, Response]):
         # If set, this receives each message as it arrives, and reads return only the end of the stream.
         self.on_message: Callable[[bytes], None] | None = None
         self._parse: Callable[[bytes], Response] = method.response.FromString
+        self._path, self._request = method.path, request
         self._messages: deque[bytes] = deque()
         self._ending: Ending | None = None
         self._cancelled = False
@@ -144,7 +146,7 @@ class Stream(Generic[Request, Response]):
             return ConnectionLost("the stream was cancelled")
         if self._ending.status is Status.OK:
             return ConnectionLost("the server ended the stream")
-        return from_ending(self._ending, write=False)
+        return advise(from_ending(self._ending, write=False), self._path, self._request)
 
     # Callbacks from the connection
 

@@ -51,7 +51,7 @@ class RetryBackoff:
             is_unreachable = isinstance(problem, Unreachable | ConnectionLost | RequestTimeout)
             what = "the store cannot be reached" if is_unreachable else "the store answered"
             if isinstance(problem, ClientError):
-                text = problem.message or type(problem).__name__
+                text = str(problem) if problem.advice else problem.message or type(problem).__name__
                 log.warning("%s; %s", text if is_name_taken else f"{what}: {text}", self._meanwhile)
             else:
                 log.error("internal error; %s", self._meanwhile, exc_info=problem)

@@ -80,8 +80,9 @@ class RouteClaims:
             except PermissionDenied:
                 if not self._routes:
                     break
+                needed = claims_prefix(self._service).decode()
                 self._warn(
-                    f"cannot claim routes: this user needs permission on {claims_prefix(self._service).decode()}"
+                    f"cannot claim routes: this user needs read and write permission on {needed}; {self._remedy()}"
                 )
                 await asyncio.sleep(RENEW_S)
             except Exception as error:
@@ -135,7 +136,9 @@ class RouteClaims:
                 put = Op.put(key, CLAIM_VALUE, lease=lease.id)
                 await self._client.txn([Compare.create_revision(key) == 0], [put])
             except PermissionDenied:
-                self._warn(f"cannot claim the route {route}: this user may not write {key.decode()}")
+                self._warn(
+                    f"cannot claim the route {route}: this user may not write {key.decode()}; {self._remedy()}"
+                )
 
     async def _clean_up(self, claims: list[bytes]) -> None:
         """Deletes the claims with these keys as soon as no instance of the service lists their routes."""
@@ -174,6 +177,9 @@ class RouteClaims:
                 f"the route {route} belongs to the service {owners[route]}, so {service} does not receive its "
                 f"requests; to hand it over, run `kvctl services release '{route}' --to {service}`"
             )
+
+    def _remedy(self) -> str:
+        return f"grant it with `kvctl user add USER --no-password --preset announcer={self._service}`"
 
     def _warn(self, text: str) -> None:
         if text not in self._reported:

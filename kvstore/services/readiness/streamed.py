@@ -20,9 +20,10 @@ from kvstore.client import Client, ClientError
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import InstanceTaken, LeaseNotFound, Unimplemented
 from kvstore.client.rpc.methods import ANNOUNCE, LEASE_REVOKE
+from kvstore.client.rpc.permissions import advise
 from kvstore.client.rpc.reconnect import reconnecting
 from kvstore.client.transport.stream import Stream
-from kvstore.pb.etcdserverpb_pb2 import LeaseRevokeRequest
+from kvstore.pb.etcdserverpb_pb2 import LeaseRevokeRequest, PutRequest
 from kvstore.pb.readiness_pb2 import AnnounceRequest, AnnounceResponse
 from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.services.readiness.stream_machine import Conflict, State, StreamMachine
@@ -106,6 +107,8 @@ class StreamRegistration:
                     self._send(machine.renewal_due())
         except ClientError as error:
             cause = error
+            if machine.wanted is not None:  # an announcement needs the same permission as a put
+                advise(error, ANNOUNCE.path, PutRequest(key=machine.wanted.key))
             raise
         except asyncio.CancelledError:
             await self._stop(stream)

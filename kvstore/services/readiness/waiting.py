@@ -56,7 +56,7 @@ class Waiter:
                     isinstance(error, Unreachable) and error.by_tls and not self.has_listed
                 ):
                     raise
-                cause = error.message or type(error).__name__
+                cause = str(error) if error.advice else error.message or type(error).__name__
             if not self.outage:
                 self._on_outage(cause)
             self.outage = cause

@@ -92,7 +92,10 @@ class TraefikUpdater(ProxyUpdater):
             return 0.0
         except PermissionDenied as error:
             needed = f"readwrite on the prefix {ROOT}/ and on the key {WRITER_KEY}"
-            raise ProxyError(f"cannot write Traefik's keys: {error}; the user needs {needed}") from None
+            raise ProxyError(
+                f"cannot write Traefik's keys: {error.message}; the user needs {needed}; "
+                "grant it with `kvctl user add USER --no-password --preset traefik`"
+            ) from None
         except ClientError as error:
             raise ProxyError(f"cannot write Traefik's keys: {error}") from None
         self._routes = routes

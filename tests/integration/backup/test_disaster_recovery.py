@@ -77,7 +77,8 @@ kvctl --user app:APP_PASSWORD put config/release v43
 ```
 ```text
 Error: etcdserver: authentication failed, invalid user ID or password
-Error: etcdserver: permission denied
+Error: etcdserver: permission denied; the user needs write permission on the key config/release; \
+grant it with `kvctl role grant-permission ROLE readwrite config/release`
 ```
 ```sh
 kvctl services wait web

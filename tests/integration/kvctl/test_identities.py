@@ -3,15 +3,20 @@
 import http.client
 import json
 import re
+import shlex
 import ssl
+import subprocess
 
 import pytest
 
+from tests.integration.console.browser import chromium
+from tests.support.pages import ROOT
 from tests.support.programs import run_kvctl
+from tools.code_blocks import blocks
 from tools.launcher.cluster import member_flags
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Process
-from tools.launcher.programs import program_path
+from tools.launcher.programs import program_path, require_program
 from tools.launcher.waiting import wait_for
 
 pytestmark = pytest.mark.deep
@@ -52,7 +57,7 @@ class Store:
     def output(self, user, words):
         status, output, errors = self.run(user, words)
         assert status == 0, errors
-        return output if isinstance(output, str) else output.decode()
+        return output.decode()
 
     def http(self, user, path, body=None, headers=None):
         files = self.directory / "certs/clients" / user
@@ -193,8 +198,50 @@ def test_certificate_identifies_the_user_only_for_the_members_own_pages(store):
 @pytest.mark.parametrize("preset", ["", "root", "application", "application=", "announcer=a/b", "router=web"])
 def test_invalid_preset_creates_no_user(store, preset):
     status, _, errors = store.run("root", f"user add new --no-password --preset router --preset={preset}")
-    assert status == 128 and "invalid preset" in str(errors)
+    assert status == 128 and b"invalid preset" in errors
     assert "new" not in store.output("root", "user list").split()
+
+
+@pytest.mark.parametrize(
+    "words", ["get 'a b'", "put b c", "del c --prefix --prev-kv", "get d f", "lock g true", "compaction 1"]
+)
+def test_the_advice_after_a_denial_makes_the_command_work(store, words):
+    user = f"user-{words.encode().hex()}"
+    for setup in (f"user add {user}:secret", f"role add {user}", f"user grant-role {user} {user}"):
+        store.output("root", setup)
+    command = [*store.flags("stranger"), f"--user={user}:secret", *shlex.split(words)]
+    status, _, errors = run_kvctl(command)
+    assert status != 0 and b"etcdserver: permission denied; the user needs" in errors
+    for advice in re.findall("`kvctl (.*?)`", errors.decode()):
+        assert run_kvctl([*store.flags("root"), *shlex.split(re.sub("USER|ROLE", user, advice))])[0] == 0
+    assert run_kvctl(command)[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("user", "words", "advice"),
+    [
+        (
+            "prometheus",
+            "route builtin --listen 127.0.0.1:{port}",
+            "read permission on the prefix /kvstore/routes/",
+        ),
+        ("router", "route traefik", "--preset traefik"),
+        ("web", "announce shop --address 127.0.0.1:{port} --check none", "--preset announcer=shop"),
+        ("app", "watch b", "read permission on the key b"),
+        ("app", "snapshot save {directory}/a.db", "--preset backup"),
+    ],
+)
+def test_long_running_commands_name_the_permission(start, tmp_path, user, words, advice):
+    start(user, words.format(port=free_ports(1)[0], directory=tmp_path))
+    (log,) = tmp_path.glob("*.log")
+    wait_for(lambda: advice in log.read_text(), log.read_text, 30)
+
+
+def test_user_without_a_password_cannot_get_one(store):
+    status, output, errors = run_kvctl(
+        [*store.flags("root"), "user", "passwd", "app", "--interactive=false"], b"a"
+    )
+    assert (status, output) == (1, b"") and b"--no-password" in errors
 
 
 def test_preset_works_with_a_password(store):
@@ -204,3 +251,30 @@ def test_preset_works_with_a_password(store):
         "  readwrite on the prefix ci/",
     ]
     store.output("stranger", "--user ci:secret put ci/a b")
+
+
+@pytest.mark.timeout(180)
+def test_browser_logs_in_with_the_guides_pkcs12_file(store, tmp_path, monkeypatch):
+    certutil, pk12util = require_program("certutil"), require_program("pk12util")
+    (export,) = [
+        each.text for each in blocks((ROOT / "docs/how-to/console.md").read_text()) if "pkcs12" in each.text
+    ]
+    (tmp_path / ".pki/nssdb").mkdir(parents=True)
+    database = f"-d sql:{tmp_path}/.pki/nssdb"
+    for command in (
+        f"{export} -passout pass:secret",
+        f"{certutil} {database} -N --empty-password",
+        f"{certutil} {database} -A -n ca -t C,, -i certs/ca.crt",
+        f"{pk12util} {database} -i root.p12 -W secret",
+    ):
+        subprocess.run(command.split(), cwd=store.directory, check=True, timeout=60)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    # This setting answers the dialog in which a user selects the certificate.
+    selection = {"auto_select_certificate": {"https://*,*": {"setting": {"filters": [{}]}}}}
+    with chromium(preferences={"profile": {"content_settings": {"exceptions": selection}}}) as browser:
+        browser.open(f"{store.url}/console")
+        browser.until("document.querySelector('[title=\"Log in as another user\"]')?.textContent === 'root'")
+        browser.click("Cluster", "#nav")
+        browser.see("1 of 1 member")  # arrives over a WebSocket
+        browser.click("Access", "#nav")
+        browser.see("kvstore:prometheus")

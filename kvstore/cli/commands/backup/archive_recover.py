@@ -96,7 +96,8 @@ def _check_access(settings: Settings, selection: Selection, *, write: bool) -> N
         except aio.PermissionDenied as error:
             needed = "read and write" if write else "read"
             raise CommandFailed(
-                f"{error.message}: the user needs {needed} permission on {_named(selection)}"
+                f"{error.message}: the user needs {needed} permission on {_named(selection)}; "
+                "grant it with `kvctl role grant-permission`"
             ) from None
 
     with_client(settings, check)

@@ -56,7 +56,8 @@ async def readable_scope(client: aio.Client, prefix: bytes) -> Scope:
     except aio.PermissionDenied as error:
         keys = f"the prefix {shown(prefix)}" if prefix else "all keys"
         raise CommandFailed(
-            f"{error.message}: the user cannot read {keys}; select readable keys with --prefix"
+            f"{error.message}: the user cannot read {keys}; select readable keys with --prefix, "
+            "or grant read permission with `kvctl role grant-permission`"
         ) from None
     if page.readable:
         click.echo("Only the keys that the user may read are included.", err=True)

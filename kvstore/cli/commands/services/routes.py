@@ -26,6 +26,8 @@ from kvstore.shared.routes import NAME, ROUTES_ROOT, Route, claim_key, parse_rou
 
 GUIDE = "\n\nGuide: docs/how-to/routes.md."
 
+GRANT_READ = "grant it with `kvctl user add USER --no-password --preset router`"
+
 
 @click.command(
     "routes",
@@ -156,7 +158,8 @@ async def _check_target(client: aio.Client, route: Route, target: str, claimants
         instances, _ = await load(client, prefix(target))
     except PermissionDenied:
         raise CommandFailed(
-            f"cannot check that {target} is ready: this user needs read permission on {prefix(target).decode()}"
+            f"cannot check that {target} is ready: this user needs read permission on {prefix(target).decode()}; "
+            f"{GRANT_READ}"
         ) from None
     if not any(one.is_ready and one.weight for _, one in instances):
         raise CommandFailed(
@@ -176,6 +179,6 @@ async def _read_claims(client: aio.Client) -> dict[bytes, int]:
         result = await client.get(ROUTES_ROOT, prefix=True, keys_only=True)
     except PermissionDenied:
         raise CommandFailed(
-            f"cannot read the routes: this user needs read permission on {ROUTES_ROOT}"
+            f"cannot read the routes: this user needs read permission on {ROUTES_ROOT}; {GRANT_READ}"
         ) from None
     return {kv.key: kv.create_revision for kv in result.kvs}
