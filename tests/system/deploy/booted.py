@@ -9,7 +9,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from tests.system.containers.image import base_archive
+from tests.system.containers.image import ROOT, base_archive, own_wheel
 from tools.launcher.hosts import make_bridge, run_shell
 from tools.launcher.programs import require_program
 from tools.launcher.waiting import wait_for
@@ -91,6 +91,17 @@ class Booted:
         with contextlib.suppress(ProcessLookupError):
             os.kill(int(self._first or self._container.pid), signal.SIGKILL)
         self._container.communicate(timeout=30)
+
+
+def package(folder):
+    """Returns the Debian package from `make deb` if dist/ has one, and otherwise builds an uncompiled one."""
+    built = list((ROOT / "dist").glob("*.deb"))
+    if not built:
+        subprocess.run(
+            [ROOT / "deploy" / "debian" / "build", own_wheel(folder), folder], check=True, timeout=900
+        )
+        built = list(folder.glob("*.deb"))
+    return max(built, key=lambda each: each.stat().st_mtime)
 
 
 @contextlib.contextmanager

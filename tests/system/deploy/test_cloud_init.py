@@ -15,8 +15,8 @@ import pytest
 import yaml
 
 from tests.support.http import fetch
-from tests.system.containers.image import ROOT, own_wheel
-from tests.system.deploy.booted import network, system
+from tests.system.containers.image import ROOT
+from tests.system.deploy.booted import network, package, system
 from tools.launcher.programs import require_root
 from tools.launcher.waiting import wait_for
 
@@ -41,17 +41,6 @@ def apply(machine, data):
     for command in data["runcmd"]:
         if not command.startswith(INSTALLING):
             machine.done(command, 300.0)
-
-
-def package(folder):
-    """The Debian package: that of `make deb`, where dist/ has it, or else one of a wheel without compiled code."""
-    built = list((ROOT / "dist").glob("*.deb"))
-    if not built:
-        subprocess.run(
-            [ROOT / "deploy" / "debian" / "build", own_wheel(folder), folder], check=True, timeout=900
-        )
-        built = list(folder.glob("*.deb"))
-    return max(built, key=lambda each: each.stat().st_mtime)
 
 
 @pytest.fixture(scope="module")

@@ -13,8 +13,7 @@ import time
 import pytest
 
 from tests.support.pages import ROOT
-from tests.system.deploy.booted import network, system
-from tests.system.deploy.test_cloud_init import package
+from tests.system.deploy.booted import network, package, system
 from tools.code_blocks import blocks
 from tools.launcher.programs import require_root
 from tools.launcher.waiting import wait_for
