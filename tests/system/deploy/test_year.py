@@ -65,7 +65,7 @@ class Operator:
 
     def paste(self, text):
         """Runs commands on the workstation, all of which must succeed, and returns their output."""
-        save = "{ declare -p HOSTS 2>/dev/null; export -p | grep KVCTL_; declare -f; true; } >session"
+        save = "{ declare -p HOSTS ${!KVCTL_@} 2>/dev/null || true; declare -f; } >session"
         return self._workstation.done(f"cd /root; . ./session\n{text}\ntest $? = 0\n{save}", 300)
 
     def fails(self, command):
