@@ -222,7 +222,7 @@ def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
         assert after["header"]["revision"] >= before["header"]["revision"] + 1_000_000_000
         assert "TTL(600s)" in time_to_live and "config/leased" in time_to_live
         assert announcer.is_running
-        assert "required revision has been compacted" in watcher.log_tail()
+        assert "it was restored or replaced" in watcher.log_tail()
         assert drill.endswith("config/release\nv42\n")
 
         # The drill has added no history, and the new cluster's own writes can be restored.
