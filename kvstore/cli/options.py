@@ -27,7 +27,7 @@ from kvstore.cli.text import parse_bool, parse_duration_s, parse_int
 from kvstore.client import contexts
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 from kvstore.shared import srv_records
-from kvstore.shared.context_file import FIELDS
+from kvstore.shared.context_file import FIELDS, location
 from kvstore.shared.durations import in_whole_units
 
 Result = TypeVar("Result")
@@ -42,6 +42,11 @@ OFFLINE = (
     *("snapshot status", "snapshot restore", "archive list", "archive verify", "route xds-bootstrap"),
 )
 """The commands that contact no server, and therefore work even if the configuration file is invalid."""
+CONNECTION = (
+    *(key.replace("-", "_") for key in FIELDS),
+    *("discovery_srv", "auth_jwt_token", "insecure_skip_tls_verify"),
+)
+"""The settings that select a cluster or an identity."""
 FORMATS = ("simple", "json", "fields", "table", "protobuf")
 
 
@@ -131,9 +136,7 @@ class Settings:
             raise bad_arguments("--context is empty: `kvctl context list` shows the names")
         if self.sources.get("context", "").startswith("--"):
             # A leftover variable must not send `kvctl --context prod`, or that context's password, to another cluster.
-            names = [key.replace("-", "_") for key in FIELDS]
-            names += ["discovery_srv", "auth_jwt_token", "insecure_skip_tls_verify"]
-            ignored = {name for name in names if not self.sources.get(name, "--").startswith("--")}
+            ignored = {name for name in CONNECTION if self._variable(name)}
             if ignored:
                 sources = {name: source for name, source in self.sources.items() if name not in ignored}
                 defaults = {name: getattr(Settings(), name) for name in ignored}
@@ -145,13 +148,46 @@ class Settings:
             name, found = contexts.select(self.context, given, os.environ)
         except ValueError as error:
             raise CommandFailed(str(error)) from None
+        self._warn_if_redirected(name)
         if not name:
             return replace(self, context="")
-        if not (source := self.sources.get("endpoints", "--")).startswith("--"):
+        if source := self._variable("endpoints"):
             click.echo(f'Warning: {source} overrides the endpoints of context "{name}"', err=True)
         changes: dict[str, Any] = {key.replace("-", "_"): value for key, value in found.items()}
         changes.update(context=name, endpoints=split_endpoints(found["endpoints"]))
         return replace(self, **changes)
+
+    def _variable(self, name: str) -> str:
+        """Returns the environment variable that gave a setting, or "" if none did."""
+        source = self.sources.get(name, "")
+        return "" if source.startswith("--") else source
+
+    def connection_variables(self) -> list[str]:
+        """Returns the environment variables that override the current context."""
+        names = [name.upper() for name in ("context", *CONNECTION) if self._variable(name)]
+        variables = (f"{prefix}_{name}" for name in names for prefix in ("KVCTL", "ETCDCTL"))
+        return list(filter(os.environ.get, variables))
+
+    def _warn_if_redirected(self, selected: str) -> None:
+        """Warns if a variable sends the command elsewhere than `kvctl context use` selected. `selected` is the context
+        that applies, or "". The variable still wins, because scripts rely on it."""
+        name = next((name for name in ("discovery_srv", "endpoints", "context") if name in self.sources), "")
+        path = location(os.environ)
+        if not self._variable(name) or not os.path.isfile(path):
+            return
+        with contextlib.suppress(ValueError):  # A command with its own endpoints does not need a valid file.
+            file = contexts.load(path)
+            if not file.current or file.current == selected:
+                return
+            own = split_endpoints(file.contexts.get(file.current, {}).get("endpoints", ""))
+            if name == "endpoints" and set(self.endpoints) <= set(own):
+                return
+            value = ",".join(self.endpoints) if name == "endpoints" else getattr(self, name)
+            click.echo(
+                f'Warning: using {self.sources[name]}={value} instead of the current context "{file.current}"; '
+                f"run `unset {' '.join(self.connection_variables())}` or `kvctl context use --none`",
+                err=True,
+            )
 
     def plain_endpoints(self) -> Sequence[Endpoint]:
         """Returns the endpoints if a plain TCP connection is enough to make a request, and otherwise an empty tuple."""

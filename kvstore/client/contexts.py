@@ -13,8 +13,16 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvstore.client.endpoints import parse_endpoints
-from kvstore.shared.context_file import CURRENT, FIELDS, NAME_LENGTH_MAX, is_name, location, read_simple
-from kvstore.shared.text_files import decode_text
+from kvstore.shared.context_file import (
+    CURRENT,
+    FIELDS,
+    NAME_LENGTH_MAX,
+    is_name,
+    is_required,
+    location,
+    read_simple,
+)
+from kvstore.shared.text_files import SETTINGS_BYTES_MAX, decode_text, read_limited
 
 TLS_FILES = ("cacert", "cert", "key")
 PATHS = ("certs-dir", *TLS_FILES)
@@ -72,15 +80,32 @@ def split_login(settings: Mapping[str, str]) -> dict[str, str]:
     return dict(settings)
 
 
+def with_separate_files(context: Mapping[str, str]) -> dict[str, str]:
+    """Returns a context in which cacert, cert and key name the files of its certs-dir, so that each can be replaced."""
+    from kvstore.client.tls import CLIENT_FILES
+
+    rest = dict(context)
+    if directory := rest.pop("certs-dir", ""):
+        rest |= {
+            key: os.path.join(directory, base) for key, base in zip(TLS_FILES, CLIENT_FILES, strict=True)
+        }
+    return rest
+
+
 def select(name: str, given: Mapping[str, str], environment: Mapping[str, str]) -> tuple[str, dict[str, str]]:
     """Returns the name of the context that applies, or "", and its settings after `given` has overridden them. `name`
     is the context that the user selected; "" and CURRENT stand for the current context. Raises ValueError."""
     name = "" if name == CURRENT else name
     if not name and "endpoints" in given:
-        return "", dict(
-            given
-        )  # These endpoints may belong to another cluster, which must not get the credentials.
-    file = load(location(environment))
+        # These endpoints may belong to another cluster, which must not get the credentials.
+        return "", dict(given)
+    path = location(environment)
+    if is_required(environment):
+        try:
+            os.stat(path)
+        except OSError as error:
+            raise ValueError(f"{_cannot_read(path, error)}; correct or unset KVCTL_CONFIG") from None
+    file = load(path)
     name = name or file.current
     if not name:
         return "", dict(given)
@@ -88,12 +113,7 @@ def select(name: str, given: Mapping[str, str], environment: Mapping[str, str]) 
     if "certs-dir" in given:
         context = {key: value for key, value in context.items() if key not in PATHS}
     elif "certs-dir" in context and given.keys() & TLS_FILES:
-        from kvstore.client.tls import CLIENT_FILES
-
-        directory = context.pop("certs-dir")
-        context |= {
-            key: os.path.join(directory, base) for key, base in zip(TLS_FILES, CLIENT_FILES, strict=True)
-        }
+        context = with_separate_files(context)
     if given.keys() & {"cert", "key"}:
         context = {key: value for key, value in context.items() if key not in ("cert", "key")}
     if given.get("user", context.get("user")) != context.get("user"):
@@ -108,14 +128,19 @@ def load(path: str) -> ConfigFile:
         return ConfigFile(path)
     try:
         with open(path, "rb") as file:
-            content = file.read()
+            content = read_limited(file, SETTINGS_BYTES_MAX)
         with contextlib.suppress(ValueError):
             return ConfigFile(path, *read_simple(content))
         return ConfigFile(path, *read_yaml(content))
     except OSError as error:
-        raise ValueError(f"cannot read {path}: {(error.strerror or str(error)).lower()}") from None
+        raise ValueError(_cannot_read(path, error)) from None
     except ValueError as error:
         raise ValueError(f"invalid configuration file {path}: {error}") from None
+
+
+def _cannot_read(path: str, error: OSError) -> str:
+    reason = error.strerror or str(error)
+    return f"cannot read {path}: {reason[:1].lower()}{reason[1:]}"
 
 
 def read_yaml(content: bytes) -> tuple[str, dict[str, dict[str, str]]]:

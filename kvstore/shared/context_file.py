@@ -39,6 +39,11 @@ def location(environment: Mapping[str, str]) -> str:
     return os.path.abspath(os.path.join(directory, "kvctl", "config.yaml"))
 
 
+def is_required(environment: Mapping[str, str]) -> bool:
+    """Returns whether the user named the configuration file, so that its absence is an error."""
+    return environment.get("KVCTL_CONFIG", "") not in ("", "/dev/null", os.devnull)
+
+
 def is_name(text: str) -> bool:
     """Returns whether the text is a valid name for a context."""
     allowed = all(character.isalnum() or character in "._-@" for character in text)

@@ -1,8 +1,18 @@
-"""Decodes text files that users write, in the encodings in which editors and shells save them."""
+"""Reads files of a limited size, and decodes text in the encodings in which editors and shells save it."""
 
 from __future__ import annotations
 
 import codecs
+import errno
+
+TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
+if TYPE_CHECKING:
+    from typing import IO
+
+DATA_BYTES_MAX = 256 << 20
+"""The largest input with keys and values, in bytes. Parsing needs several times as much memory."""
+SETTINGS_BYTES_MAX = 4 << 20
+"""The largest configuration file or interactive command, in bytes. Anything larger is the wrong file."""
 
 # UTF-32 comes first, because its little-endian mark begins with that of UTF-16. Windows PowerShell's `>` writes UTF-16.
 _ENCODINGS = (
@@ -18,6 +28,23 @@ class InvalidText(ValueError):
         super().__init__(f"line {line}: {reason}")
         self.line = line
         self.reason = reason
+
+
+def too_large(bytes_max: int) -> OSError:
+    """Returns the error for input that exceeds a limit."""
+    return OSError(errno.EFBIG, f"it is larger than the limit of {bytes_max >> 20} MiB")
+
+
+def read_limited(stream: IO[bytes], bytes_max: int) -> bytes:
+    """Returns the rest of a stream. Raises OSError if it has more than `bytes_max` bytes, even if it is endless."""
+    chunks, size = [], 0
+    while chunk := stream.read(1 << 20):
+        if (size := size + len(chunk)) > bytes_max:
+            raise too_large(bytes_max)
+        chunks.append(chunk)
+        if len(chunk) < 1 << 20 and stream.isatty():  # Another read would wait for a second Ctrl-D.
+            break
+    return b"".join(chunks)
 
 
 def decode_text(content: bytes) -> str:

@@ -84,8 +84,8 @@ def context_set(settings: Settings, name: str) -> None:
             if not os.path.exists(given[key]):
                 raise CommandFailed(f"--{key} {given[key]}: no such file or directory")
     with _edited() as file:
-        verb = "updated" if name in file.contexts else "created"
-        fields = file.contexts[name] = _changed(contexts.split_login(file.contexts.get(name, {})), given)
+        old = contexts.split_login(file.contexts.get(name, {}))
+        fields = file.contexts[name] = _changed(old, given)
         if "endpoints" not in fields:
             raise bad_arguments(f'context "{name}" needs --endpoints HOST:PORT')
         contexts.check(fields)
@@ -93,7 +93,10 @@ def context_set(settings: Settings, name: str) -> None:
             from kvstore.client.tls import from_directory
 
             from_directory(given["certs-dir"])
+    verb = "unchanged" if fields == old else "updated" if old else "created"
     click.echo(f'Context "{name}" {verb} in {file.path}')
+    if old.get("password") and "password" not in fields and "password" not in given:
+        click.echo(f'Removed the stored password, which belonged to user "{old.get("user", "")}"', err=True)
 
 
 def _changed(old: dict[str, str], given: dict[str, str]) -> dict[str, str]:
@@ -101,8 +104,8 @@ def _changed(old: dict[str, str], given: dict[str, str]) -> dict[str, str]:
     replaced: list[str] = []
     if given.get("certs-dir"):
         replaced += TLS_FILES
-    if any(map(given.get, TLS_FILES)):
-        replaced.append("certs-dir")
+    elif given.keys() & TLS_FILES and "certs-dir" not in given:
+        old = contexts.with_separate_files(old)
     if given.get("user", old.get("user")) != old.get("user"):
         replaced.append("password")
     merged = {key: value for key, value in old.items() if key not in replaced} | given
@@ -139,9 +142,11 @@ def context_delete(settings: Settings, name: str) -> None:
 
 
 def _warn_of_variables(settings: Settings) -> None:
-    for name in ("endpoints", "discovery_srv", "context"):
-        if not (source := settings.sources.get(name, "--")).startswith("--"):
-            click.echo(f"Warning: {source} is set, and overrides the current context", err=True)
+    if variables := settings.connection_variables():
+        click.echo(
+            f"Warning: environment variables override the current context; run `unset {' '.join(variables)}`",
+            err=True,
+        )
 
 
 @contextlib.contextmanager

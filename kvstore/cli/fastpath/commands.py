@@ -16,6 +16,7 @@ from binascii import b2a_base64
 from kvstore.cli.fastpath.connection import Failed, Server, Unusual
 from kvstore.cli.process import as_bytes, cannot_write
 from kvstore.shared import context_file
+from kvstore.shared.text_files import SETTINGS_BYTES_MAX, read_limited
 
 TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
 if TYPE_CHECKING:
@@ -82,7 +83,12 @@ def parse(words: Sequence[str], environment: Mapping[str, str]) -> tuple[Server,
     allowed, count, _ = COMMANDS[name]
     if not switches <= allowed or len(arguments) != count or ("" in arguments and PREFIX not in switches):
         raise Unusual
-    if variable := environment.get("KVCTL_ENDPOINTS") or environment.get("ETCDCTL_ENDPOINTS"):
+    if not endpoints and (
+        variable := environment.get("KVCTL_ENDPOINTS") or environment.get("ETCDCTL_ENDPOINTS")
+    ):
+        current, contexts = _contexts(environment)
+        if current and contexts.get(current, {}).get("endpoints") != variable:
+            raise Unusual  # The full parser warns that the variable overrides the current context.
         endpoints.append(variable)
     if endpoints and context is not None:
         raise Unusual
@@ -94,19 +100,27 @@ def parse(words: Sequence[str], environment: Mapping[str, str]) -> tuple[Server,
     )
 
 
-def _configured(context: str | None, environment: Mapping[str, str]) -> str:
-    """Returns the endpoints of the given or current context, or the default endpoint. Raises Unusual if the context has
-    other settings, or if the file needs the YAML parser."""
+def _contexts(environment: Mapping[str, str]) -> tuple[str, dict[str, dict[str, str]]]:
+    """Returns the name of the current context and all contexts. Raises Unusual if the file needs the YAML parser, or if
+    KVCTL_CONFIG names a missing file."""
     path, content = context_file.location(environment), b""
     try:
         if os.path.isfile(path):
             with open(path, "rb") as file:
-                content = file.read()
-        elif os.path.exists(path) and path != os.devnull:
-            raise Unusual  # A pipe can be read only once.
-        current, contexts = context_file.read_simple(content)
+                content = read_limited(file, SETTINGS_BYTES_MAX)
+        elif context_file.is_required(environment) or (os.path.exists(path) and path != os.devnull):
+            raise Unusual  # The file is missing, or is a pipe, which can be read only once.
+        return context_file.read_simple(content)
     except (OSError, ValueError):
         raise Unusual from None
+
+
+def _configured(context: str | None, environment: Mapping[str, str]) -> str:
+    """Returns the endpoints of the given or current context, or the default endpoint. Raises Unusual if the context has
+    other settings, or if KVCTL_CONTEXT overrides the current context, which needs a warning."""
+    current, contexts = _contexts(environment)
+    if current and (environment.get("KVCTL_CONTEXT") or current) != current:
+        raise Unusual
     if context is None and not current:
         return "127.0.0.1:2379"
     found = contexts.get(current if context is None else context, {})

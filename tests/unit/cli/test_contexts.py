@@ -12,6 +12,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.cli.failures import CommandFailed
 from kvstore.cli.fastpath import commands as quick
 from kvstore.cli.fastpath.connection import Unusual
 from kvstore.cli.options import from_environment
@@ -63,8 +64,9 @@ def test_set_use_list_and_delete(path):
     assert kvctl(path, "context list")[1].splitlines()[1].split() == ["*", "a", "a:2", "bob"]
     listed = json.loads(kvctl(path, "context list -w json")[1])
     assert listed["contexts"] == {"a": {"endpoints": "a:2", "user": "bob"}}
-    assert "KVCTL_ENDPOINTS is set" in kvctl(path, "context use a", KVCTL_ENDPOINTS="b:1")[2]
-    assert kvctl(path, "context set a --user eve")[0] == 0
+    assert "`unset KVCTL_ENDPOINTS`" in kvctl(path, "context use a", KVCTL_ENDPOINTS="b:1")[2]
+    assert "Removed the stored password" in kvctl(path, "context set a --user eve")[2]
+    assert "unchanged" in kvctl(path, "context set a --user eve")[1]
     assert "secret" not in path.read_text()
     assert kvctl(path, "context delete a")[0] == 0
     assert contexts.load(str(path)) == contexts.ConfigFile(str(path))
@@ -237,3 +239,66 @@ def test_the_context_flag_ignores_a_token_and_disabled_verification_in_variables
     selected = replace(leftover, context="prod", sources={**leftover.sources, "context": "--context"})
     settings = selected.with_context()
     assert (settings.user, settings.auth_jwt_token, settings.insecure_skip_tls_verify) == ("alice", "", False)
+
+
+def test_a_missing_named_file_is_an_error_and_not_localhost(path):
+    with pytest.raises(Unusual):
+        quick.parse(["put", "a", "1"], os.environ)
+    with pytest.raises(CommandFailed, match=f"cannot read {path}: no such file.*KVCTL_CONFIG"):
+        from_environment(os.environ).with_context()
+    with pytest.raises(ValueError, match=f"cannot read {path}: no such file"):
+        Client(context="current")
+    assert from_environment({"KVCTL_ENDPOINTS": "a:1"}).with_context().endpoints == ("a:1",)
+
+
+def test_a_missing_default_file_is_not_an_error(tmp_path):
+    environment = {"XDG_CONFIG_HOME": str(tmp_path)}
+    assert contexts.select("", {}, environment) == ("", {})
+    assert quick.parse(["get", "a"], environment)[0].name == "127.0.0.1:2379"
+
+
+def test_an_endless_file_is_rejected():
+    status, _, errors = kvctl("/dev/zero", "context list")
+    assert (status, errors) == (1, "Error: cannot read /dev/zero: it is larger than the limit of 4 MiB\n")
+
+
+@pytest.mark.parametrize(
+    ("flags", "changes"),
+    [
+        ("--cert {0} --key {0}", {"cert": "{0}", "key": "{0}"}),
+        ("--cacert {0}", {"cacert": "{0}"}),
+        ("--cert= --key=", {"cert": "", "key": ""}),
+    ],
+)
+def test_setting_one_file_keeps_the_other_files_of_the_directory(saved, flags, changes):
+    saved.write_text(FILE + "    certs-dir: certs\n")
+    assert kvctl(saved, f"context set dev {flags.format(saved)}")[0] == 0
+    expected = {"cacert": "certs/ca.crt", "cert": "certs/client.crt", "key": "certs/client.key"} | changes
+    expected = {key: value.format(saved) for key, value in expected.items() if value}
+    assert contexts.load(str(saved)).contexts["dev"] == {"endpoints": "dev:2", **expected}
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "warns"),
+    [
+        ("KVCTL_ENDPOINTS", "other:3", True),
+        ("ETCDCTL_ENDPOINTS", "other:3", True),
+        ("KVCTL_DISCOVERY_SRV", "example.com", True),
+        ("KVCTL_CONTEXT", "other", True),
+        ("KVCTL_ENDPOINTS", "dev:2", False),
+        ("KVCTL_CONTEXT", "dev", False),
+    ],
+)
+def test_every_command_warns_if_a_variable_overrides_the_current_context(
+    saved, monkeypatch, capsys, variable, value, warns
+):
+    saved.write_text(FILE.replace(": prod\n", ": dev\n") + "  other:\n    endpoints: other:3\n")
+    monkeypatch.setenv(variable, value)
+    from_environment(os.environ).with_context()
+    warning = capsys.readouterr().err
+    if warns:
+        assert f'{variable}={value} instead of the current context "dev"; run `unset {variable}`' in warning
+        with pytest.raises(Unusual):
+            quick.parse(["put", "a", "1"], os.environ)
+    else:
+        assert (warning, quick.parse(["put", "a", "1"], os.environ)[0].name) == ("", "dev:2")
