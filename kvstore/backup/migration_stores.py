@@ -29,13 +29,13 @@ from kvstore.client.rpc.methods import (
     RANGE_STREAM,
     TXN,
 )
+from kvstore.client.rpc.paging import PAGE_BYTES, PageSize, read_pages
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.mvccpb_pb2 import KeyValue
 
 Item = TypeVar("Item")
 
-FIRST_PAGE_KEYS, MAX_PAGE_KEYS = 16, 20_000  # the first page is small because a value may be 1 MB
-PAGE_BYTES = 4 << 20
+MAX_PAGE_KEYS = 20_000
 MAX_TXN_OPS = 128  # etcd's default limit
 MAX_TXN_BYTES = 5 << 18  # a little below etcd's 1.5 MiB; a single larger pair is sent alone
 CONCURRENT_REQUESTS = 8
@@ -111,14 +111,13 @@ class MigrationStore:
                 if not may_pass(error) or failed_at == request.key:
                     raise
                 failed_at = request.key
-        request.limit = FIRST_PAGE_KEYS
-        while True:
-            response = await self.client.caller.read(RANGE, request)
+
+        async def read(start: bytes, limit: int) -> pb.RangeResponse:
+            request.key, request.limit = start, limit
+            return await self.client.caller.read(RANGE, request)
+
+        async for response in read_pages(read, request.key, PageSize(MAX_PAGE_KEYS)):
             yield response.kvs
-            if not response.more:
-                return
-            request.key = response.kvs[-1].key + b"\0"
-            request.limit = fitting_limit(response.ByteSize(), len(response.kvs))
 
     async def _streamed(self, request: pb.RangeRequest) -> AsyncIterator[Sequence[KeyValue]]:
         """Yields pages from RangeStream, which is preferred to Range. Range counts all remaining keys for each page,
@@ -341,11 +340,6 @@ async def merged(
         else:
             yield left, right
             left, right = await anext(one, None), await anext(other, None)
-
-
-def fitting_limit(page_bytes: int, keys: int) -> int:
-    """Returns how many keys to request for a page of PAGE_BYTES, based on the size of the last page."""
-    return max(1, min(MAX_PAGE_KEYS, keys * PAGE_BYTES // max(page_bytes, 1)))
 
 
 def checked_key(changes: Sequence[Change]) -> bytes:

@@ -14,12 +14,13 @@ from functools import partial
 from kvstore import client as aio
 from kvstore.backup.guarded_writes import Change, Leases, throttled
 from kvstore.client.requests import key_range as request_range
+from kvstore.client.rpc.paging import PageSize, read_pages
 from kvstore.member.state.encoding.key_ranges import key_range
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.mvcc.read_view import ReadView
 
 PAGE_KEYS = 256
-"""Keys per read from the cluster. The number bounds the response even if every value has the maximum size."""
+"""The most keys per read from the cluster, and the number of keys between progress reports."""
 
 
 @dataclass(frozen=True)
@@ -112,13 +113,13 @@ async def _live_pairs(client: aio.Client, selection: Selection) -> AsyncIterator
     unnecessary because every write is guarded by the revision of its own key.
     """
     start, end = request_range(selection.key, prefix=selection.prefix)
-    while True:
-        page = await throttled(partial(client.get, start, range_end=end, limit=PAGE_KEYS))
+
+    async def read(first: bytes, limit: int) -> aio.RangeResult:
+        return await throttled(partial(client.get, first, range_end=end, limit=limit))
+
+    async for page in read_pages(read, start, PageSize(PAGE_KEYS)):
         for pair in page.kvs:
             yield pair
-        if not page.more:
-            return
-        start = page.kvs[-1].key + b"\0"
 
 
 async def _joined(

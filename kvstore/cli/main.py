@@ -232,6 +232,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         raise
     except OSError as error:
         return cannot_write(error)
+    except MemoryError:
+        click.echo(
+            "Error: out of memory: the input or the result is too large for kvctl's memory limit", err=True
+        )
+        return failures.ERROR
     return status if isinstance(status, int) else 0
 
 

@@ -9,12 +9,10 @@ from typing import Any, overload
 from kvstore.client.arguments import to_text
 from kvstore.client.compare import Compare, Op
 from kvstore.client.etcd_api import EtcdClient
-from kvstore.client.requests import EVERYTHING, HasId, Key, key_range
-from kvstore.client.results import DeleteResult, Entry, PutResult, entry
+from kvstore.client.requests import HasId, Key, key_range
+from kvstore.client.results import DeleteResult, Entry, PutResult, RangeResult, entry
+from kvstore.client.rpc.paging import PageSize, read_pages
 from kvstore.client.rpc.update import Update
-
-PAGE_BYTES = 4 << 20
-"""If a page's values exceed this many bytes, pages() halves the page size."""
 
 
 class ValueClient(EtcdClient):
@@ -66,15 +64,13 @@ class ValueClient(EtcdClient):
         """Yields the same keys as `scan()`, in lists of up to `page_size` entries."""
         key, end = key_range(prefix, prefix=True)
         revision = 0
-        while True:
-            page = await self.get(key, range_end=end, limit=page_size, revision=revision, keys_only=keys_only)
-            yield [entry(kv) for kv in page.kvs]
-            if not page.more:
-                return
+
+        async def read(start: bytes, limit: int) -> RangeResult:
+            return await self.get(start, range_end=end, limit=limit, revision=revision, keys_only=keys_only)
+
+        async for page in read_pages(read, key, PageSize(page_size, first_keys=page_size)):
             revision = revision or page.revision
-            key = page.kvs[-1].key + EVERYTHING
-            if sum(len(kv.value) for kv in page.kvs) > PAGE_BYTES:
-                page_size = max(1, page_size // 2)
+            yield [entry(kv) for kv in page.kvs]
 
     async def swap(self, key: Key, value: str | bytes) -> bytes | None:
         """Writes the key. Returns its previous value, or None if it did not exist."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 import click
 
 from kvstore.cli.failures import BAD_FEATURE, CommandFailed, bad_arguments
+from kvstore.cli.inputs import read_input
 from kvstore.cli.lazy import methods, pb, requests
 from kvstore.cli.options import INT64, Command, Settings, flag, one_of, switch, takes
 from kvstore.cli.run import ask, with_client, write
@@ -62,13 +62,26 @@ def get(settings: Settings, /, **flags: Any) -> None:
     values_only = flags["print_value_only"]
     if values_only and settings.write_out != "simple":
         raise bad_arguments("print-value-only is only for `--write-out=simple`")
-    if flags["stream"]:
-        from kvstore.client.range_stream import stream_range
-
-        response = with_client(settings, lambda client: stream_range(client.caller, request))
-    else:
-        response = ask(settings, methods.RANGE, request, write=False, leader=not request.serializable)
+    response = _streamed(settings, request) if flags["stream"] else _read(settings, request)
     write(printer.get(response, values_only=values_only))
+
+
+def _read(settings: Settings, request: pb.RangeRequest) -> pb.RangeResponse:
+    """Reads a range in one response, or in chunks if that response does not fit into the member's memory."""
+    try:
+        return ask(settings, methods.RANGE, request, write=False, leader=not request.serializable)
+    except CommandFailed as failed:
+        from kvstore.client.rpc.paging import RESPONSE_TOO_LARGE
+
+        if not (failed.message or "").startswith(RESPONSE_TOO_LARGE):
+            raise
+    return _streamed(settings, request)
+
+
+def _streamed(settings: Settings, request: pb.RangeRequest) -> pb.RangeResponse:
+    from kvstore.client.range_stream import stream_range
+
+    return with_client(settings, lambda client: stream_range(client.caller, request))
 
 
 @click.command(
@@ -172,7 +185,7 @@ def put_request(
     if values:
         value = values[0]
     elif not ignore_value:
-        value = sys.stdin.buffer.read() if standard_input else b""
+        value = read_input() if standard_input else b""
         if not value:
             raise wrong
     return requests.put_request(key, value, lease=lease_id, ignore_value=ignore_value, **flags)

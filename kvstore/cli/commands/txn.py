@@ -7,6 +7,7 @@ import sys
 
 import click
 
+from kvstore.cli.inputs import input_lines
 from kvstore.cli.lazy import methods
 from kvstore.cli.options import Command, Settings, switch, takes
 from kvstore.cli.run import ask, write
@@ -39,7 +40,7 @@ def txn(settings: Settings, interactive: bool) -> None:
 
     lines = io.TextIOWrapper(sys.stdin.buffer, encoding="utf-8-sig", errors="surrogateescape", newline="\n")
     try:
-        request = read_txn(iter(lines.readline, ""), click.echo if interactive else lambda text: None)
+        request = read_txn(input_lines(lines.readline), click.echo if interactive else lambda text: None)
     finally:
         lines.detach()
     write(printer.txn(ask(settings, methods.TXN, request, write=not is_read_only(request))))

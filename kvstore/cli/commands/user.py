@@ -10,6 +10,7 @@ import click
 
 from kvstore import client as aio
 from kvstore.cli.failures import CommandFailed, bad_arguments
+from kvstore.cli.inputs import input_lines
 from kvstore.cli.lazy import methods, pb, requests
 from kvstore.cli.options import CommandGroup, Settings, flag, switch, takes
 from kvstore.cli.run import ask, change, with_client, write
@@ -356,6 +357,6 @@ def ask_password(prompt: str) -> str:
 def _line() -> str:
     """Reads a line from stdin, without the byte order mark and line ending that some editors add."""
     try:
-        return sys.stdin.readline().removeprefix("\ufeff").rstrip("\r\n")
+        return next(input_lines(sys.stdin.readline), "").removeprefix("\ufeff").rstrip("\r\n")
     except UnicodeDecodeError:
         raise bad_arguments("the password on stdin is not UTF-8") from None

@@ -20,6 +20,7 @@ from kvstore.cli.lazy import output, pb
 from kvstore.cli.options import INT64, Command, Settings, flag, switch
 from kvstore.cli.run import with_client, write
 from kvstore.cli.text import quote
+from kvstore.shared.text_files import SETTINGS_BYTES_MAX, too_large
 
 COMMAND_STOP_S = 1.0
 EXCLUSIVE = "`range_end` and `--prefix` are mutually exclusive"
@@ -207,7 +208,9 @@ class Session:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _do(self, line: str | None) -> None:
+    def _do(self, line: str | OSError | None) -> None:
+        if isinstance(line, OSError):
+            raise CommandFailed(f"cannot read a line of standard input: {line.strerror}", INVALID_INPUT)
         if line is None:
             raise CommandFailed("error reading watch request line: EOF", INVALID_INPUT)
         words = split_words(line)
@@ -243,14 +246,15 @@ class Session:
         self._tasks.add(asyncio.create_task(work))
 
 
-def stdin_lines() -> asyncio.Queue[str | None]:
-    """Returns a queue of the lines on stdin, without line endings, followed by None at the end of input.
+def stdin_lines() -> asyncio.Queue[str | OSError | None]:
+    """Returns a queue of the lines on stdin, without line endings, followed by None at the end of input, or by
+    an error if a line is too long.
 
     A thread reads the lines, because an event loop cannot wait for a regular file. Its last read cannot be interrupted
     at exit, so it is a daemon thread and bypasses Python's buffers.
     """
     loop = asyncio.get_running_loop()
-    queue: asyncio.Queue[str | None] = asyncio.Queue()
+    queue: asyncio.Queue[str | OSError | None] = asyncio.Queue()
 
     def read() -> None:
         with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as source:
@@ -259,6 +263,9 @@ def stdin_lines() -> asyncio.Queue[str | None]:
                 *lines, rest = (rest + data).split(b"\n")
                 for line in lines:
                     loop.call_soon_threadsafe(queue.put_nowait, line.decode("utf-8", "surrogateescape"))
+                if len(rest) > SETTINGS_BYTES_MAX:
+                    loop.call_soon_threadsafe(queue.put_nowait, too_large(SETTINGS_BYTES_MAX))
+                    return
             loop.call_soon_threadsafe(queue.put_nowait, None)
 
     threading.Thread(target=read, name="stdin", daemon=True).start()

@@ -19,6 +19,7 @@ from kvstore.services.readiness import console
 from kvstore.services.readiness.announcer import Plan, validate
 from kvstore.services.readiness.checks.probe import InvalidCheck
 from kvstore.services.readiness.files.service_file import InvalidServiceFile, ServiceDefinition, read_services
+from kvstore.shared.text_files import SETTINGS_BYTES_MAX, read_limited
 
 EXAMPLES = """\b
 Examples:
@@ -64,9 +65,9 @@ def folder(settings: Settings, /, path: Path, only_validate: bool, **defaults: A
     console.configure(settings.debug)
 
     def read(file: Path) -> list[Plan]:
-        definitions = read_services(
-            file.read_bytes(), is_json=file.suffix == ".json", is_hcl=file.suffix == ".hcl"
-        )
+        with file.open("rb") as stream:
+            content = read_limited(stream, SETTINGS_BYTES_MAX)
+        definitions = read_services(content, is_json=file.suffix == ".json", is_hcl=file.suffix == ".hcl")
         return [plan_of(service, settings, defaults) for service in definitions]
 
     services = ServiceFolder(path, read)
