@@ -3,7 +3,8 @@
 A file maps keys to values. A value that is not printable text is written as {"base64": "..."}, and such a key as
 "base64:...". Every scalar is read as the text that was typed, so `no` and `010` are not converted.
 
-A file whose top level is a list is an export from Consul: objects with `key`, `flags` and a base64 `value`.
+A file whose top level is a list is an export from Consul: objects with `key`, a base64 `value` and
+optionally `flags`.
 """
 
 from __future__ import annotations
@@ -42,12 +43,18 @@ class _Pairs(list[tuple[Any, Any]]):
     """The entries of a mapping, including duplicates."""
 
 
+class _Number(str):
+    """A JSON number, as it was typed."""
+
+
 class Writer:
-    """Formats an export incrementally: call entry() for each key, and then end()."""
+    """Formats an export incrementally: call entry() for each key, and then end(). The text is invalid until end() has
+    been appended, so that an interrupted export cannot be mistaken for a complete one."""
 
     def __init__(self, is_yaml: bool) -> None:
         self.count = 0
         self._is_yaml = is_yaml
+        self._withheld = ""
 
     def entry(self, key: bytes, value: bytes) -> str:
         name, text = _printable(key), _printable(value)
@@ -61,12 +68,15 @@ class Writer:
         self.count += 1
         if not self._is_yaml:
             return f"{',' if self.count > 1 else '{'}\n  {left}: {right}"
-        return f"{left}: {right}\n" if len(left) <= SIMPLE_KEY_LENGTH else f"? {left}\n: {right}\n"
+        line = f"{left}: {right}\n" if len(left) <= SIMPLE_KEY_LENGTH else f"? {left}\n: {right}\n"
+        # YAML has no closing bracket, so the value's closing quote or brace waits for the next entry or for end().
+        previous, self._withheld = self._withheld, line[-2:]
+        return previous + line[:-2]
 
     def end(self) -> str:
         if not self.count:
             return "{}\n"
-        return "" if self._is_yaml else "\n}\n"
+        return self._withheld if self._is_yaml else "\n}\n"
 
 
 def _printable(data: bytes) -> str | None:
@@ -78,16 +88,20 @@ def _printable(data: bytes) -> str | None:
 
 
 def parse(
-    content: bytes, name: str = "", advance: Callable[[int, int], None] = lambda done, total: None
+    content: bytes,
+    name: str = "",
+    advance: Callable[[int, int], None] = lambda done, total: None,
+    prefix: bytes = b"",
 ) -> KeyFile:
     """Parses a file. The suffix of `name` selects the format; otherwise the first character does. `advance` receives
-    the progress through a YAML file, in characters. Raises InvalidKeyFile."""
+    the progress through a YAML file, in characters. `prefix` is prepended to every key. Raises InvalidKeyFile."""
     try:
         text = decode_text(content)
         suffix = name.lower().rpartition(".")[2]
-        if suffix == "json" or (suffix not in ("yaml", "yml") and text.lstrip().startswith(("{", "["))):
+        is_json = suffix == "json" or (suffix not in ("yaml", "yml") and text.lstrip().startswith(("{", "[")))
+        if is_json:
             document = json.loads(
-                text, object_pairs_hook=_Pairs, parse_int=str, parse_float=str, parse_constant=str
+                text, object_pairs_hook=_Pairs, parse_int=_Number, parse_float=_Number, parse_constant=_Number
             )
         else:
             document = _load_yaml(text, advance)
@@ -105,13 +119,13 @@ def parse(
         raise InvalidKeyFile("expected a mapping of keys to values, or the output of `consul kv export`")
     result = KeyFile()
     for key, value in (
-        _own_entries(document) if isinstance(document, _Pairs) else _consul_entries(document, result)
+        _own_entries(document) if isinstance(document, _Pairs) else _consul_entries(document, result, is_json)
     ):
-        if not key:
-            raise InvalidKeyFile("a key is empty")
-        if key in result.values:
+        if not prefix + key:
+            raise InvalidKeyFile("a key is empty; import a relative export with --prefix")
+        if prefix + key in result.values:
             raise InvalidKeyFile(f"the key {key.decode(errors='replace')!r} appears twice")
-        result.values[key] = value
+        result.values[prefix + key] = value
     return result
 
 
@@ -135,21 +149,26 @@ def _own_entries(pairs: _Pairs) -> Iterator[tuple[bytes, bytes]]:
                 raise InvalidKeyFile(f'the value of {name!r} is null; write "" for an empty value')
             case _:
                 raise InvalidKeyFile(
-                    f"the value of {name!r} is not text; quote it, or give each nested key its full name"
+                    f"the value of {name!r} is not text; quote it, give each nested key its full name, "
+                    "or store the whole file as one value with `kvctl put KEY <FILE`"
                 )
 
 
-def _consul_entries(entries: list[Any], result: KeyFile) -> Iterator[tuple[bytes, bytes]]:
+def _consul_entries(entries: list[Any], result: KeyFile, is_json: bool) -> Iterator[tuple[bytes, bytes]]:
+    # Consul reads only JSON with quoted values. Any other list without `flags` is handwritten, and decoding a value
+    # such as 5432 as base64 would corrupt it.
+    defaults = {"flags": None} if is_json else {}
     for number, entry in enumerate(entries, 1):
-        match {str(name): value for name, value in entry} if isinstance(entry, _Pairs) else None:
-            # Without `flags` the list is handwritten, and decoding its values as base64 could corrupt them.
-            case {"key": str(name), "flags": flags, "value": str() | None as encoded}:
-                if flags != "0":
+        match defaults | {str(name): value for name, value in entry} if isinstance(entry, _Pairs) else None:
+            case {"key": str(name), "flags": flags, "value": str() | None as encoded} if not isinstance(
+                encoded, _Number
+            ):
+                if flags not in ("0", None):
                     result.flagged.append(_utf8(name, name))
                 yield _utf8(name, name), _from_base64(name, encoded or "")
             case _:
                 raise InvalidKeyFile(
-                    f"entry {number} lacks Consul's fields key, flags and value; "
+                    f"entry {number} is not in Consul's format, which is JSON with a key and a base64 value; "
                     "a file that is not from Consul must be a mapping of keys to values"
                 )
 
@@ -200,7 +219,11 @@ def _load_yaml(text: str, advance: Callable[[int, int], None]) -> Any:
     while not loader.check_event(yaml.StreamEndEvent):
         if isinstance(start := loader.get_event(), yaml.DocumentStartEvent) and (document := node(0)) != "":
             if documents:
-                raise reject(start, "a second document begins here; import one document at a time")
+                raise reject(
+                    start,
+                    "a second document begins here; import one document at a time, "
+                    "or store the whole file as one value with `kvctl put KEY <FILE`",
+                )
             documents.append(document)
     if not documents:
         raise InvalidKeyFile("the file is empty")

@@ -30,6 +30,20 @@ def test_json_numbers_stay_as_they_were_typed():
     assert parse(b'{\t"a": 1.10, "b": 1e3, "c": true}').values == {b"a": b"1.10", b"b": b"1e3", b"c": b"true"}
 
 
+@pytest.mark.parametrize("suffix", ["json", "yaml"])
+def test_an_interrupted_export_is_not_a_valid_file(suffix):
+    writer, text = Writer(is_yaml=suffix == "yaml"), ""
+    for pair in (b"a", b""), (b"b", b"\xff"), (b"c" * 2000, b'"'), (b"d", b"text"):
+        text += writer.entry(*pair)
+        with pytest.raises(InvalidKeyFile, match=r"invalid (JSON|YAML)"):
+            parse(text.encode(), f"keys.{suffix}")
+
+
+def test_consul_flags_are_optional():
+    parsed = parse(b'[{"key": "a", "value": "AP8="}]')
+    assert (parsed.values, parsed.flagged) == ({b"a": b"\0\xff"}, [])
+
+
 def test_an_export_from_consul_is_read():
     parsed = parse(b'[{"key": "a", "flags": 7, "value": "AP8="}, {"key": "dir/", "flags": 0, "value": null}]')
     assert (parsed.values, parsed.flagged) == ({b"a": b"\0\xff", b"dir/": b""}, [b"a"])
@@ -52,7 +66,8 @@ def test_an_export_from_consul_is_read():
         (b"a: !important", "line 1: the tag"),
         (b"a: 1\n---\nb: 2", "line 2: a second document"),
         (b'{"a": {"base64": "?"}}', "not valid base64"),
-        (b'[{"key": "a", "value": "abcd"}]', "lacks Consul's fields"),
+        (b'[{"key": "a", "value": 5432}]', "not in Consul's format"),
+        (b"- {key: a, value: true}", "not in Consul's format"),
         (b'{"a": "\\ud800"}', "unpaired surrogate"),
         (b"a: caf\xe9", "save the file as UTF-8"),
         (b"a: " + b"[" * 50, "nested too deeply"),

@@ -15,16 +15,21 @@ from kvstore import client as aio
 from kvstore.backup import guarded_writes
 from kvstore.backup.guarded_writes import Change, Outcome, throttled
 from kvstore.cli import review
+from kvstore.cli.commands.import_limits import check_quotas, oversized_keys
 from kvstore.cli.failures import INVALID_INPUT, CommandFailed
+from kvstore.cli.inputs import read_input
 from kvstore.cli.options import Command, Settings, flag, switch
 from kvstore.cli.process import as_bytes
 from kvstore.cli.progress import Advance, progress
 from kvstore.cli.review import counted_keys, list_keys
 from kvstore.cli.run import with_client, write
 from kvstore.client.requests import prefix_end
+from kvstore.client.rpc.paging import PageSize, read_pages
 from kvstore.shared import key_files
+from kvstore.shared.text_files import DATA_BYTES_MAX
 
 PAGE_KEYS = 500
+"""The most keys per read. Pages of large values have fewer."""
 
 
 @click.command(
@@ -56,27 +61,26 @@ def export(
         file_format == "yaml" if file_format else output.lower().endswith((".yaml", ".yml"))
     )
     skipped: list[bytes] = []
+    size = 0
 
     async def read_all(client: aio.Client, emit: Callable[[bytes], object], advance: Advance) -> int:
-        first, end, revision, total = start or b"\0", prefix_end(start), 0, 0
-        while True:
-            page = await throttled(
-                partial(client.get, first, range_end=end, limit=PAGE_KEYS, revision=revision)
-            )
+        nonlocal size
+        end, revision, total = prefix_end(start), 0, 0
+
+        async def read(first: bytes, limit: int) -> aio.RangeResult:
+            return await throttled(partial(client.get, first, range_end=end, limit=limit, revision=revision))
+
+        async for page in read_pages(read, start or b"\0", PageSize(PAGE_KEYS)):
             revision, total = revision or page.revision, total or page.count
             for kv in page.kvs:
                 if kv.lease and not leased:
                     skipped.append(kv.key)
-                elif relative and kv.key == start:
-                    raise CommandFailed(
-                        f"the key {prefix!r} would have an empty name: export it without --relative"
-                    )
                 else:
-                    emit(writer.entry(kv.key[len(start) :] if relative else kv.key, kv.value).encode())
+                    entry = writer.entry(kv.key[len(start) :] if relative else kv.key, kv.value).encode()
+                    emit(entry)
+                    size += len(entry)
             advance("exporting", writer.count + len(skipped), total)
-            if not page.more:
-                return revision
-            first = page.kvs[-1].key + b"\0"
+        return revision
 
     # A progress bar would garble an export that is printed to the same terminal.
     is_shown = output not in ("", "-") or not sys.stdout.isatty()
@@ -86,6 +90,11 @@ def export(
         emit(writer.end().encode())
     list_keys("Skipped {} with a lease; use --leased to include them:", skipped)
     click.echo(f"Exported {counted_keys(writer.count)} at revision {revision}.", err=True)
+    if size + len(writer.end()) > DATA_BYTES_MAX:
+        click.echo(
+            f"Warning: kvctl import reads at most {DATA_BYTES_MAX >> 20} MiB; export longer prefixes separately.",
+            err=True,
+        )
 
 
 @contextlib.contextmanager
@@ -127,7 +136,7 @@ def import_(settings: Settings, file: str, prefix: str, dry_run: bool) -> None:
     """Write the keys in a JSON or YAML file, or in the output of `consul kv export`. Use - for standard input.
 
     Keys that already have the right value are not written, and no key is deleted. A large import takes several
-    transactions; if it is interrupted, run it again.
+    transactions; if it is interrupted, run it again. The file may have up to 256 MiB.
     """
     outcome = Outcome()
 
@@ -138,20 +147,23 @@ def import_(settings: Settings, file: str, prefix: str, dry_run: bool) -> None:
             raise CommandFailed(
                 "permission denied; nothing was imported; grant readwrite with `kvctl role grant-permission`"
             )
+        await check_quotas(client, changes)
 
         def proceed() -> bool:
             advance("importing", outcome.written, len(changes))
             return True
 
-        if not dry_run:
+        if dry_run:
+            outcome.rejected = dict.fromkeys(await oversized_keys(client, changes), guarded_writes.TOO_LARGE)
+        else:
             await guarded_writes.write(client, changes, outcome, proceed, skip=True)
         return changes
 
     settings = review.with_password(settings)  # the prompt must come before the progress bar
     try:
         with progress(of_bytes=False) as advance:
-            parsed = _read(file, advance)
-            values = {as_bytes(prefix) + key: value for key, value in parsed.values.items()}
+            parsed = _read(file, as_bytes(prefix), advance)
+            values = parsed.values
             changes = with_client(settings, partial(run, values=values, advance=advance))
     except (CommandFailed, KeyboardInterrupt):
         if outcome.written or outcome.unknown:
@@ -160,25 +172,22 @@ def import_(settings: Settings, file: str, prefix: str, dry_run: bool) -> None:
             )
         raise
     list_keys("Dropped the Consul flags of {}:", parsed.flagged)
-    if dry_run:
-        review.show(settings, changes)
     done = [change for change in changes if change.key not in outcome.rejected]
+    if dry_run:
+        review.show(settings, done)
     created = sum(change.before is None for change in done)
     counts = f"{created} created, {len(done) - created} updated, {len(values) - len(changes)} unchanged"
     click.echo(f"{'Dry run' if dry_run else 'Imported'}: {counts}.", err=True)
     for reason in sorted(set(outcome.rejected.values())):
         keys = [key for key, own in outcome.rejected.items() if own == reason]
-        list_keys(f"Did not write {{}} because {reason}:", keys)
+        list_keys(f"{'Cannot' if dry_run else 'Did not'} write {{}} because {reason}:", keys)
     if outcome.rejected:
-        raise CommandFailed("the import is incomplete")
+        raise CommandFailed(f"the import {'would be' if dry_run else 'is'} incomplete")
 
 
-def _read(file: str, advance: Advance) -> key_files.KeyFile:
+def _read(file: str, prefix: bytes, advance: Advance) -> key_files.KeyFile:
     try:
-        with click.open_file(file, "rb") as stream:
-            return key_files.parse(stream.read(), file, partial(advance, "parsing"))
-    except OSError as error:
-        raise CommandFailed(f"cannot read {file}: {error.strerror}") from None
+        return key_files.parse(read_input(file), file, partial(advance, "parsing"), prefix)
     except key_files.InvalidKeyFile as error:
         name = "standard input" if file == "-" else file
         raise CommandFailed(f"{name}: {error}; nothing was imported", INVALID_INPUT) from None
@@ -187,14 +196,22 @@ def _read(file: str, advance: Advance) -> key_files.KeyFile:
 async def _changes(client: aio.Client, values: Mapping[bytes, bytes], advance: Advance) -> list[Change]:
     """Compares the values with the store. An updated key keeps its lease."""
     keys, changes = sorted(values), []
-    for offset in range(0, len(keys), guarded_writes.TXN_KEYS):
-        batch = keys[offset : offset + guarded_writes.TXN_KEYS]
-        for key, stored in zip(batch, await _stored(client, batch), strict=True):
+    size, offset = PageSize(guarded_writes.TXN_KEYS), 0
+    while batch := keys[offset : offset + size.keys]:
+        try:
+            page = await _stored(client, batch)
+        except aio.ClientError as error:
+            if size.shrink(error):
+                continue
+            raise
+        size.fit(page)
+        offset += len(batch)
+        for key, stored in zip(batch, page, strict=True):
             if stored is None or stored.value != values[key]:
                 changes.append(
                     Change(key, stored, aio.KeyValue(key, values[key], lease=stored.lease if stored else 0))
                 )
-        advance("comparing", offset + len(batch), len(keys))
+        advance("comparing", offset, len(keys))
     return changes
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import urllib.error
 import urllib.request
 
@@ -70,6 +71,42 @@ def test_concurrent_writers_of_large_values(writers, only_at_leader):
         endpoints = [cluster.leader().endpoint] if only_at_leader else cluster.endpoints
         write(endpoints, writers, 192 // writers, MB)
         assert len(cluster.hashes()) == 1
+
+
+def test_commands_that_read_many_large_values(tmp_path):
+    with limited_cluster(1) as cluster, running_cluster() as target:
+
+        def kvctl(*words, endpoint=cluster.endpoints[0]):
+            status, printed, errors = run_kvctl(
+                [f"--endpoints={endpoint}", "--command-timeout=60s", *map(str, words)]
+            )
+            assert status == 0, (words, errors)
+            return printed, errors
+
+        async def scan():
+            async with Client(cluster.endpoints, timeout_s=60) as client:
+                return [len(kv.value) async for kv in client.scan("k/")]
+
+        # The small values come first, so that the pages have grown when they reach the large values.
+        values = {f"k/a{number:03}": "small" for number in range(200)}
+        values |= {f"k/b{number:03}": "x" * MB for number in range(70)}
+        original, exported = tmp_path / "original.json", tmp_path / "exported.json"
+        original.write_text(json.dumps(values))
+        kvctl("import", original)
+        kvctl("export", "k/", "--output", exported)
+        assert json.loads(exported.read_text()) == values
+        assert b"270 unchanged" in kvctl("import", exported)[1]
+        assert asyncio.run(scan()) == list(map(len, values.values()))
+        assert kvctl("get", "k/", "--prefix")[0].count(b"\n") == 2 * len(values)
+
+        revision = json.loads(kvctl("del", "k/", "--prefix", "-w", "json")[0])["header"]["revision"]
+        assert kvctl("diff", "--revision", revision - 1)[0].count(b"\n") == len(values)
+        kvctl("undo", "--revision", revision, "--yes")
+        assert b"270 unchanged" in kvctl("import", exported, "--dry-run")[1]
+        kvctl("history", "k/b000")
+        kvctl("log")
+        kvctl("migrate", "--from", cluster.endpoints[0], endpoint=target.endpoints[0])
+        assert target.members[0].calls.range(b"k/", range_end=b"k0", count_only=True).count == len(values)
 
 
 def test_a_range_and_a_snapshot_of_120_mb(tmp_path):

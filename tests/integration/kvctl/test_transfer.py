@@ -1,5 +1,6 @@
 """kvctl export and kvctl import against a real member."""
 
+import base64
 import json
 import os
 import pty
@@ -54,6 +55,38 @@ def test_a_prefix_round_trips_and_a_second_import_changes_nothing(store, tmp_pat
     assert client.get("a0").revision == imported
 
 
+def test_any_import_can_be_exported_and_imported_again(store):
+    client, kvctl = store
+    parts = ["/", "a", " ", "base64:", "\0", "é", '"', "\n", "~", "#", ": ", "\u2028", "k" * 600]
+    for seed in range(6):
+        rng, source, copy = random.Random(seed), f"from{seed}/", f"to{seed}/"
+        names = ["", *("".join(rng.choices(parts, k=rng.randrange(4))) for _ in range(30))]
+        pairs = {
+            name.encode(): rng.choice([b"", rng.randbytes(9), rng.choice(parts).encode()]) for name in names
+        }
+        consul = [
+            {"key": source + key.decode(), "value": base64.b64encode(value).decode()}
+            for key, value in pairs.items()
+        ]
+        assert kvctl("import", "-", stdin=json.dumps(consul).encode())[0] == 0
+        status, exported, _ = kvctl("export", source, "--relative", "--format", ("json", "yaml")[seed % 2])
+        assert (status, kvctl("import", "-", "--prefix", copy, stdin=exported)[0]) == (0, 0), seed
+        assert contents(client, copy.encode()) == pairs, seed
+
+
+@pytest.mark.parametrize(("unit", "limit"), [("keys", 2), ("bytes", 8)])
+def test_a_quota_is_checked_before_anything_is_written(store, unit, limit):
+    client, kvctl = store
+    client.put("q/a", "old value")
+    client.quota_set("q/", **{f"{unit}_max": limit})
+    too_much = b"q/a: 1\nq/b: 2\nq/c: 3\nq/d: 4\nother: 5\n"
+    for flags in ["--dry-run"], []:
+        status, _, errors = kvctl("import", "-", *flags, stdin=too_much)
+        assert status == 1 and f"quota on q/: {limit} {unit} allowed".encode() in errors, errors
+    assert contents(client, b"") == {b"q/a": b"old value"}
+    assert kvctl("import", "-", stdin=b"q/a: 1\nq/b: 2\nother: 5\n")[0] == 0
+
+
 def test_leased_keys_are_skipped_on_export_and_keep_their_lease_on_import(store):
     client, kvctl = store
     lease = client.lease_grant(600).id
@@ -67,7 +100,11 @@ def test_leased_keys_are_skipped_on_export_and_keep_their_lease_on_import(store)
 
 def test_a_value_that_is_too_large_is_reported_and_the_rest_is_written(store):
     client, kvctl = store
-    status, _, errors = kvctl("import", "-", stdin=b'{"big": "%s", "small": "1"}' % (b"x" * 1_700_000))
+    file = b'{"big": "%s", "small": "1"}' % (b"x" * 1_700_000)
+    status, diff, errors = kvctl("import", "-", "--dry-run", stdin=file)
+    assert (status, diff, contents(client, b"")) == (1, b"+ small  1\n", {})
+    assert b"Cannot write 1 key" in errors
+    status, _, errors = kvctl("import", "-", stdin=file)
     assert (status, b"Did not write 1 key" in errors, contents(client, b"")) == (1, True, {b"small": b"1"})
 
 
