@@ -12,8 +12,6 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from kvstore.member.server.process import lazy_imports
-
 if TYPE_CHECKING:
     from kvstore.member.server.startup.data_directory import Predecessor
     from kvstore.member.settings.config import Config
@@ -23,7 +21,6 @@ if TYPE_CHECKING:
 def main(arguments: Sequence[str] | None = None) -> int:
     if arguments is None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # An early Ctrl-C should not print a traceback.
-        lazy_imports.defer()
     argv = list(sys.argv[1:] if arguments is None else arguments)
     if sys.platform == "win32":
         print("kvstore does not run on Windows: run it in WSL or in a container", file=sys.stderr)
@@ -80,8 +77,6 @@ def _print(text: str) -> int:
 
 
 def _serve(settings: Config) -> int:
-    if not settings.may_use_tls:
-        lazy_imports.import_event_loop_without_tls()
     # Imported only after the flags have been validated, so that --help stays fast.
     from kvstore import log
     from kvstore.member.server.fatal import MemberFailed, Rehearsed, StartAnew

@@ -10,29 +10,30 @@ from tools.launcher.cluster import running_cluster
 from tools.launcher.waiting import wait_for
 
 IDLE = set(
-    # ours, and packages
+    # this project and its dependencies
     "kvstore raft google lmdb hpack uvloop zlib_ng cython_runtime kvstorage__mypyc kvstore__mypyc "
-    # of the standard library
+    # the standard library
     "array asyncio atexit base64 binascii bisect collections concurrent contextlib contextvars copy copyreg "
     "dataclasses datetime dis errno fcntl fnmatch gc gzip heapq importlib inspect json logging math ntpath opcode "
     "pathlib pkgutil pwd queue random re resource select selectors shlex signal socket string struct subprocess "
     "termios textwrap threading token traceback typing urllib warnings weakref zlib "
-    # which Python imports at its start in some environments
+    # imported by the standard library, protobuf and uvloop, although the member does not use them
+    "ast calendar encodings ipaddress linecache locale numbers pickle ssl tokenize "
+    # imported by Python at startup in some environments
     "functools io itertools keyword operator reprlib".split()
 )
-"""What members with nothing to do have imported. Each module takes memory on every host: import another one where it is
-used, if it stands alone (docs/explanation/architecture.md)."""
+"""The modules that an idle member imports. Each one takes memory on every host, so import any other module where it is
+used, provided that it is self-contained (docs/explanation/architecture.md)."""
 if sys.version_info >= (3, 13):
-    IDLE |= {"annotationlib", "ast", "codeop", "compression", "glob", "grp"}  # by the standard library itself
+    IDLE |= {"annotationlib", "codeop", "compression", "glob", "grp"}  # by the standard library itself
 MEMBER = """#!{python}
 import os, signal, sys
 before = set(sys.modules)
 from kvstore.__main__ import main
 
 def tell(*_):
-    loaded = (name for name, module in sys.modules.items() if type(module).__name__ != "_Placeholder")
     with open("{folder}/%d.new" % os.getpid(), "w") as file:
-        print(*set(loaded) - before, file=file)
+        print(*set(sys.modules) - before, file=file)
     os.rename(file.name, "{folder}/%d" % os.getpid())
 
 signal.signal(signal.SIGUSR1, tell)
@@ -50,7 +51,7 @@ def test_modules_that_an_idle_member_has_imported(tmp_path):
         for member in cluster.members:
             told = tmp_path / str(member.process.pid)
             member.signal(signal.SIGUSR1)
-            wait_for(told.exists, "it tells")
+            wait_for(told.exists, "the member lists its modules")
             loaded = set(told.read_text().split())
             assert not {"kvstore.client", "kvstore.cli", "kvstore.services"} & loaded
             packages = {name.partition(".")[0] for name in loaded if not name.startswith("_")}
@@ -68,7 +69,7 @@ def walk(command, context):
 walk(root, click.Context(root))
 assert main(['--endpoints=127.0.0.1:1', 'get', 'a']) == 1
 """
-"""As `kvctl COMMAND --help` loads it, and one that asks a server."""
+"""Loads every command, as `kvctl COMMAND --help` does, and runs a command that contacts a server."""
 
 
 @pytest.mark.parametrize(

@@ -233,7 +233,7 @@ class Passwords:
 
 def _digest(attempt: tuple[str, bytes, bytes]) -> bytes:
     """Returns a digest that identifies a login attempt until the password changes. It covers the salted stored hash."""
-    import hashlib  # late, because it loads OpenSSL
+    import hashlib  # imported late, because an idle member does not need it
 
     return hashlib.sha256(repr(attempt).encode()).digest()
 

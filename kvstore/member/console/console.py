@@ -105,7 +105,7 @@ def _page(path: Path, headers: dict[str, str]) -> Page:
         text = path.read_text()
     except OSError as error:
         return Page(f"{path.name}: {error.strerror}\n", 500, TEXT)
-    import hashlib  # imported lazily because it loads OpenSSL
+    import hashlib  # imported late, because an idle member does not need it
 
     tag = hashlib.sha256(text.encode()).hexdigest()[:20]
     common = {"ETag": f'W/"{tag}"', "Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff"}

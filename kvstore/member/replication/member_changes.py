@@ -38,7 +38,7 @@ Done = Callable[[int, errors.StoreError | None], None]
 
 def new_member_id(peer_urls: Sequence[str], token: str, now_s: int) -> int:
     """Computes an id as etcd does. It depends on the time, because the id of a removed member is never used again."""
-    import hashlib  # late, because it loads OpenSSL
+    import hashlib  # imported late, because an idle member does not need it
 
     text = "".join(sorted(peer_urls)) + token + str(now_s)
     return int.from_bytes(hashlib.sha1(text.encode()).digest()[:8], "big")

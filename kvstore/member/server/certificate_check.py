@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore import log
 
-if TYPE_CHECKING:  # a member without TLS must not load OpenSSL
+if TYPE_CHECKING:  # a member without TLS does not import these modules
     from concurrent.futures import Future
 
     from kvstore.transport.tls.acceptor import TlsAcceptor

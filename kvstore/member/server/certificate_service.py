@@ -12,7 +12,7 @@ from kvstore.pb import certificates_pb2 as pb
 from kvstore.rpc import Methods, UnaryCall
 from kvstore.shared.certs_layout import revocations
 
-if TYPE_CHECKING:  # a member without TLS must not load OpenSSL
+if TYPE_CHECKING:  # a member without TLS does not import these modules
     from kvstore.transport.tls.acceptor import TlsAcceptor
 
 

@@ -109,12 +109,6 @@ class Config:
         )
 
     @property
-    def may_use_tls(self) -> bool:
-        """Whether this member has TLS settings or uses a discovery service, whose URL may be https."""
-        sides = (self.client_tls, self.peer_tls)
-        return self.discovery is not None or any(side.auto or not side.is_empty for side in sides)
-
-    @property
     def request_timeout_s(self) -> float:
         """The request timeout in seconds: 5 s plus two election timeouts, as in etcd."""
         return 5.0 + 2 * self.election_timeout_ms / 1000

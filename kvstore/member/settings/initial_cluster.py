@@ -15,7 +15,7 @@ from kvstore.member.settings.values import ConfigError, Url, parse_url
 
 FOUNDERS_MAX = 7  # all of them vote
 Resolve = Callable[[str], frozenset[str]]
-try:  # hashlib would load OpenSSL, in every new member
+try:  # An idle member does not otherwise import hashlib.
     from _sha1 import sha1  # type: ignore[import-not-found]
 except ImportError:
     from hashlib import sha1
