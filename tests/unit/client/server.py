@@ -1,4 +1,4 @@
-"""An HTTP/2 server whose behaviour, right or wrong, is scripted by a test."""
+"""An HTTP/2 server whose behavior, correct or faulty, is scripted by a test."""
 
 import asyncio
 import contextlib
@@ -21,7 +21,8 @@ SO_ATTACH_FILTER = 26  # asm-generic/socket.h
 
 
 def drop_packets(sock):
-    """The kernel drops what arrives for this socket before TCP sees it. Of one that listens: attempts to connect."""
+    """Makes the kernel drop this socket's incoming packets before TCP sees them. For a listening socket, this drops
+    connection attempts."""
     drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))  # BPF: return 0
     program = struct.pack("HP", 1, ctypes.addressof(drop_all))
     sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
@@ -39,15 +40,15 @@ class Peer(Server):
         self.say(frame(h2.SETTINGS, 0, 0, settings))
 
     async def next(self, *kinds):
-        """The next frame of one of these kinds. Answers a ping that is not asked for."""
+        """Returns the next frame of one of these kinds. Other frames are skipped, but pings are acknowledged."""
         while True:
-            found = await read_frame(self.reader)
-            if found.kind in (h2.PING, h2.SETTINGS) and found.flags & h2.ACK:
+            received = await read_frame(self.reader)
+            if received.kind in (h2.PING, h2.SETTINGS) and received.flags & h2.ACK:
                 continue
-            if found.kind in kinds:
-                return found
-            if found.kind == h2.PING:
-                self.say(frame(h2.PING, h2.ACK, 0, found.payload))
+            if received.kind in kinds:
+                return received
+            if received.kind == h2.PING:
+                self.say(frame(h2.PING, h2.ACK, 0, received.payload))
 
     async def request(self):
         """Reads the next unary call. Returns its stream number, headers and DATA."""
@@ -58,6 +59,7 @@ class Peer(Server):
         return head.stream, fields, data.payload
 
     def say(self, *data):
+        """Writes raw bytes to the client."""
         self.writer.write(b"".join(data))
 
     def send(self, kind, flags, stream, payload=b""):
@@ -67,22 +69,24 @@ class Peer(Server):
         self.send(h2.DATA, 0, stream, framed(data))
 
     def answer(self, stream, data=b""):
+        """Sends a complete, successful response to a unary call."""
         self.head(stream)
         self.message(stream, data)
         self.end(stream)
 
     def vanish(self):
-        """From here on no packet reaches this side, as behind a firewall that has forgotten the connection."""
+        """Drops all further packets from the client, like a firewall that has forgotten the connection."""
         drop_packets(self.writer.get_extra_info("socket"))
 
     async def until_gone(self):
+        """Discards input until the client closes the connection."""
         with contextlib.suppress(ConnectionError):
             while await self.reader.read(1 << 16):
                 pass
 
 
 def answering(answer):
-    """A script that calls answer(peer, stream number, headers, DATA) for each unary call."""
+    """Returns a script that calls answer(peer, stream number, headers, DATA) for each unary call."""
 
     async def script(peer):
         await peer.greet()
@@ -94,7 +98,7 @@ def answering(answer):
 
 @answering
 def answers(peer, stream, fields, data):
-    """A store at revision 5, for reads, writes, lease renewals and watches."""
+    """This script acts as a store at revision 5, and responds to reads, writes, lease renewals and watches."""
     header = pb.ResponseHeader(revision=5)
     if fields[":path"] == WATCH.path:
         peer.head(stream)
@@ -108,6 +112,8 @@ def answers(peer, stream, fields, data):
 
 @dataclass
 class Running:
+    """The endpoint and connection counts of a running server."""
+
     endpoint: str
     connections: int = 0
     open_connections: int = 0
@@ -115,13 +121,13 @@ class Running:
 
 @contextlib.asynccontextmanager
 async def serving(*scripts, host="127.0.0.1", path="", context=None):
-    """Starts a server. The first script handles the first connection, and so on; the last one handles all further
-    connections. A connection is closed at the end of its script. Exceptions of scripts are raised in the test. path:
-    listen on this Unix socket instead."""
+    """Starts a server. The first script handles the first connection, and so on; the last script handles all further
+    connections. A connection is closed when its script returns, and a script's exceptions are raised in the test. If
+    `path` is given, the server listens on that Unix socket."""
     running = Running("")
     tasks = set()
 
-    async def meet(reader, writer):
+    async def handle(reader, writer):
         script = scripts[min(running.connections, len(scripts) - 1)]
         running.connections += 1
         running.open_connections += 1
@@ -136,10 +142,10 @@ async def serving(*scripts, host="127.0.0.1", path="", context=None):
             writer.close()
 
     if path:
-        server = await asyncio.start_unix_server(meet, path)
+        server = await asyncio.start_unix_server(handle, path)
         running.endpoint = f"unix://{path}"
     else:
-        server = await asyncio.start_server(meet, host, 0, ssl=context)
+        server = await asyncio.start_server(handle, host, 0, ssl=context)
         address = server.sockets[0].getsockname()
         running.endpoint = f"[{address[0]}]:{address[1]}" if ":" in host else f"{host}:{address[1]}"
     try:
@@ -151,8 +157,8 @@ async def serving(*scripts, host="127.0.0.1", path="", context=None):
         await asyncio.gather(*tasks)
 
 
-async def run_beside(program, endpoint):
-    """Runs Python source with a server's endpoint as its argument. Returns what it prints, and its errors."""
+async def run_program(program, endpoint):
+    """Runs Python source in a subprocess, with the endpoint as its argument. Returns its stdout and stderr."""
     command, pipe = [sys.executable, "-c", program, endpoint], asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
     printed, errors = await process.communicate()

@@ -1,4 +1,4 @@
-"""The client refuses arguments of a wrong type before it sends anything."""
+"""The client rejects arguments of the wrong type before it sends anything."""
 
 import inspect
 
@@ -41,7 +41,7 @@ def test_none_means_the_default_of_an_option():
     assert range_request("key", revision=None, limit=None) == range_request("key")
 
 
-def test_a_user_and_a_token_are_not_both_given():
+def test_a_user_and_a_token_are_mutually_exclusive():
     with pytest.raises(ValueError, match="a user or a token"):
         Client(user="alice", password="secret", token="abc")
 

@@ -1,4 +1,4 @@
-"""The thread that the synchronous client runs on: what happens to calls at the edges of a program's life."""
+"""The synchronous client's background thread: results, interrupts, and calls while the program exits."""
 
 import asyncio
 import signal
@@ -17,7 +17,7 @@ async def identity(value):
 
 
 def test_results_and_errors_reach_the_calling_thread():
-    async def refuse():
+    async def fail():
         raise StopAsyncIteration
 
     async def wait_for_itself():
@@ -27,32 +27,32 @@ def test_results_and_errors_reach_the_calling_thread():
     with pytest.raises(RuntimeError, match="wait for itself"):
         background_loop.run(wait_for_itself())
     with pytest.raises(StopAsyncIteration):
-        background_loop.run(refuse())
+        background_loop.run(fail())
 
 
 def test_an_interrupted_call_is_cancelled_and_cleans_up():
-    begun, cancelled = threading.Event(), threading.Event()
+    started, cancelled = threading.Event(), threading.Event()
     interrupts = iter([KeyboardInterrupt])
 
     async def wait():
-        begun.set()
+        started.set()
         try:
             await asyncio.Event().wait()
         finally:
             await asyncio.sleep(0.05)
             cancelled.set()
 
-    def interrupted(*_):
-        for each in interrupts:
-            raise each
+    def on_signal(*_):
+        for error in interrupts:
+            raise error
 
     def interrupt():
-        # Again until it is noticed: CPython misses a signal that comes just before a thread begins to wait.
-        begun.wait()
+        # Repeat the signal until it is noticed: CPython misses a signal that arrives just before a thread waits.
+        started.wait()
         while not cancelled.wait(0.02):
             signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
-    before = signal.signal(signal.SIGINT, interrupted)
+    previous_handler = signal.signal(signal.SIGINT, on_signal)
     thread = threading.Thread(target=interrupt)
     thread.start()
     try:
@@ -61,7 +61,7 @@ def test_an_interrupted_call_is_cancelled_and_cleans_up():
         assert cancelled.is_set()
         thread.join()
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)
 
 
 PROGRAM = """
@@ -82,7 +82,7 @@ def late():
         print(error)
 
 atexit.unregister(background_loop._end)
-atexit.register(late)  # runs after the client's own end
+atexit.register(late)  # runs after the client's exit handler
 atexit.register(background_loop._end)
 atexit.register(lambda: print(background_loop.run(one())))
 left_over = background_loop.iterate(items())

@@ -1,4 +1,4 @@
-"""kvstore/client: channels and calls, with servers on real sockets that misbehave."""
+"""The client's channels and RPCs, tested over real sockets against servers that misbehave."""
 
 import asyncio
 import contextlib
@@ -96,11 +96,11 @@ async def shuts_down(peer):
         (speaks_garbage, "the server violated HTTP/2: its first bytes are not HTTP/2"),
     ],
 )
-async def test_servers_that_take_no_call(script, reason):
+async def test_unusable_server_is_reported_with_the_reason(script, reason):
     async with serving(script) as running, client_of(running.endpoint) as client:
         with pytest.raises(Unreachable) as failed:
             await client.put("a", "1")
-        # Hanging up with bytes of ours unread, a kernel may say so in its own way.
+        # If the server closes the socket with our bytes unread, its kernel may reset the connection instead.
         assert failed.value.reasons[running.endpoint] in (reason, "Connection reset by peer")
         assert not failed.value.by_tls
 
@@ -128,13 +128,15 @@ async def test_names_ipv6_and_unix_sockets(tmp_path):
 
 
 async def test_silent_address_does_not_delay_the_next():
-    with contextlib.ExitStack() as held:
-        off, good = (held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2))
-        drop_packets(off)
+    with contextlib.ExitStack() as stack:
+        blackhole, good = (stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2))
+        drop_packets(blackhole)
         refusing = ("127.0.0.1", free_ports(1)[0])
-        addresses = [(socket.AF_INET, each) for each in (refusing, off.getsockname(), good.getsockname())]
-        found = held.enter_context(await first_of(addresses))
-        assert found.getpeername() == good.getsockname()
+        addresses = [
+            (socket.AF_INET, address) for address in (refusing, blackhole.getsockname(), good.getsockname())
+        ]
+        connected = stack.enter_context(await first_of(addresses))
+        assert connected.getpeername() == good.getsockname()
         with pytest.raises(DialFailed, match="Connection refused"):
             await first_of([addresses[0], addresses[0]])
         with pytest.raises(DialFailed, match="no address"):
@@ -142,14 +144,14 @@ async def test_silent_address_does_not_delay_the_next():
 
 
 async def test_silent_endpoint_does_not_delay_the_next():
-    async def call(what):
-        endpoints = f"127.0.0.1:{off.getsockname()[1]},{running.endpoint}"
+    async def call(request):
+        endpoints = f"127.0.0.1:{blackhole.getsockname()[1]},{running.endpoint}"
         async with client_of(endpoints, timeout_s=600, dial_timeout_s=600, shuffle=False) as client:
-            await what(client)
+            await request(client)
 
     async with serving(answers) as running:
-        with socket.create_server(("127.0.0.1", 0)) as off:
-            drop_packets(off)
+        with socket.create_server(("127.0.0.1", 0)) as blackhole:
+            drop_packets(blackhole)
             calls = [
                 lambda client: client.get("a"),
                 lambda client: client.put("a", "b"),
@@ -162,11 +164,11 @@ async def test_silent_endpoint_does_not_delay_the_next():
 
 async def test_endpoints_that_all_fail():
     """A server gets no request before it has sent its settings."""
-    got = []
+    received = []
 
     async def listen(peer):
         while data := await peer.reader.read(1 << 16):
-            got.append(data)
+            received.append(data)
 
     refusing = f"127.0.0.1:{free_ports(1)[0]}"
     async with serving(listen) as running:
@@ -176,7 +178,7 @@ async def test_endpoints_that_all_fail():
                 await client.put("a", "b")
     reasons = {silent: f"no connection to {silent} within 0.5 s", refusing: "Connection refused"}
     assert (failed.value.reasons, failed.value.definite) == (reasons, True)
-    assert b"KV/Put" not in b"".join(got)
+    assert b"KV/Put" not in b"".join(received)
 
 
 async def test_a_failed_connection_is_not_retried_immediately():
@@ -185,7 +187,7 @@ async def test_a_failed_connection_is_not_retried_immediately():
     for _ in range(3):
         with pytest.raises(Unreachable, match="Connection refused"):
             await channel.connect(5.0)
-    assert channel._backoff.failures == 1, "one failure: the others were told of it"
+    assert channel._backoff.failures == 1, "the second and third attempts reuse the first failure"
     port = int(endpoint.target.rpartition(":")[2])
     async with tcp_server(lambda reader, writer: answers(Peer(reader, writer)), port=port):
         channel._backoff_until = 0.0
@@ -205,17 +207,17 @@ async def test_closing_while_connecting():
 
     async with serving(accepts) as running:
         client = client_of(running.endpoint)
-        asking = asyncio.ensure_future(client.put("a", "1"))
+        put_task = asyncio.ensure_future(client.put("a", "1"))
         await accepted.wait()
         await client.close()
         with pytest.raises(ClientClosed):
-            await asking
+            await put_task
 
 
 # Calls that fail
 
 
-async def breaks_off(peer):
+async def truncates_response(peer):
     await peer.greet()
     stream, _, _ = await peer.request()
     peer.head(stream)
@@ -229,62 +231,62 @@ async def pushes(peer):
     assert (await peer.next(h2.GOAWAY)).payload[4:8] == h2.U32.pack(h2.PROTOCOL_ERROR)
 
 
-mumbles = answering(lambda peer, stream, *_: peer.answer(stream, b"\xff\xff\xff"))
-says_no_message = answering(lambda peer, stream, *_: (peer.head(stream), peer.end(stream)))
+sends_invalid_protobuf = answering(lambda peer, stream, *_: peer.answer(stream, b"\xff\xff\xff"))
+sends_no_message = answering(lambda peer, stream, *_: (peer.head(stream), peer.end(stream)))
 
 
 @pytest.mark.parametrize(
     ("script", "reason"),
     [
-        (breaks_off, "the server closed the connection"),
+        (truncates_response, "the server closed the connection"),
         (pushes, "the server violated HTTP/2: PUSH_PROMISE although push is disabled"),
-        (mumbles, "cannot decode the response"),
-        (says_no_message, "exactly one message"),
+        (sends_invalid_protobuf, "cannot decode the response"),
+        (sends_no_message, "exactly one message"),
     ],
 )
-async def test_outcome_of_a_write_without_a_proper_answer(script, reason):
+async def test_write_without_a_valid_response_has_an_unknown_outcome(script, reason):
     async with serving(script) as running, client_of(running.endpoint) as client:
         with pytest.raises(OutcomeUnknown, match=reason):
             await client.put("a", "1")
 
 
 async def test_malformed_response_is_an_error():
-    async with serving(mumbles) as running, client_of(running.endpoint) as client:
+    async with serving(sends_invalid_protobuf) as running, client_of(running.endpoint) as client:
         with pytest.raises(ClientError, match="cannot decode the response"):
             await client.get("a")
 
 
 async def test_refused_call_is_retried_once_and_then_definite():
-    asked = 0
+    attempts = 0
 
     @answering
     def refuses(peer, stream, *_):
-        nonlocal asked
-        asked += 1
-        if asked == 2:
+        nonlocal attempts
+        attempts += 1
+        if attempts == 2:
             peer.answer(stream)
         else:
             peer.send(h2.RST_STREAM, 0, stream, h2.U32.pack(h2.REFUSED_STREAM))
 
     async with serving(refuses) as running, client_of(running.endpoint) as client:
         await client.put("a", "1")
-        assert asked == 2
+        assert attempts == 2
         with pytest.raises(NotProposed, match="REFUSED_STREAM") as refused:
             await client.caller.at(client.caller.choice.pinned, RANGE, pb.RangeRequest(key=b"a"), write=True)
         assert refused.value.definite
-        assert asked == 4
+        assert attempts == 4
 
 
 async def test_goaway_during_calls():
-    """The call below finishes where it is; the one above, a write, was not looked at and goes over a new connection;
-    so does every new one."""
+    """The call at or below GOAWAY's last stream ID finishes on the old connection. The write above that ID was not
+    processed, so it is retried on a new connection, which later calls use too."""
     first_done = asyncio.Event()
 
     async def leaves(peer):
         await peer.greet()
         first, _, _ = await peer.request()
         await peer.request()
-        # As grpc-go: first it says that an end is near, and then which was the last.
+        # Like grpc-go, announce the shutdown first, and then name the last processed stream.
         peer.goaway(h2.WINDOW_MAX)
         peer.goaway(first, h2.NO_ERROR, b"max_age")
         await first_done.wait()
@@ -319,12 +321,12 @@ async def test_too_many_pings_doubles_the_interval():
 # Deadlines, cancelling, keepalive, closing
 
 
-async def test_a_write_is_not_sent_when_its_time_is_over():
-    asked = []
+async def test_a_write_is_not_sent_after_its_deadline():
+    received = []
 
     @answering
     def listens(peer, stream, _, data):
-        asked.append(data)
+        received.append(data)
         peer.answer(stream)
 
     async with serving(listens) as running, client_of(running.endpoint) as client:
@@ -335,7 +337,7 @@ async def test_a_write_is_not_sent_when_its_time_is_over():
                 await client.caller.write(PUT, put, timeout_s=timeout_s)
             assert late.value.definite
         await client.caller.write(PUT, put)
-    assert len(asked) == 2
+    assert len(received) == 2
 
 
 @pytest.mark.parametrize("is_write", [False, True])
@@ -370,41 +372,41 @@ def test_sent_timeout_is_not_shorter_than_the_remaining_time(left_s, millisecond
 
 
 async def test_a_cancelled_call_is_reset():
-    asked = asyncio.Event()
+    request_received = asyncio.Event()
 
     async def waits(peer):
         await peer.greet()
         await peer.request()
-        asked.set()
+        request_received.set()
         assert (await peer.next(h2.RST_STREAM)).payload == h2.U32.pack(h2.CANCEL)
         stream, _, _ = await peer.request()
         peer.answer(stream)
         await peer.until_gone()
 
-    # The deadline resets too, and is not what this is about.
+    # An expired deadline also resets the stream, so the timeout is long.
     async with serving(waits) as running, client_of(running.endpoint, timeout_s=600.0) as client:
-        asking = asyncio.ensure_future(client.put("a", "1"))
-        await asked.wait()
-        asking.cancel()
-        await asyncio.wait((asking,))
+        put_task = asyncio.ensure_future(client.put("a", "1"))
+        await request_received.wait()
+        put_task.cancel()
+        await asyncio.wait((put_task,))
         await client.put("a", "1")
         assert running.connections == 1
 
 
 async def test_closing_the_client_ends_its_calls():
-    asked = asyncio.Event()
+    requests_received = asyncio.Event()
 
     async def listens(peer):
         await peer.greet()
         await peer.request()
         await peer.request()
-        asked.set()
+        requests_received.set()
         await peer.until_gone()
 
     async with serving(listens) as running:
         client = client_of(running.endpoint)
         writing, reading = asyncio.ensure_future(client.put("a", "1")), asyncio.ensure_future(client.get("a"))
-        await asked.wait()
+        await requests_received.wait()
         await client.close()
         with pytest.raises(OutcomeUnknown, match="the client was closed"):
             await writing
@@ -421,7 +423,7 @@ async def test_connection_without_ping_response_is_closed():
             await client.put("a", "1")
 
 
-async def turns():
+async def run_loop_iterations():
     for _ in range(4):
         await asyncio.sleep(0)
 
@@ -430,13 +432,13 @@ async def test_small_calls_need_few_writes():
     connection = Connection(1 << 20, 10.0, 5.0, lambda _: None)
     transport = FakeTransport(asyncio.get_running_loop(), connection)
     connection.data_received(frame(h2.SETTINGS, 0, 0))
-    await turns()
+    await run_loop_iterations()
     transport.writes.clear()
     for text in (b"first", b"second", b"third"):
         connection.open(REQUEST, Recorder(), message=text, ends=True)
     [first] = transport.writes
     assert first.endswith(framed(b"first"))
-    await turns()
+    await run_loop_iterations()
     assert len(transport.writes) == 2
     assert framed(b"second") in transport.writes[1]
     assert framed(b"third") in transport.writes[1]
@@ -451,30 +453,30 @@ async def test_small_calls_need_few_writes():
 # Streams
 
 
-async def talks(peer):
-    """Answers each message with one; "end" ends the call."""
+async def echoes_keepalives(peer):
+    """Responds to each keepalive request with its lease ID. The ID 99 ends the stream instead."""
     await peer.greet(setting(h2.INITIAL_WINDOW_SIZE, 1000))
     while True:
-        found = await peer.next(h2.HEADERS, h2.DATA)
-        if found.kind == h2.HEADERS:
-            peer.head(found.stream)
+        received = await peer.next(h2.HEADERS, h2.DATA)
+        if received.kind == h2.HEADERS:
+            peer.head(received.stream)
             continue
-        lease_id = pb.LeaseKeepAliveRequest.FromString(found.payload[5:]).ID
+        lease_id = pb.LeaseKeepAliveRequest.FromString(received.payload[5:]).ID
         if lease_id == 99:
-            peer.end(found.stream)
+            peer.end(received.stream)
         else:
-            peer.message(found.stream, pb.LeaseKeepAliveResponse(ID=lease_id).SerializeToString())
+            peer.message(received.stream, pb.LeaseKeepAliveResponse(ID=lease_id).SerializeToString())
 
 
-async def stream_of(client):
+async def open_keepalive_stream(client):
     [endpoint] = client.caller.choice.endpoints
     await client.caller.connect(endpoint, 5.0)
     return client.caller.open_stream(endpoint, LEASE_KEEP_ALIVE)
 
 
 async def test_cancelled_read_loses_no_message():
-    async with serving(talks) as running, client_of(running.endpoint) as client:
-        stream = await stream_of(client)
+    async with serving(echoes_keepalives) as running, client_of(running.endpoint) as client:
+        stream = await open_keepalive_stream(client)
         with pytest.raises(RequestTimeout, match=r"no response from .* within 0\.01 s"):
             await stream.read(0.01)
         reading = asyncio.ensure_future(stream.read(None))
@@ -488,37 +490,37 @@ async def test_cancelled_read_loses_no_message():
         await stream.write(pb.LeaseKeepAliveRequest(ID=7))
         assert await stream.wait(5.0)
         await stream.write(pb.LeaseKeepAliveRequest(ID=99))
-        assert (await stream.read(5.0)).ID == 7, "what came before the end comes first"
+        assert (await stream.read(5.0)).ID == 7, "messages are delivered before the end of the stream"
         assert await stream.next(5.0) is None
-        for again in (stream.read(None), stream.write(pb.LeaseKeepAliveRequest())):
+        for operation in (stream.read(None), stream.write(pb.LeaseKeepAliveRequest())):
             with pytest.raises(ConnectionLost, match="the server ended the stream"):
-                await again
+                await operation
 
 
 async def test_a_write_waits_for_the_servers_window():
-    may_go = asyncio.Event()
+    may_open_window = asyncio.Event()
 
-    async def narrow(peer):
+    async def has_small_window(peer):
         await peer.greet(setting(h2.INITIAL_WINDOW_SIZE, 3))
         await peer.next(h2.DATA)
-        await may_go.wait()
+        await may_open_window.wait()
         peer.say(frame(h2.WINDOW_UPDATE, 0, 1, h2.U32.pack(1000)))
         await peer.until_gone()
 
-    async with serving(narrow, silent) as running, client_of(running.endpoint) as client:
-        stream = await stream_of(client)
+    async with serving(has_small_window, silent) as running, client_of(running.endpoint) as client:
+        stream = await open_keepalive_stream(client)
         writing = asyncio.ensure_future(stream.write(pb.LeaseKeepAliveRequest(ID=5)))
         await asyncio.sleep(0)
         assert not writing.done()
-        may_go.set()
+        may_open_window.set()
         await writing
 
 
-def test_on_uvloop_as_well(tmp_path):
+def test_selected_tests_pass_on_uvloop(tmp_path):
     async def run():
         await test_connection_refused_is_reported()
         await test_names_ipv6_and_unix_sockets(tmp_path)
-        await test_outcome_of_a_write_without_a_proper_answer(breaks_off, "closed")
+        await test_write_without_a_valid_response_has_an_unknown_outcome(truncates_response, "closed")
         await test_goaway_during_calls()
         await test_cancelled_read_loses_no_message()
         await test_closing_the_client_ends_its_calls()
@@ -529,14 +531,14 @@ def test_on_uvloop_as_well(tmp_path):
 
 
 def test_stream_of_a_closed_loop_is_dropped_silently():
-    left = []
+    streams = []
 
     async def run():
-        async with serving(talks) as running, client_of(running.endpoint) as client:
-            left.append(await stream_of(client))
+        async with serving(echoes_keepalives) as running, client_of(running.endpoint) as client:
+            streams.append(await open_keepalive_stream(client))
 
     asyncio.run(run())
-    cast(Any, left.pop()).cancel()
+    cast(Any, streams.pop()).cancel()
 
 
 def test_a_write_that_a_new_member_rejects_is_sent_to_another_member():

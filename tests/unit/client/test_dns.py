@@ -1,4 +1,4 @@
-"""Endpoints by name: SRV records, and a name with the addresses of several members."""
+"""Endpoints from DNS: SRV records, and a host name that resolves to the addresses of several members."""
 
 import socket
 
@@ -31,15 +31,15 @@ def test_srv_records_name_the_endpoints(monkeypatch):
 async def test_client_leaves_an_address_without_a_leader(monkeypatch):
     refuse = answering(lambda peer, stream, *_: peer.refuse(stream, 14, "no leader"))
     async with serving(refuse) as first, serving(answers) as second:
-        ports = [int(each.endpoint.rpartition(":")[2]) for each in (first, second)]
-        look_up = socket.getaddrinfo
+        ports = [int(server.endpoint.rpartition(":")[2]) for server in (first, second)]
+        real_getaddrinfo = socket.getaddrinfo
 
-        def found(host, port, *more, **named):
+        def getaddrinfo(host, port, *args, **kwargs):
             if host != "members.test":
-                return look_up(host, port, *more, **named)
-            return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", each)) for each in ports]
+                return real_getaddrinfo(host, port, *args, **kwargs)
+            return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", number)) for number in ports]
 
-        monkeypatch.setattr(socket, "getaddrinfo", found)
+        monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
         async with Client("members.test:2379") as client:
             await client.get("key")
             await client.get("key")

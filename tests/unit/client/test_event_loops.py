@@ -1,4 +1,4 @@
-"""One client and several event loops; a client and a server that start together."""
+"""A client that is used from several event loops, garbage-collected, or started before its server."""
 
 import asyncio
 import gc
@@ -37,7 +37,7 @@ def test_client_works_in_a_later_event_loop(endpoint):
         runner.run(client.get("key"))
     asyncio.run(client.get("key"))
     asyncio.run(client.close())
-    gc.collect()  # causes the warnings here, and not in another test
+    gc.collect()  # emit the warnings here rather than in another test
 
 
 @leaves_sockets
@@ -45,15 +45,15 @@ async def test_a_client_serves_loops_on_several_threads(endpoint):
     async with Client(endpoint, timeout_s=10) as client:
         await client.put("key", "value")
 
-        async def elsewhere():
+        async def get_on_another_loop():
             await client.get("key")
-            connections.append(client.caller)
+            callers.append(client.caller)
 
-        connections = [client.caller]
-        await asyncio.to_thread(asyncio.run, elsewhere())
+        callers = [client.caller]
+        await asyncio.to_thread(asyncio.run, get_on_another_loop())
         await client.get("key")
-        assert client.caller is connections[0] is not connections[1]
-    connections.clear()
+        assert client.caller is callers[0] is not callers[1]
+    callers.clear()
     gc.collect()
 
 
@@ -62,7 +62,7 @@ async def test_a_dropped_client_ends_its_connections():
         with pytest.warns(ResourceWarning, match=f"unclosed client of {running.endpoint}") as warned:
             await Client(running.endpoint).get("key")
             await asyncio.to_thread(synchronous.Client(running.endpoint).value, "key")
-            # The thread may hold its client for a moment after the answer.
+            # The background thread may keep a reference to its client briefly after the response.
             await until(lambda: gc.collect() >= 0 and len(warned) == 2)
         assert running.connections == 2
         await until(lambda: running.open_connections == 0)
@@ -72,7 +72,7 @@ async def test_a_dropped_client_ends_its_connections():
         del client
         gc.collect()
         await watch.request_progress()
-        assert running.open_connections == 1, "the watch goes on"
+        assert running.open_connections == 1, "the watch keeps the connection open"
         await watch.cancel()
         with pytest.warns(ResourceWarning):
             del watch
@@ -91,7 +91,7 @@ async def test_a_server_that_is_still_starting_is_waited_for():
             await client.close()
 
 
-async def test_watch_of_nobody_is_logged(caplog):
+async def test_watch_without_a_reachable_member_is_logged(caplog):
     caplog.set_level("INFO")
     [port] = free_ports(1)
     async with Client(f"127.0.0.1:{port}", timeout_s=0.05) as client:
@@ -101,10 +101,12 @@ async def test_watch_of_nobody_is_logged(caplog):
         async with tcp_server(lambda reader, writer: answers(Peer(reader, writer)), port=port):
             assert await creating == 5
             await client.close()
-    assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"], "once, and its end"
+    assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"], (
+        "the outage and the recovery are each logged once"
+    )
 
 
-async def test_watch_that_every_member_refuses_for_now_is_logged(caplog):
+async def test_watch_that_every_member_temporarily_rejects_is_logged(caplog):
     @answering
     def has_no_leader(peer, stream, *_):
         refusal = pb.WatchResponse(created=True, canceled=True, cancel_reason="etcdserver: no leader")

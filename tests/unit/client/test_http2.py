@@ -1,4 +1,4 @@
-"""kvstore/client/transport/http2.py: what a server says, frame by frame, and what becomes of the calls."""
+"""kvstore/client/transport/http2.py: how each frame from the server affects the client's calls."""
 
 import pytest
 from hypothesis import given, settings
@@ -40,7 +40,7 @@ def test_any_fragmentation_of_received_bytes(wire, size):
     _, recorder = wire.open()
     block = HEAD + literal("x-long", "y" * 300)
     wire.take()
-    said = (
+    data = (
         frame(h2.HEADERS, h2.END_HEADERS, 1, literal(":status", "103"))
         + frame(h2.HEADERS, h2.PADDED | h2.PRIORITY_FLAG, 1, b"\x04" + bytes(5) + block[:9] + bytes(4))
         + frame(h2.CONTINUATION, 0, 1, block[9:40])
@@ -54,8 +54,8 @@ def test_any_fragmentation_of_received_bytes(wire, size):
         + frame(h2.DATA, 0, 1, framed(b"")[2:])
         + END
     )
-    for at in range(0, len(said), size):
-        wire.machine.receive(said[at : at + size])
+    for offset in range(0, len(data), size):
+        wire.machine.receive(data[offset : offset + size])
     assert recorder.messages == [b"one", b"two", b""]
     assert recorder.ending == Ending(Status.OK)
     assert wire.take() == [Frame(h2.PING, h2.ACK, 0, b"12345678")]
@@ -63,9 +63,9 @@ def test_any_fragmentation_of_received_bytes(wire, size):
 
 
 def test_header_cache_respects_changes_of_the_dynamic_table():
-    newest = b"\xbe"  # of the table
+    newest = b"\xbe"  # HPACK index 62, the newest entry of the dynamic table
     wire = Wire()
-    said = []
+    statuses = []
     for stream, block in (
         (1, b"\x3f\xe1\x01" + b"\x40\x0bgrpc-status\x015"),  # a table of 256 bytes, and an entry
         (3, newest),
@@ -75,9 +75,9 @@ def test_header_cache_respects_changes_of_the_dynamic_table():
         _, recorder = wire.open()
         wire.head(stream)
         wire.end(stream, block)
-        said.append(recorder.ending.status)
+        statuses.append(recorder.ending.status)
     not_found, denied = Status.NOT_FOUND, Status.PERMISSION_DENIED
-    assert said == [not_found, not_found, denied, denied]
+    assert statuses == [not_found, not_found, denied, denied]
 
 
 # How calls end
@@ -96,10 +96,10 @@ def test_header_cache_respects_changes_of_the_dynamic_table():
         (literal("x", "y"), Ending(Status.UNKNOWN, "the server ended the call without a grpc-status")),
     ],
 )
-@pytest.mark.parametrize("is_alone", [True, False])
-def test_trailers(wire, block, ending, is_alone):
+@pytest.mark.parametrize("is_trailers_only", [True, False])
+def test_trailers(wire, block, ending, is_trailers_only):
     _, recorder = wire.open()
-    if is_alone:
+    if is_trailers_only:
         wire.end(1, HEAD + block)
     else:
         wire.head(1)
@@ -129,8 +129,8 @@ def test_http_statuses_are_mapped_to_grpc(wire, http, status, ends):
     wire.take()
     block = literal(":status", str(http)) + literal("content-type", "text/html")
     (wire.end if ends else wire.head)(1, block)
-    what = f"HTTP status {http}" if http != 200 else 'content type "text/html", not with gRPC'
-    assert recorder.ending == Ending(status, f"the server responded with {what}")
+    description = f"HTTP status {http}" if http != 200 else 'content type "text/html", not with gRPC'
+    assert recorder.ending == Ending(status, f"the server responded with {description}")
     assert wire.take() == ([] if ends else [Frame(h2.RST_STREAM, 0, 1, h2.U32.pack(h2.CANCEL))])
 
 
@@ -152,17 +152,19 @@ def test_resets(wire, code, status, delivery):
     wire.send(h2.RST_STREAM, 0, 1, h2.U32.pack(code))
     assert (recorder.ending.status, recorder.ending.delivery) == (status, delivery)
     assert wire.take() == []
-    wire.send(h2.RST_STREAM, 0, 1, h2.U32.pack(code))  # it may have been on its way twice
+    wire.send(h2.RST_STREAM, 0, 1, h2.U32.pack(code))  # a duplicate reset is ignored
     wire.end(1)
     assert len(recorder.endings) == 1
     _, recorder = wire.open()
     wire.head(3)
     wire.send(h2.RST_STREAM, 0, 3, h2.U32.pack(code))
-    assert recorder.ending.delivery is Delivery.SENT, "a part of the response was there"
+    assert recorder.ending.delivery is Delivery.SENT, (
+        "a call that has received response headers is not retried"
+    )
 
 
 @pytest.mark.parametrize(
-    ("said", "text"),
+    ("misbehave", "text"),
     [
         (lambda wire: wire.data(1, framed(b"a")), "data before headers"),
         (lambda wire: wire.head(1, literal("content-type", "application/grpc")), "no HTTP status"),
@@ -174,10 +176,10 @@ def test_resets(wire, code, status, delivery):
         (lambda wire: (wire.head(1), wire.data(1, framed(b"abc", 1))), "compressed flag"),
     ],
 )
-def test_stream_error_fails_only_its_call(wire, said, text):
+def test_stream_error_fails_only_its_call(wire, misbehave, text):
     _, recorder = wire.open()
     _, other = wire.open()
-    said(wire)
+    misbehave(wire)
     assert recorder.ending.status is Status.INTERNAL
     assert text in recorder.ending.text
     wire.head(3)
@@ -231,7 +233,7 @@ def test_calls_wait_for_a_free_stream():
     wire.machine.cancel(third)
     wire.machine.cancel(first)
     frames = wire.take()
-    assert [(each.kind, each.stream) for each in frames] == [
+    assert [(queued.kind, queued.stream) for queued in frames] == [
         (h2.RST_STREAM, 1),
         (h2.HEADERS, 3),
         (h2.DATA, 3),
@@ -261,33 +263,33 @@ def test_waiting_call_is_definitely_unsent(how):
     assert wire.take() == []
 
 
-# Windows, ours and theirs
+# Flow control
 
 
 def test_sent_data_respects_windows_and_frame_size():
     wire = Wire(setting(h2.INITIAL_WINDOW_SIZE, 100_000))
     message = bytes(range(256)) * 800
     call, recorder = wire.open(message)
-    whole = framed(message)
+    expected = framed(message)
     sent, ended = wire.sent(1)
-    assert (sent, ended) == (whole[:65_535], False), "the connection's window"
+    assert (sent, ended) == (expected[:65_535], False), "the connection's window is the limit"
     assert call.pending
     wire.window(1, 1000)
     assert wire.take() == []
     wire.window(0, 1_000_000)
     more, ended = wire.sent(1)
-    assert (sent + more, ended) == (whole[:101_000], False), "the stream's window"
+    assert (sent + more, ended) == (expected[:101_000], False), "the stream's window is the limit"
     wire.send(h2.SETTINGS, 0, 0, setting(h2.INITIAL_WINDOW_SIZE, 99_000))
     wire.window(1, 1000)
-    assert wire.sent(1) == (b"", False), "it was 1,000 below zero"
+    assert wire.sent(1) == (b"", False), "SETTINGS had reduced the stream's window to -1,000"
     wire.send(
         h2.SETTINGS, 0, 0, setting(h2.INITIAL_WINDOW_SIZE, 100_000) + setting(h2.MAX_FRAME_SIZE, 60_000)
     )
     wire.take()
     wire.window(1, 200_000)
     frames = wire.take()
-    assert b"".join(each.payload for each in frames) == whole[102_000:]
-    assert [len(each.payload) for each in frames] == [60_000, len(whole) - 162_000]
+    assert b"".join(data_frame.payload for data_frame in frames) == expected[102_000:]
+    assert [len(data_frame.payload) for data_frame in frames] == [60_000, len(expected) - 162_000]
     assert frames[-1].flags == h2.END_STREAM
     assert recorder.drains == 1
     assert not call.pending
@@ -317,19 +319,20 @@ def test_unread_messages_pause_the_server(wire):
     call, recorder = wire.open(holds=True, ends=False)
     wire.head(1)
     wire.take()
+    # Each message takes 16,005 bytes with its 5-byte gRPC prefix.
     message, count = bytes(16_000), STREAM_WINDOW_BYTES // 16_005
     for _ in range(count):
         wire.data(1, framed(message))
     assert wire.take() == []
     for _ in range(count // 2 + 2):
         wire.machine.taken(call, message)
-    [given] = wire.take()
-    assert (given.kind, given.stream) == (h2.WINDOW_UPDATE, 1)
-    assert STREAM_WINDOW_BYTES // 2 <= h2.U32.unpack(given.payload)[0] <= (count // 2 + 2) * 16_005
+    [update] = wire.take()
+    assert (update.kind, update.stream) == (h2.WINDOW_UPDATE, 1)
+    assert STREAM_WINDOW_BYTES // 2 <= h2.U32.unpack(update.payload)[0] <= (count // 2 + 2) * 16_005
     assert len(recorder.messages) == count
 
 
-# Servers against the rules
+# Servers that violate the protocol
 
 
 def settings_of(payload):
@@ -337,7 +340,7 @@ def settings_of(payload):
 
 
 @pytest.mark.parametrize(
-    ("said", "code", "text"),
+    ("data", "code", "text"),
     [
         (frame(h2.DATA, 0, 3, b"x"), h2.PROTOCOL_ERROR, "stream 3, which was never opened"),
         (frame(h2.HEADERS, h2.END_HEADERS, 2, HEAD), h2.PROTOCOL_ERROR, "stream 2, which was never opened"),
@@ -374,11 +377,11 @@ def settings_of(payload):
         (frame(h2.DATA, h2.PADDED, 1, b"\x05abc"), h2.PROTOCOL_ERROR, "padding"),
     ],
 )
-def test_connection_error_is_described(wire, said, code, text):
+def test_connection_error_is_described(wire, data, code, text):
     _, recorder = wire.open()
     wire.take()
     with pytest.raises(ConnectionFault) as fault:
-        wire.machine.receive(said)
+        wire.machine.receive(data)
     assert fault.value.code == code
     assert text in fault.value.reason
     wire.machine.fail(fault.value)
@@ -420,56 +423,56 @@ FRAMES = st.lists(
 def test_arbitrary_server_bytes_end_each_call_once(frames, garbage, size):
     wire = Wire()
     recorders = [wire.open(ends=ends, holds=not ends)[1] for ends in (True, False, True)]
-    said = b"".join(frames) + garbage
+    data = b"".join(frames) + garbage
     try:
-        for at in range(0, len(said), size):
-            wire.machine.receive(said[at : at + size])
+        for offset in range(0, len(data), size):
+            wire.machine.receive(data[offset : offset + size])
     except ConnectionFault as fault:
         wire.machine.fail(fault)
     wire.machine.lost("the end")
-    assert all(len(each.endings) == 1 for each in recorders)
+    assert all(len(recorder.endings) == 1 for recorder in recorders)
     assert not wire.machine.is_busy
     wire.take()
 
 
-# Both ends, back to back
+# The client connected to kvstore's server
 
 
-def carry(client, server):
-    """Exchanges the output of both until neither has any."""
+def exchange(client, server):
+    """Passes output between the client and the server until neither has any left."""
     while True:
         data = b"".join(client.output)
         client.output.clear()
         if data:
             server.feed(data)
-        back = b"".join(server.connection.sender.take_output())
-        if back:
-            client.receive(back)
+        response = b"".join(server.connection.sender.take_output())
+        if response:
+            client.receive(response)
         if server.connection.needs_resume:
             server.connection.resume()
-        elif not data and not back:
+        elif not data and not response:
             return
 
 
 def test_client_with_kvstores_server():
-    """Messages far beyond every window that either side begins with."""
+    """The messages are much larger than the initial windows of both sides."""
     limits = Limits(max_message_bytes=12 << 20, connection_window_bytes=1 << 20, stream_window_bytes=1 << 18)
     client, server = Http2(12 << 20), Peer(limits, greet=False)
     client.receive(h2.frame(h2.SETTINGS, 0, 0))
-    for each in server.greeting:
-        client.receive(frame(each.kind, each.flags, each.stream, each.payload))
-    one, other, heads = Recorder(), Recorder(), Heads(Endpoint("t", "t:1"), secure=False)
+    for greeting in server.greeting:
+        client.receive(frame(greeting.kind, greeting.flags, greeting.stream, greeting.payload))
+    unary, streaming, heads = Recorder(), Recorder(), Heads(Endpoint("t", "t:1"), secure=False)
     large = bytes(range(256)) * (10 << 12)
-    client.open(heads.block(ECHO, ()), one, message=large, ends=True)
-    call = client.open(heads.block(CHAT, ()), other, message=b"first", holds=True)
-    carry(client, server)
-    assert (one.messages, one.ending.status) == ([large], Status.OK)
+    client.open(heads.block(ECHO, ()), unary, message=large, ends=True)
+    call = client.open(heads.block(CHAT, ()), streaming, message=b"first", holds=True)
+    exchange(client, server)
+    assert (unary.messages, unary.ending.status) == ([large], Status.OK)
     client.send(call, large)
     client.send(call, b"", ends=True)
-    carry(client, server)
-    while len(other.messages) < 3:
-        client.taken(call, other.messages[-1])
-        carry(client, server)
-    assert other.messages == [b"first", large, b""]
-    assert other.ending.status is Status.OK
+    exchange(client, server)
+    while len(streaming.messages) < 3:
+        client.taken(call, streaming.messages[-1])
+        exchange(client, server)
+    assert streaming.messages == [b"first", large, b""]
+    assert streaming.ending.status is Status.OK
     assert not client.is_busy

@@ -8,7 +8,7 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 
 
 class Caller:
-    """Grants and revokes leases, and knows no other call."""
+    """A fake caller that only grants and revokes leases."""
 
     def in_this_process(self):
         return self
@@ -21,7 +21,7 @@ class Caller:
         assert method is LEASE_REVOKE
 
 
-async def test_a_lease_is_lost_when_the_machine_wakes_after_its_end(monkeypatch):
+async def test_a_lease_is_lost_when_the_host_wakes_after_its_expiry(monkeypatch):
     now = [5.0]
     monkeypatch.setattr(lease, "_now", lambda: now[0])
     caller = Caller()
@@ -34,16 +34,16 @@ async def test_a_lease_is_lost_when_the_machine_wakes_after_its_end(monkeypatch)
 
 
 async def test_renewals_continue_after_an_unexpected_exception(monkeypatch):
-    asked = asyncio.Event()
+    renewed = asyncio.Event()
     failures = [KeyError("nobody expects it")]
 
     async def renew(*_, **__):
         if failures:
             raise failures.pop()
-        asked.set()
+        renewed.set()
 
     monkeypatch.setattr(lease.Renewals, "renew", renew)
-    monkeypatch.setattr(lease, "_now", lambda: 5.0)  # it lives however slow the test is
+    monkeypatch.setattr(lease, "_now", lambda: 5.0)  # the lease never expires, however slow the test is
     caller = Caller()
     async with LeaseSession(caller, 1):
-        await asyncio.wait_for(asked.wait(), 10)
+        await asyncio.wait_for(renewed.wait(), 10)

@@ -1,4 +1,4 @@
-"""kvstore/client/transport/liveness.py: when a connection counts as dead, and what calls make of it."""
+"""kvstore/client/transport/liveness.py: when a connection counts as dead, and how calls react."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ from tests.unit.wire.fake_loop import FakeLoop
 from tools.launcher.waiting import until
 
 
-class Watched:
-    """A connection whose TCP says what the test wants. It is its own socket."""
+class FakeConnection:
+    """A connection and its socket in one object, with TCP statistics that the test sets. Times in `pings`, `probed`
+    and `end` are seconds since the fake clock's start at 1000."""
 
     def __init__(self) -> None:
         self.loop = FakeLoop()
@@ -28,17 +29,18 @@ class Watched:
         self.end: tuple[float, str] | None = None
         self.is_busy = False
         self.retransmits, self.probes, self.unacknowledged = 0, 0, 0
-        self.answered_at: float | None = None  # the last probe; None: each is
+        self.answered_at: float | None = None  # when a probe was last answered; None if all are
         self.probed: list[float] = []
         self.rtt_s = 0.001
         loop = cast(asyncio.AbstractEventLoop, self.loop)
         self.liveness = Liveness(loop, self, ping_after_s=10.0, answer_within_s=5.0)
 
     @property
-    def socket(self) -> Watched:
+    def socket(self) -> FakeConnection:
         return self
 
     def getsockopt(self, level: int, option: int, size: int, /) -> bytes:
+        # Build Linux's struct tcp_info. Offset 56 is tcpi_last_ack_recv (ms), and 68 is tcpi_rtt (microseconds).
         info = bytearray(size)
         info[2], info[3], info[24] = self.retransmits, self.probes, self.unacknowledged
         silent_s = 0.0 if self.answered_at is None else self.loop.now - self.answered_at
@@ -61,76 +63,76 @@ class Watched:
 
 @pytest.mark.parametrize("sign", ["retransmits", "probes"])
 def test_unacknowledged_data_ends_the_connection(sign: str) -> None:
-    """A machine that has lost its address sends nothing. There nothing is unacknowledged, but TCP probes in vain."""
-    watched = Watched()
-    watched.liveness.sent()
-    watched.unacknowledged = int(sign == "retransmits")
-    setattr(watched, sign, 1)
-    watched.loop.run(0.9)
-    assert watched.end is None, "it may still be on its way"
-    setattr(watched, sign, 2)
-    watched.loop.run(0.2)
-    assert watched.end == (1.0, "the connection was lost: sent data is not acknowledged")
-    assert not watched.loop.waiting
+    """A host that has lost its address cannot send, so no data is unacknowledged, but TCP's probes go unanswered."""
+    connection = FakeConnection()
+    connection.liveness.sent()
+    connection.unacknowledged = int(sign == "retransmits")
+    setattr(connection, sign, 1)
+    connection.loop.run(0.9)
+    assert connection.end is None, "the acknowledgement may still arrive"
+    setattr(connection, sign, 2)
+    connection.loop.run(0.2)
+    assert connection.end == (1.0, "the connection was lost: sent data is not acknowledged")
+    assert not connection.loop.waiting
 
 
 def test_a_server_that_is_slow_keeps_its_connection() -> None:
-    watched = Watched()
-    watched.is_busy = True
-    watched.liveness.waits()
-    watched.liveness.sent()
-    watched.loop.run(9.9)
-    assert (watched.end, watched.pings) == (None, []), "its machine has acknowledged the request"
+    connection = FakeConnection()
+    connection.is_busy = True
+    connection.liveness.waits()
+    connection.liveness.sent()
+    connection.loop.run(9.9)
+    assert (connection.end, connection.pings) == (None, []), "the server's host has acknowledged the request"
 
 
 def test_tcp_probes_again_immediately_while_calls_wait() -> None:
-    watched = Watched()
-    watched.liveness.waits()
-    watched.is_busy = True
+    connection = FakeConnection()
+    connection.liveness.waits()
+    connection.is_busy = True
     for _ in range(5):
-        watched.loop.run(1.0)
-        watched.answered_at = watched.loop.now
-    assert watched.probed == [], "each probe was answered"
-    watched.loop.run(1.7)
-    assert watched.probed == pytest.approx([6.2, 6.4]), "the kernel ends the connection with the second"
-    assert watched.end == (pytest.approx(6.6), "the connection was lost: the server acknowledged no probe")
-    watched.answered_at, watched.rtt_s = watched.loop.now, 0.3
-    watched.liveness.waits()
-    watched.probed.clear()
-    watched.loop.run(1.5)
-    assert watched.probed == [], "the answer may need that long"
+        connection.loop.run(1.0)
+        connection.answered_at = connection.loop.now
+    assert connection.probed == [], "each probe was answered"
+    connection.loop.run(1.7)
+    assert connection.probed == pytest.approx([6.2, 6.4]), "two extra probes are sent before the abort"
+    assert connection.end == (pytest.approx(6.6), "the connection was lost: the server acknowledged no probe")
+    connection.answered_at, connection.rtt_s = connection.loop.now, 0.3
+    connection.liveness.waits()
+    connection.probed.clear()
+    connection.loop.run(1.5)
+    assert connection.probed == [], "the timeout allows for a long round trip"
 
 
 def test_an_idle_connection_costs_nothing() -> None:
-    watched = Watched()
-    watched.is_busy = True
-    watched.liveness.waits()
-    watched.liveness.sent()
-    watched.liveness.heard()
-    watched.is_busy = False
-    watched.loop.run(100)
-    assert (watched.pings, watched.loop.waiting) == ([], 0)
+    connection = FakeConnection()
+    connection.is_busy = True
+    connection.liveness.waits()
+    connection.liveness.sent()
+    connection.liveness.heard()
+    connection.is_busy = False
+    connection.loop.run(100)
+    assert (connection.pings, connection.loop.waiting) == ([], 0)
 
 
 def test_a_silent_server_is_pinged_while_calls_wait() -> None:
-    watched = Watched()
-    watched.loop.run(100)
-    watched.is_busy = True
-    watched.liveness.waits()
-    watched.loop.run(10)
-    assert watched.pings == [110], "the silence before the call does not count"
-    watched.liveness.heard()
-    watched.loop.run(10)
-    assert watched.pings == [110, 120]
-    watched.loop.run(6)
-    assert watched.end is not None
-    assert watched.end[0] == pytest.approx(125.001)
-    assert watched.end[1] == "no response to a keepalive ping within 5 s"
+    connection = FakeConnection()
+    connection.loop.run(100)
+    connection.is_busy = True
+    connection.liveness.waits()
+    connection.loop.run(10)
+    assert connection.pings == [110], "the silence before the call does not count"
+    connection.liveness.heard()
+    connection.loop.run(10)
+    assert connection.pings == [110, 120]
+    connection.loop.run(6)
+    assert connection.end is not None
+    assert connection.end[0] == pytest.approx(125.001)
+    assert connection.end[1] == "no response to a keepalive ping within 5 s"
 
 
 @contextlib.asynccontextmanager
-async def forgotten(**options: Any) -> AsyncIterator[Client]:
-    """A client whose connection has been used, and carries no packet any more. A new one works."""
+async def client_with_dead_connection(**options: Any) -> AsyncIterator[Client]:
+    """Yields a client whose established connection silently drops all packets. New connections work."""
     used, vanished = asyncio.Event(), asyncio.Event()
 
     async def vanishes(peer: Peer) -> None:
@@ -157,21 +159,21 @@ async def test_calls_survive_a_firewall_that_forgets_them(monkeypatch: pytest.Mo
     monkeypatch.setitem(liveness._TCP_KEEPALIVE, "TCP_KEEPCNT", 1)
 
     async def read() -> None:
-        async with forgotten() as client:
+        async with client_with_dead_connection() as client:
             assert (await client.get("a")).revision == 5
 
     async def watch() -> None:
-        async with forgotten() as client:
+        async with client_with_dead_connection() as client:
             assert await client.watch("a").created() == 5
 
     async def write() -> None:
-        async with forgotten() as client:
+        async with client_with_dead_connection() as client:
             with pytest.raises(OutcomeUnknown, match="sent data is not acknowledged"):
                 await client.put("a", "b")
             await client.put("a", "b")
 
     async def write_after_a_silence() -> None:
-        async with forgotten() as client:
+        async with client_with_dead_connection() as client:
             [channel] = client.caller._channels.values()
             await until(lambda: not channel.is_connected)
             await client.put("a", "b")

@@ -22,6 +22,8 @@ def advice(method, request):
 
 
 def transaction(random):
+    """Returns a random transaction."""
+
     def keys():
         key = "a" + "".join(random.choices("ab /'", k=random.randrange(4)))
         first, end = key_range(

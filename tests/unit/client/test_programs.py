@@ -1,4 +1,4 @@
-"""The synchronous client in programs that are unlike others, each run beside a server."""
+"""The synchronous client in unusual programs: after a fork, with greenlets, and on systems other than Linux."""
 
 import sys
 from types import SimpleNamespace
@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.client import sync
-from tests.unit.client.server import answers, run_beside, serving
+from tests.unit.client.server import answers, run_program, serving
 from tools.launcher.programs import require_module
 
 FORKED = """
@@ -34,12 +34,12 @@ status = os.wait()[1]
 print(status, client.put("key", "value").revision, flush=True)
 os._exit(0)
 """
-"""Python does not know that it is forked: uWSGI forks in C."""
+"""A program that forks in C, as uWSGI does, so that Python's fork handlers do not run."""
 
 
 async def test_client_works_after_a_fork_in_c():
     async with serving(answers) as running:
-        printed, errors = await run_beside(FORKED, running.endpoint)
+        printed, errors = await run_program(FORKED, running.endpoint)
     assert printed.splitlines() == ["[5, 5, 5, 5, 5, 5, 5, 5]", "0 5"] and not errors
 
 
@@ -69,21 +69,23 @@ with Client(sys.argv[1]) as client:
 async def test_client_works_with_gevent():
     require_module("gevent")
     async with serving(answers) as running:
-        printed, errors = await run_beside(WITH_GREENLETS, running.endpoint.replace("127.0.0.1", "localhost"))
+        printed, errors = await run_program(
+            WITH_GREENLETS, running.endpoint.replace("127.0.0.1", "localhost")
+        )
     assert (printed, errors) == ("5\n", "")
 
 
-def test_eventlet_is_refused_with_the_way_out(monkeypatch):
+def test_eventlet_is_rejected_with_advice(monkeypatch):
     patcher = SimpleNamespace(is_monkey_patched=lambda module: module == "thread")
     monkeypatch.setitem(sys.modules, "eventlet.patcher", patcher)
     with pytest.raises(RuntimeError, match=r"eventlet.*use gevent, or monkey_patch\(thread=False\)"):
         sync.Client("127.0.0.1:1")
 
 
-ELSEWHERE = """
+WITHOUT_LINUX = """
 import asyncio, functools, logging.handlers, os, socket, subprocess, sys
 
-# The standard library needs some of it here, where it is Linux's.
+# On Linux, socketpair() defaults to AF_UNIX, which is deleted below.
 socket.socketpair = functools.partial(socket.socketpair, socket.AF_UNIX)
 for name in ("fcntl", "grp", "pwd", "resource", "termios", "uvloop", "lmdb", "grpc"):
     sys.modules[name] = None  # importing it fails
@@ -102,10 +104,10 @@ except Unreachable as error:
 servers = [name for name in sys.modules if name.startswith(("raft", "kvstore.member.server", "kvstore.member.state"))]
 assert not servers, servers
 """
-"""On systems that lack what is Linux's own. Python on Windows has none of what is taken away here."""
+"""A program that removes the modules and attributes that Python lacks on Windows, and then uses the client."""
 
 
 async def test_client_imports_no_linux_only_module():
     async with serving(answers) as running:
-        printed, errors = await run_beside(ELSEWHERE, running.endpoint)
+        printed, errors = await run_program(WITHOUT_LINUX, running.endpoint)
     assert "Python has no Unix sockets on this system" in printed and not errors

@@ -10,7 +10,7 @@ from kvstore.client.recipes import Lock, View
 
 
 class Store:
-    """answers: what each transaction returns or raises. It is its own lease."""
+    """A fake client that also acts as its own lease. Each transaction returns or raises the next of `answers`."""
 
     id, is_lost, has_ended = 7, False, False
 
@@ -34,35 +34,35 @@ class Store:
         return answer
 
 
-NOBODY_AHEAD = RangeResult(5, [], False, 0)
-HELD = TxnResult(5, True, [PutResult(5, None), NOBODY_AHEAD])
+NO_EARLIER_WAITERS = RangeResult(5, [], False, 0)
+ACQUIRED = TxnResult(5, True, [PutResult(5, None), NO_EARLIER_WAITERS])
 
 
 async def test_lock_survives_a_write_with_an_unknown_outcome():
-    store = Store(OutcomeUnknown(), HELD, HELD)
-    async with Lock(store, "job") as held:
-        assert held.token == 5
+    store = Store(OutcomeUnknown(), ACQUIRED, ACQUIRED)
+    async with Lock(store, "job") as lock:
+        assert lock.token == 5
 
 
 async def test_releasing_a_lost_lock_sends_no_request():
-    store = Store(HELD)
+    store = Store(ACQUIRED)
     with pytest.raises(LeaseLost, match="the lease of 'job' was lost"):
         async with Lock(store, "job"):
             store.is_lost = True
 
 
 async def test_failed_release_does_not_raise():
-    store = Store(HELD, Unreachable("nobody answers"))
-    async with Lock(store, "job") as held:
+    store = Store(ACQUIRED, Unreachable("nobody answers"))
+    async with Lock(store, "job") as lock:
         pass
-    assert (held.token, store.has_ended, store.answers) == (0, True, [])
+    assert (lock.token, store.has_ended, store.answers) == (0, True, [])
 
 
 async def test_a_view_that_cannot_continue_reports_an_error():
     async def get(*_, **__):
-        return NOBODY_AHEAD
+        return NO_EARLIER_WAITERS
 
-    client = SimpleNamespace(get=get)  # it cannot watch
+    client = SimpleNamespace(get=get)  # has no watch(), so the view fails
     async with View(client, "config/") as view:
         with pytest.raises(AttributeError):
             async for _ in view.changes():

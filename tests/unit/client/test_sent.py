@@ -51,7 +51,7 @@ async def test_interceptor_sees_errors_and_adds_metadata():
 
 
 class Store:
-    """Has one user. Its token is "token of PASSWORD"."""
+    """A fake store with one user, whose token is "token of PASSWORD"."""
 
     def __init__(self):
         self.password = "first"
@@ -60,9 +60,9 @@ class Store:
     def answer(self, peer, stream, fields, data):
         if fields[":path"].endswith("/Authenticate"):
             self.logins += 1
-            given = pb.AuthenticateRequest.FromString(data[5:]).password
-            if given == self.password:
-                token = f"token of {given}"
+            password = pb.AuthenticateRequest.FromString(data[5:]).password
+            if password == self.password:
+                token = f"token of {password}"
                 peer.answer(stream, pb.AuthenticateResponse(token=token).SerializeToString())
             else:
                 peer.refuse(stream, 3, "authentication failed, invalid user ID or password")
@@ -72,11 +72,11 @@ class Store:
             peer.refuse(stream, 16, "invalid auth token")
 
 
-async def test_changed_password_is_asked_for():
-    store, known = Store(), "first"
+async def test_password_callback_is_called_again_after_a_change():
+    store, client_password = Store(), "first"
     async with (
         serving(answering(store.answer)) as running,
-        Client(running.endpoint, user="ann", password=lambda: known) as client,
+        Client(running.endpoint, user="ann", password=lambda: client_password) as client,
     ):
         await client.put("key", "value")
         await client.get("key")
@@ -84,12 +84,12 @@ async def test_changed_password_is_asked_for():
         store.password = "second"
         with pytest.raises(AuthenticationFailed):
             await client.put("key", "value")
-        known = "second"
+        client_password = "second"
         await client.put("key", "value")
         assert store.logins == 3
 
 
-async def test_changed_token_is_asked_for():
+async def test_token_callback_is_called_again_after_a_change():
     store = Store()
     async with (
         serving(answering(store.answer)) as running,
@@ -113,14 +113,14 @@ async def test_settings_of_kvctl():
 
     async with serving(answer_all) as running:
         endpoints = (running.endpoint,)
-        given = Settings(endpoints=endpoints, max_request_bytes=500, auth_jwt_token="abc", user="somebody")
-        async with given.client() as client:
+        settings = Settings(endpoints=endpoints, max_request_bytes=500, auth_jwt_token="abc", user="somebody")
+        async with settings.client() as client:
             with pytest.raises(RequestTooLarge, match="Sent message larger than max") as refused:
                 await client.put("key", bytes(1000))
             assert refused.value.definite
             assert len((await client.get("key")).kvs[0].value) == 1000
         async with Settings(endpoints=endpoints, max_recv_bytes=500).client() as client:
-            assert tokens == {"abc"}, "it is sent with every call, and nobody logs in"
+            assert tokens == {"abc"}, "the token is sent with every call, without a login"
             await client.caller.reach(10.0)
             with pytest.raises(ClientError, match="larger than max"):
                 await client.get("key")
@@ -141,5 +141,5 @@ async def test_range_stream_is_joined():
         await peer.until_gone()
 
     async with serving(send) as running, Client(running.endpoint) as client:
-        whole = await stream_range(client.caller, pb.RangeRequest(key=b"\0", range_end=b"\0"))
-    assert (list(whole.kvs), whole.count, whole.header.revision) == (pairs, 3, 7)
+        joined = await stream_range(client.caller, pb.RangeRequest(key=b"\0", range_end=b"\0"))
+    assert (list(joined.kvs), joined.count, joined.header.revision) == (pairs, 3, 7)

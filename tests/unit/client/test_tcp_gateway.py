@@ -1,4 +1,4 @@
-"""The forwarding of connections, in a gateway and in a member after a cutover."""
+"""TCP forwarding, as used by the gateway and by a member after a cutover."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from kvstore.client.transport import liveness
 from kvstore.client.transport.tcp_gateway import Gateway
 
 
-def test_no_timer_looks_at_a_closed_connection(monkeypatch):
+def test_no_timer_inspects_a_closed_connection(monkeypatch):
     """Members run on uvloop, whose closed sockets raise ValueError instead of OSError."""
     monkeypatch.setattr(liveness, "ACKNOWLEDGED_WITHIN_S", 0.05)
     problems = []
@@ -27,7 +27,7 @@ def test_no_timer_looks_at_a_closed_connection(monkeypatch):
                 writer.write_eof()
                 assert await reader.read() == b"hello"
                 writer.close()
-                await asyncio.sleep(liveness.PROBED_WITHIN_S * 1.5)  # until every timer was due
+                await asyncio.sleep(liveness.PROBED_WITHIN_S * 1.5)  # wait until all timers have fired
 
     uvloop.run(forward_one())
     assert problems == []

@@ -7,36 +7,38 @@ from kvstore import client
 from kvstore.client import sync
 
 
-def named(annotation):
-    """The classes in an annotation."""
+def classes_in(annotation):
+    """Yields the classes that occur in a type annotation."""
     if inspect.isclass(annotation):
         yield annotation
     for part in typing.get_args(annotation):
-        yield from named(part)
+        yield from classes_in(part)
 
 
 def test_types_of_the_clients_results_can_be_imported():
-    missing, waiting, seen = set(), [client.Client], set()
-    while waiting:
-        owner = waiting.pop()
+    missing, pending, seen = set(), [client.Client], set()
+    while pending:
+        owner = pending.pop()
         seen.add(owner)
         members = [value for name, value in inspect.getmembers(owner, callable) if not name.startswith("_")]
-        hints = [typing.get_type_hints(each).get("return") for each in members if inspect.isfunction(each)]
+        hints = [
+            typing.get_type_hints(member).get("return") for member in members if inspect.isfunction(member)
+        ]
         hints += typing.get_type_hints(owner).values()
-        for found in {each for hint in hints for each in named(hint)} - seen:
-            if found.__module__.startswith("kvstore.client"):
-                waiting.append(found)
-                if getattr(client, found.__name__, None) is not found:
-                    missing.add(found)
+        for cls in {part for hint in hints for part in classes_in(hint)} - seen:
+            if cls.__module__.startswith("kvstore.client"):
+                pending.append(cls)
+                if getattr(client, cls.__name__, None) is not cls:
+                    missing.add(cls)
     assert not missing
     assert {client.View, client.Change, client.Lock, client.Leader, client.Permission} < seen
 
 
 def test_synchronous_classes_have_all_that_the_asynchronous_ones_have():
     mirrored = [
-        each for _, each in inspect.getmembers(sync, inspect.isclass) if each.__module__ == sync.__name__
+        cls for _, cls in inspect.getmembers(sync, inspect.isclass) if cls.__module__ == sync.__name__
     ]
     assert len(mirrored) == 17
-    for each in mirrored:
-        public = {name for name in dir(getattr(client, each.__name__)) if not name.startswith("_")}
-        assert public <= set(dir(each)), each
+    for cls in mirrored:
+        public = {name for name in dir(getattr(client, cls.__name__)) if not name.startswith("_")}
+        assert public <= set(dir(cls)), cls

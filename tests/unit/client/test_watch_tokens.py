@@ -1,4 +1,4 @@
-"""A watch whose token is refused as by etcd before 3.6, which says no more than "permission denied"."""
+"""Watches against etcd before 3.6, which reports an invalid token only as "permission denied"."""
 
 import pytest
 
@@ -13,7 +13,8 @@ DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denie
 
 
 class Etcd:
-    """Tokens are numbers. A watch gets one event; then its stream breaks, and its token is not valid any more."""
+    """A fake etcd whose tokens are sequence numbers. A watch gets one event, and then its stream ends and its token
+    expires."""
 
     def __init__(self, valid_from):
         self.logins, self.valid_from = 0, valid_from
@@ -35,7 +36,7 @@ class Etcd:
         peer.end(stream)
 
 
-async def test_each_token_that_has_ended_is_replaced():
+async def test_each_expired_token_is_replaced():
     async with (
         serving(answering(Etcd(valid_from=1).answer)) as server,
         Client(server.endpoint, user="u", password="p") as client,

@@ -1,4 +1,4 @@
-"""The server's end of a client's state machine, all in memory; and a listener that remembers what it was told."""
+"""An in-memory server for the client's HTTP/2 state machine, and a listener that records its callbacks."""
 
 from dataclasses import dataclass, field
 
@@ -11,7 +11,7 @@ from kvstore.transport.wire.frames import literal
 from tests.unit.wire.peer import frames_in
 
 REQUEST = literal(":path", "/test.Test/Echo")
-HEAD = b"\x88" + literal("content-type", "application/grpc")
+HEAD = b"\x88" + literal("content-type", "application/grpc")  # 0x88 is ":status: 200" in HPACK
 TRAILERS = literal("grpc-status", "0")
 MAX_MESSAGE_BYTES = 20 << 20
 
@@ -22,7 +22,7 @@ def setting(key, value):
 
 @dataclass
 class Recorder:
-    """A listener. endings: how often it was told so is part of what tests look at."""
+    """Records a call's callbacks. `endings` is a list so that tests can check that a call ends exactly once."""
 
     messages: list[bytes] = field(default_factory=list)
     endings: list[Ending] = field(default_factory=list)
@@ -53,16 +53,16 @@ class Server:
         self.send(h2.HEADERS, h2.END_HEADERS | h2.END_STREAM, stream, block)
 
     def refuse(self, stream, status, text):
-        """Ends a call with this status of gRPC."""
-        said = literal("grpc-status", str(status)) + literal("grpc-message", f"etcdserver: {text}")
-        self.end(stream, HEAD + said)
+        """Ends a call with this gRPC status code and an etcd error message."""
+        trailers = literal("grpc-status", str(status)) + literal("grpc-message", f"etcdserver: {text}")
+        self.end(stream, HEAD + trailers)
 
     def goaway(self, last, code=h2.NO_ERROR, why=b""):
         self.send(h2.GOAWAY, 0, 0, h2.U32.pack(last) + h2.U32.pack(code) + why)
 
 
 class Wire(Server):
-    """A server that says what a test has it say."""
+    """Feeds a test's frames directly to the client's state machine, `machine`."""
 
     def __init__(self, settings=b""):
         self.machine = Http2(MAX_MESSAGE_BYTES)
@@ -81,19 +81,21 @@ class Wire(Server):
         self.machine.receive(h2.frame(kind, flags, stream, payload))
 
     def data(self, stream, payload):
-        for at in range(0, len(payload), h2.MAX_FRAME_BYTES):
-            self.send(h2.DATA, 0, stream, payload[at : at + h2.MAX_FRAME_BYTES])
+        for offset in range(0, len(payload), h2.MAX_FRAME_BYTES):
+            self.send(h2.DATA, 0, stream, payload[offset : offset + h2.MAX_FRAME_BYTES])
 
-    def window(self, stream, more):
-        self.send(h2.WINDOW_UPDATE, 0, stream, h2.U32.pack(more))
+    def window(self, stream, increment):
+        self.send(h2.WINDOW_UPDATE, 0, stream, h2.U32.pack(increment))
 
     def take(self):
-        """The frames put out since the last call."""
+        """Returns the frames that the client has sent since the last call."""
         data = b"".join(self.machine.output)
         self.machine.output.clear()
         return frames_in(data)
 
     def sent(self, stream):
-        """The DATA put out on a stream since the last take(), and whether it ended the stream."""
-        frames = [each for each in self.take() if (each.kind, each.stream) == (h2.DATA, stream)]
-        return b"".join(each.payload for each in frames), any(each.flags & h2.END_STREAM for each in frames)
+        """Returns the DATA sent on a stream since the last take(), and whether the client ended the stream."""
+        frames = [frame for frame in self.take() if (frame.kind, frame.stream) == (h2.DATA, stream)]
+        return b"".join(frame.payload for frame in frames), any(
+            frame.flags & h2.END_STREAM for frame in frames
+        )

@@ -18,7 +18,7 @@ class FakeLoop:
 
     def __init__(self):
         self.now = 1000.0
-        self._handles = []  # the next first
+        self._handles = []  # sorted by due time
         self.problems = []
 
     def time(self):
@@ -26,7 +26,7 @@ class FakeLoop:
 
     def call_at(self, at, call, *arguments):
         handle = Handle(at, call, arguments)
-        bisect.insort(self._handles, handle, key=lambda each: each.at)
+        bisect.insort(self._handles, handle, key=lambda scheduled: scheduled.at)
         return handle
 
     def call_later(self, delay_s, call, *arguments):
@@ -46,7 +46,7 @@ class FakeLoop:
         self.now = until
 
     def iterate(self):
-        """Runs what waits, without what is added meanwhile."""
+        """Runs one iteration: all scheduled callbacks, but not the callbacks that they schedule."""
         waiting, self._handles = self._handles, []
         for handle in waiting:
             handle.call(*handle.arguments)
@@ -56,11 +56,13 @@ class FakeLoop:
 
     @property
     def waiting(self):
+        """The number of scheduled callbacks."""
         return sum(not handle.is_cancelled for handle in self._handles)
 
 
 class FakeTransport(asyncio.Transport):
-    """Records writes. `unsent`: the number of bytes in its write buffer, set by the test."""
+    """Records writes. The test sets `unsent`, the size of the write buffer in bytes. `end` is None while the
+    transport is open, and then "closed" or "aborted"."""
 
     def __init__(self, loop, protocol):
         super().__init__()
@@ -74,7 +76,7 @@ class FakeTransport(asyncio.Transport):
         protocol.connection_made(self)
 
     def write(self, data):
-        assert self.end is None, "written to after its end"
+        assert self.end is None, "write to a closed transport"
         self.writes.append(bytes(data))
 
     def is_closing(self):
@@ -110,6 +112,7 @@ class FakeTransport(asyncio.Transport):
             self._loop.call_soon(self.protocol.connection_lost, None)
 
     def taken(self):
+        """Returns the bytes written since the last call."""
         data = b"".join(self.writes)
         self.writes.clear()
         return data

@@ -23,23 +23,24 @@ class Frame:
 
 
 def frames_in(data):
-    """The frames of which the data consists."""
-    found, at = [], 0
-    while at < len(data):
-        high, low, kind, flags, stream = h2.FRAME.unpack_from(data, at)
-        begin, at = at + h2.FRAME_BYTES, at + h2.FRAME_BYTES + (high << 8 | low)
-        found.append(Frame(kind, flags, stream, data[begin:at]))
-    assert at == len(data), "whole frames, and nothing but frames"
-    return found
+    """Parses `data` into frames."""
+    frames, offset = [], 0
+    while offset < len(data):
+        high, low, kind, flags, stream = h2.FRAME.unpack_from(data, offset)
+        begin, offset = offset + h2.FRAME_BYTES, offset + h2.FRAME_BYTES + (high << 8 | low)
+        frames.append(Frame(kind, flags, stream, data[begin:offset]))
+    assert offset == len(data), "the data ends within a frame"
+    return frames
 
 
 async def read_frame(reader):
-    """The next frame from an asyncio.StreamReader."""
+    """Reads the next frame from an asyncio.StreamReader."""
     high, low, kind, flags, stream = h2.FRAME.unpack(await reader.readexactly(h2.FRAME_BYTES))
     return Frame(kind, flags, stream, await reader.readexactly(high << 8 | low))
 
 
 def framed(message, compressed=0):
+    """Returns the message with gRPC's 5-byte prefix."""
     return PREFIX.pack(compressed, len(message)) + message
 
 
@@ -69,7 +70,7 @@ class Chat:
 
 
 class BatchChat(Chat):
-    """Echoes messages that arrive together with one call."""
+    """Receives messages in batches, echoes them, and records the size of each batch."""
 
     def __init__(self, call, ends, sizes):
         super().__init__(call, ends)
@@ -82,7 +83,7 @@ class BatchChat(Chat):
 
 @dataclass
 class Service:
-    """Methods that respond at once (Echo), when the test says so (Hold), or as a stream (Chat, Batches)."""
+    """Methods that respond immediately (Echo), when the test replies (Hold), or as a stream (Chat, Batches)."""
 
     held: list[tuple[UnaryCall, bytes]] = field(default_factory=list)
     chats: list[Chat] = field(default_factory=list)
@@ -106,12 +107,12 @@ class Peer:
     """A client of one connection. `now` is its clock."""
 
     def __init__(self, limits=None, *, window=h2.DEFAULT_WINDOW, greet=True, call_metrics=None, methods=None):
-        """window: that each stream has at first for what the server sends. methods: served in addition to those of
-        Service."""
+        """`window` is each stream's initial window for data from the server. `methods` are served in addition to
+        those of Service."""
         self.service = Service()
         self.now = 100.0
         self.encoder, self.decoder = Encoder(), Decoder()
-        self.outputs = 0  # how often the connection asked to be written
+        self.outputs = 0  # how often the connection called on_output
         self.call_metrics = call_metrics or CallMetrics()
         self.connection = Connection(
             {**self.service.methods(), **(methods or {})},
@@ -140,6 +141,7 @@ class Peer:
         self.feed(h2.frame(kind, flags, stream, payload))
 
     def head(self, path=ECHO, **extra):
+        """Returns a request's header block. Underscores in the names of `extra` become hyphens."""
         fields = [
             (":method", "POST"),
             (":scheme", "http"),
@@ -152,7 +154,7 @@ class Peer:
         return self.encoder.encode(fields)
 
     def request(self, stream, path=ECHO, message=b"x", **extra):
-        """The two frames of a call with a small message."""
+        """Returns the HEADERS and DATA frames of a unary call with a small message, without sending them."""
         head = h2.frame(h2.HEADERS, h2.END_HEADERS, stream, self.head(path, **extra))
         return head + h2.frame(h2.DATA, h2.END_STREAM, stream, framed(message))
 
@@ -168,7 +170,7 @@ class Peer:
         self.send(h2.DATA, h2.END_STREAM, stream, data)
 
     def take(self):
-        """The frames that were written since the last call."""
+        """Returns the frames that the server has written since the last call."""
         frames = frames_in(b"".join(self.connection.sender.take_output()))
         self.received += frames
         return frames
@@ -177,13 +179,13 @@ class Peer:
         return {str(name): str(value) for name, value in self.decoder.decode(frame.payload)}
 
     def replies(self):
-        """{stream number: (DATA, headers and trailers)} written since the last call."""
-        found = {}
+        """Returns {stream number: (DATA, headers and trailers)} for the frames written since the last call."""
+        by_stream = {}
         for frame in self.take():
             if frame.kind in (h2.DATA, h2.HEADERS):
-                data, headers = found.setdefault(frame.stream, ([], {}))
+                data, headers = by_stream.setdefault(frame.stream, ([], {}))
                 if frame.kind == h2.DATA:
                     data.append(frame.payload)
                 else:
                     headers |= self.headers_of(frame)
-        return {stream: (b"".join(data), headers) for stream, (data, headers) in found.items()}
+        return {stream: (b"".join(data), headers) for stream, (data, headers) in by_stream.items()}

@@ -8,7 +8,7 @@ def test_only_the_address_of_a_flood_waits():
     assert penalties.wait_s("10.0.0.1", 100.0) == 0
     penalties.flooded("10.0.0.1", 100.0)
     assert (penalties.wait_s("10.0.0.1", 100.5), penalties.wait_s("10.0.0.2", 100.5)) == (1.5, 0)
-    penalties.flooded("10.0.0.1", 101.0)  # from the last one on
+    penalties.flooded("10.0.0.1", 101.0)  # restarts the penalty
     assert [penalties.wait_s("10.0.0.1", now) for now in (102.5, 103.0, 104.0)] == [0.5, 0, 0]
 
 
@@ -17,7 +17,9 @@ def test_penalties_are_limited_in_number_and_time():
     for number in range(2 * ADDRESSES_MAX):
         penalties.flooded(str(number), 100.0)
     penalized = [number for number in range(2 * ADDRESSES_MAX) if penalties.wait_s(str(number), 101.0)]
-    assert penalized == list(range(ADDRESSES_MAX, 2 * ADDRESSES_MAX)), "the newest ones"
+    assert penalized == list(range(ADDRESSES_MAX, 2 * ADDRESSES_MAX)), (
+        "only the newest addresses are remembered"
+    )
     penalties.flooded("a", 103.0)
     assert penalties.wait_s("a", 103.0) == 2.0
     assert penalties.wait_s(str(penalized[-1]), 103.0) == 0

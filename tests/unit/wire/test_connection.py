@@ -83,6 +83,7 @@ def test_connection_window_is_updated_in_large_steps(peer):
     """Padding and DATA frames of closed streams also consume the window."""
     peer.call(1, b"closed by its answer")
     peer.take()
+    # The first message takes 25 bytes. The 105th frame of 10,000 bytes brings the total above 1 MiB.
     for _ in range(150):
         peer.send(h2.DATA, h2.PADDED, 1, b"\xff" + b"d" * 9_999)
     update = Frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(25 + 105 * 10_000))
@@ -140,7 +141,7 @@ def test_reaching_a_limit_while_closing_cancels_no_call_twice():
 
 
 def test_request_with_trailers(peer):
-    """8.1: a second header block with END_STREAM, as some clients send it."""
+    """RFC 9113 8.1 allows a second header block with END_STREAM, and some clients send one."""
     peer.open(1)
     peer.send(h2.DATA, 0, 1, framed(b"x"))
     peer.send(h2.HEADERS, h2.END_HEADERS | h2.END_STREAM, 1, peer.encoder.encode([("note", "last")]))
@@ -148,10 +149,10 @@ def test_request_with_trailers(peer):
 
 
 def test_unary_call_without_data(peer):
-    whole = h2.END_HEADERS | h2.END_STREAM
-    peer.send(h2.HEADERS, whole, 1, peer.head(ECHO))
+    headers_only = h2.END_HEADERS | h2.END_STREAM
+    peer.send(h2.HEADERS, headers_only, 1, peer.head(ECHO))
     assert peer.replies()[1][1]["grpc-status"] == "13"
-    peer.send(h2.HEADERS, whole, 3, peer.head(CHAT))
+    peer.send(h2.HEADERS, headers_only, 3, peer.head(CHAT))
     assert peer.service.ends == ["half closed"]
     assert peer.replies()[3][1]["grpc-status"] == "0"
 
@@ -175,14 +176,14 @@ def test_header_blocks_of_refused_streams_are_decoded():
     """These blocks change the dynamic table like any other header block (RFC 9113 4.3)."""
     peer = Peer(Limits(max_concurrent_streams=1))
     peer.call(1, b"x", HOLD)
-    peer.call(3, b"x", HOLD, note="fresh")  # refused, and "note" is in the table now
+    peer.call(3, b"x", HOLD, note="fresh")  # rejected, but adds "note" to the table
     peer.service.held[0][0].reply(b"")
     peer.call(5, b"x", HOLD, note="fresh")
     assert peer.service.held[1][0].metadata["note"] == "fresh"
 
 
 # Frames that can follow a stream's headers or messages. The fast paths leave every unusual case to the general path.
-REST = {
+FOLLOWING_FRAMES = {
     "usual": lambda number: h2.frame(h2.DATA, h2.END_STREAM, number, framed(b"hello")),
     "an empty end": lambda number: (
         h2.frame(h2.DATA, 0, number, framed(b"hello")) + h2.frame(h2.DATA, h2.END_STREAM, number)
@@ -201,8 +202,10 @@ REST = {
         h2.frame(h2.DATA, 0, number, framed(b"abc")[:6]) + h2.frame(h2.DATA, 0, number, b"bc" + b"\0\xff" * 5)
     ),
     "another stream": lambda number: h2.frame(h2.DATA, h2.END_STREAM, number + 2, framed(b"hello")),
-    "reset": lambda number: h2.frame(h2.RST_STREAM, 0, number, h2.U32.pack(8)) + REST["usual"](number),
-    "after a ping": lambda number: h2.frame(h2.PING, 0, 0, b"12345678") + REST["usual"](number),
+    "reset": lambda number: (
+        h2.frame(h2.RST_STREAM, 0, number, h2.U32.pack(8)) + FOLLOWING_FRAMES["usual"](number)
+    ),
+    "after a ping": lambda number: h2.frame(h2.PING, 0, 0, b"12345678") + FOLLOWING_FRAMES["usual"](number),
 }
 
 
@@ -218,25 +221,25 @@ def outcome_of(peer, pieces):
     return fault, peer.replies(), peer.service.ends, peer.connection.unacknowledged_bytes
 
 
-@pytest.mark.parametrize("rest", REST.values(), ids=REST)
-def test_fast_path_equals_the_general_path(rest):
+@pytest.mark.parametrize("following", FOLLOWING_FRAMES.values(), ids=FOLLOWING_FRAMES)
+def test_fast_path_equals_the_general_path(following):
     """Ordinary headers and a request that arrive in one buffer take a fast path."""
-    found = []
+    outcomes = []
     for in_pieces in (False, True):
         peer = Peer(Limits(max_message_bytes=1_000))
         for number in (1, 3):  # the first request fills the table, and the second caches the header block
             peer.call(number, b"x")
         peer.take()
         assert len(peer.connection.heads.seen) == 1
-        pieces = [h2.frame(h2.HEADERS, h2.END_HEADERS, 5, peer.head()), rest(5)]
-        found.append(outcome_of(peer, pieces if in_pieces else [b"".join(pieces)]))
-    assert found[0] == found[1]
+        pieces = [h2.frame(h2.HEADERS, h2.END_HEADERS, 5, peer.head()), following(5)]
+        outcomes.append(outcome_of(peer, pieces if in_pieces else [b"".join(pieces)]))
+    assert outcomes[0] == outcomes[1]
 
 
-@pytest.mark.parametrize("rest", REST.values(), ids=REST)
-def test_messages_handed_over_together_equal_the_general_path(rest):
-    messages = [h2.frame(h2.DATA, 0, 1, framed(b"%d" % each)) for each in range(95, 105)]
-    pieces = [*messages, rest(1), *messages[:3]]
+@pytest.mark.parametrize("following", FOLLOWING_FRAMES.values(), ids=FOLLOWING_FRAMES)
+def test_batched_messages_equal_the_general_path(following):
+    messages = [h2.frame(h2.DATA, 0, 1, framed(b"%d" % number)) for number in range(95, 105)]
+    pieces = [*messages, following(1), *messages[:3]]
     together, one_by_one = (Peer(Limits(max_message_bytes=1_000)) for _ in range(2))
     together.open(1, BATCHES, grpc_encoding="gzip")
     one_by_one.open(1, CHAT, grpc_encoding="gzip")

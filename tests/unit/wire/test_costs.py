@@ -19,7 +19,7 @@ from kvstore.transport.wire.limits import Limits
 from tests.unit.wire.peer import CHAT, ECHO, HOLD, Peer, framed
 
 
-def widest(peer):
+def open_all_windows(peer):
     """Opens all flow-control windows completely."""
     peer.send(h2.SETTINGS, 0, 0, h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, h2.WINDOW_MAX))
     peer.send(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(h2.WINDOW_MAX - h2.DEFAULT_WINDOW))
@@ -33,56 +33,58 @@ def reset(peer, stream):
     peer.send(h2.RST_STREAM, 0, stream, h2.U32.pack(h2.CANCEL))
 
 
-def same(kind, payload=b"", stream=0):
+def send_frame(kind, payload=b"", stream=0):
+    """Returns a flood step that sends the same frame every time."""
     return lambda peer, at: peer.send(kind, 0, stream, payload)
 
 
-def nothing(peer): ...
+def no_setup(peer): ...
 
 
+# Each limit is (reason in the error, number allowed in a burst).
 RESETS, CONTROLS = ("streams reset", 1000), ("control frames", 2000)
 FLOODS = {
-    # name, with what it begins, what is repeated, and how often that is allowed at once
+    # name: (setup, repeated step, limit)
     "rapid reset, CVE-2023-44487": (
-        nothing,
+        no_setup,
         lambda peer, at: (peer.open(2 * at + 1, HOLD), reset(peer, 2 * at + 1)),
         RESETS,
     ),
     "resets of one stream": (lambda peer: peer.open(1, HOLD), lambda peer, at: reset(peer, 1), RESETS),
-    "empty DATA, CVE-2019-9518": (lambda peer: peer.open(1, CHAT), same(h2.DATA, stream=1), CONTROLS),
+    "empty DATA, CVE-2019-9518": (lambda peer: peer.open(1, CHAT), send_frame(h2.DATA, stream=1), CONTROLS),
     "empty CONTINUATION, CVE-2024-27316": (
         lambda peer: peer.send(h2.HEADERS, 0, 1),
-        same(h2.CONTINUATION, stream=1),
+        send_frame(h2.CONTINUATION, stream=1),
         CONTROLS,
     ),
-    "SETTINGS, CVE-2019-9515": (nothing, same(h2.SETTINGS), CONTROLS),
-    "PRIORITY, CVE-2019-9513": (nothing, same(h2.PRIORITY, b"\0" * 5), CONTROLS),
+    "SETTINGS, CVE-2019-9515": (no_setup, send_frame(h2.SETTINGS), CONTROLS),
+    "PRIORITY, CVE-2019-9513": (no_setup, send_frame(h2.PRIORITY, b"\0" * 5), CONTROLS),
     # A call between two pings allows the second one to come early, but the number of pings is still limited.
     "PING, CVE-2019-9512": (
-        nothing,
+        no_setup,
         lambda peer, at: (peer.send(h2.PING, 0, 0, b"12345678"), peer.call(2 * at + 1, b"x")),
         CONTROLS,
     ),
-    "unknown frames": (nothing, same(0xEE), CONTROLS),
-    "streams above the limit": (nothing, lambda peer, at: peer.open(2 * at + 1, HOLD), CONTROLS),
+    "unknown frames": (no_setup, send_frame(0xEE), CONTROLS),
+    "streams above the limit": (no_setup, lambda peer, at: peer.open(2 * at + 1, HOLD), CONTROLS),
 }
 
 
-@pytest.mark.parametrize(("begin", "flood", "bound"), FLOODS.values(), ids=FLOODS)
+@pytest.mark.parametrize(("setup", "flood", "limit"), FLOODS.values(), ids=FLOODS)
 @pytest.mark.parametrize("pause_s", [0.0, 0.0051])
-def test_floods(begin, flood, bound, pause_s):
-    """Each ends the connection after its burst. The same frames at a low rate, just below 200 a second, do not."""
-    reason, burst = bound
-    peer, at = Peer(Limits(max_concurrent_streams=10)), 0
-    begin(peer)
+def test_floods(setup, flood, limit, pause_s):
+    """A flood ends the connection once it exceeds the burst. The same frames at just below 200 per second do not."""
+    reason, burst = limit
+    peer, step = Peer(Limits(max_concurrent_streams=10)), 0
+    setup(peer)
     with contextlib.nullcontext() if pause_s else pytest.raises(ConnectionFault, match=reason) as fault:
-        for at in range(burst + (1000 if pause_s else 100)):
+        for step in range(burst + (1000 if pause_s else 100)):
             peer.now += pause_s
-            flood(peer, at)
+            flood(peer, step)
             peer.connection.sender.output.clear()
     if not pause_s:
         assert fault.value.code == h2.ENHANCE_YOUR_CALM
-        assert burst - 2 <= at <= burst + 10
+        assert burst - 2 <= step <= burst + 10
 
 
 def test_early_pings_are_allowed_only_with_calls(peer):
@@ -97,14 +99,15 @@ def test_early_pings_are_allowed_only_with_calls(peer):
     peer.open(1, CHAT)
     for _ in range(20):
         peer.send(h2.PING, 0, 0, b"12345678")
-        peer.send(h2.DATA, 0, 1, framed(b"x"))  # and a stream's messages are as good as calls
+        peer.send(h2.DATA, 0, 1, framed(b"x"))  # a message on a stream counts like a call
     peer = Peer()
     peer.open(1, CHAT)
     peer.service.chats[0].call.send(bytes(1 << 20))
     for _ in range(20):
-        peer.send(h2.PING, 0, 0, b"12345678")  # as grpc-go measures a link by while it receives
+        peer.send(h2.PING, 0, 0, b"12345678")  # grpc-go pings to measure the link while it receives
         for stream in (0, 1):
-            peer.send(h2.WINDOW_UPDATE, 0, stream, h2.U32.pack(20_000))  # what was queued is as good as well
+            # Sending queued data counts like a call.
+            peer.send(h2.WINDOW_UPDATE, 0, stream, h2.U32.pack(20_000))
     peer = Peer()
     for _ in range(20):
         peer.now += Limits().keepalive_min_time_s
@@ -131,7 +134,7 @@ def test_a_large_header_block_and_a_large_header_list(peer):
 
 def test_header_blocks_with_many_fields_are_limited(peer):
     """A field may take one byte in the block, and decoding thousands of them takes milliseconds."""
-    many = peer.head(HOLD) + b"\x82" * 1_000  # :method GET, again and again
+    many = peer.head(HOLD) + b"\x82" * 1_000  # 0x82 is ":method: GET"
     blocks = 0
     with pytest.raises(ConnectionFault, match="too many control frames") as fault:
         for number in range(1, 1_001, 2):
@@ -141,14 +144,14 @@ def test_header_blocks_with_many_fields_are_limited(peer):
     assert fault.value.code == h2.ENHANCE_YOUR_CALM
     assert blocks < 50
     peer = Peer()
-    for number in range(1, 6_001, 2):  # and what clients send is not
+    for number in range(1, 6_001, 2):  # ordinary header blocks are not limited
         peer.call(number, b"x", ECHO, note=str(number))
         peer.connection.sender.output.clear()
 
 
 @pytest.mark.parametrize(("path", "size"), [(HOLD, 20_000), (CHAT, 20_000), (HOLD, 9_995)])
 def test_incomplete_messages_of_all_streams_are_limited(path, size):
-    """A unary message that is whole counts, too, until END_STREAM: ten thousand streams could hold 2 MiB each."""
+    """A complete unary message also counts until END_STREAM. Otherwise 10,000 streams could hold 2 MiB each."""
     peer = Peer(Limits(partial_bytes=50_000))
     with pytest.raises(ConnectionFault, match="too many unfinished messages") as fault:
         for number in range(1, 21, 2):
@@ -157,14 +160,14 @@ def test_incomplete_messages_of_all_streams_are_limited(path, size):
     assert fault.value.code == h2.ENHANCE_YOUR_CALM
 
 
-def test_replies_of_one_turn_are_limited():
+def test_replies_of_one_iteration_are_limited():
     """A peer may open a window of 2 GiB and request all of it in one segment."""
     peer = Peer(Limits(queued_bytes=1_000_000))
-    widest(peer)
+    open_all_windows(peer)
     for number in range(1, 101, 2):
         peer.call(number, b"x" * 50_000)
         peer.take()
-    assert not peer.connection.sender.is_over_limit, "over many turns it may be more"
+    assert not peer.connection.sender.is_over_limit, "the limit does not apply across iterations"
     peer.feed(b"".join(peer.request(number, HOLD) for number in range(101, 501, 2)))
     for call, _ in peer.service.held:
         call.reply(b"x" * 50_000)
@@ -175,8 +178,8 @@ def test_replies_of_one_turn_are_limited():
 # Work
 
 
-def lines_run(action, peer):
-    """The number of executed lines of Python, 0 if the code is compiled."""
+def lines_executed(action, peer):
+    """Returns the number of Python lines that action(peer) executes, which is 0 for compiled code."""
     lines = 0
 
     def count(frame, event, _):
@@ -193,8 +196,8 @@ def lines_run(action, peer):
     return lines
 
 
-class Copied(bytes):
-    """Bytes that count how many bytes are copied by slicing them, and slices of them."""
+class CountingBytes(bytes):
+    """Bytes that count how many bytes are copied by slicing, including slicing of the slices."""
 
     count = 0
 
@@ -202,29 +205,29 @@ class Copied(bytes):
         part = super().__getitem__(which)
         if isinstance(part, int):
             return part
-        Copied.count += len(part)
-        return Copied(part)
+        CountingBytes.count += len(part)
+        return CountingBytes(part)
 
 
 def test_a_large_reply_is_copied_once(peer):
-    """It is sent in frames of 16 KiB, and the rest is not copied for each of them."""
-    widest(peer)
+    """The reply is sent in frames of 16 KiB, without copying the remainder for each frame."""
+    open_all_windows(peer)
     peer.call(1, b"", HOLD)
-    reply = Copied(b"x" * (4 << 20))
-    Copied.count = 0
+    reply = CountingBytes(b"x" * (4 << 20))
+    CountingBytes.count = 0
     peer.service.held[0][0].reply(reply)
     parts = [peer.replies()[1][0]]
     while peer.connection.needs_resume:
         peer.connection.resume()
         parts.append(peer.replies()[1][0])
-    assert Copied.count <= len(reply)
+    assert CountingBytes.count <= len(reply)
     assert b"".join(parts)[5:] == reply
-    assert max(map(len, parts)) <= Limits().sent_bytes, "so much is sent in one turn"
+    assert max(map(len, parts)) <= Limits().sent_bytes, "one iteration sends at most sent_bytes"
 
 
-def test_a_large_reply_in_small_parts_is_sent_in_turns(peer):
-    """As the names of a million keys are."""
-    widest(peer)
+def test_a_large_reply_in_small_parts_is_sent_over_several_iterations(peer):
+    """A keys-only range over a million keys produces such a reply."""
+    open_all_windows(peer)
     peer.call(1, b"", HOLD)
     pieces = [bytes((number % 251,)) * 5_000 for number in range(1_000)]
     peer.service.held[0][0].reply_in_parts(pieces)
@@ -240,11 +243,11 @@ def test_large_reply_in_tiny_windows_is_copied_once():
     """CVE-2019-9511: the window is opened byte by byte."""
     peer = Peer(window=0)
     peer.call(1, b"", HOLD)
-    reply = Copied(b"x" * (1 << 20))
-    Copied.count = 0
+    reply = CountingBytes(b"x" * (1 << 20))
+    CountingBytes.count = 0
     peer.service.held[0][0].reply(reply)
     peer.feed(h2.frame(h2.WINDOW_UPDATE, 0, 1, h2.U32.pack(1)) * 500)
-    assert Copied.count <= len(reply)
+    assert CountingBytes.count <= len(reply)
     assert len(peer.replies()[1][0]) == 500
 
 
@@ -255,31 +258,31 @@ def test_window_update_visits_its_stream_only(stream):
     for number in range(1, 1000, 2):
         peer.call(number, b"y" * 3000)
     update = h2.frame(h2.WINDOW_UPDATE, 0, stream, h2.U32.pack(1))
-    assert lines_run(lambda p: p.feed(update * 500), peer) < 100 * 500
+    assert lines_executed(lambda p: p.feed(update * 500), peer) < 100 * 500
 
 
 def test_tiny_connection_window_updates_visit_one_stream_each(peer):
     """500 streams wait for the connection's window, and each byte is used by one of them."""
-    peer.call(1, b"z" * 70_000)  # what it does not send fills the connection's window
+    peer.call(1, b"z" * 70_000)  # this reply exhausts the connection's window
     for number in range(3, 1000, 2):
         peer.call(number, b"y" * 100)
     peer.take()
     update = h2.frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(1))
     peer.send(h2.WINDOW_UPDATE, 0, 1, h2.U32.pack(10_000))
-    assert lines_run(lambda p: p.feed(update * 500), peer) < 100 * 500
+    assert lines_executed(lambda p: p.feed(update * 500), peer) < 100 * 500
     assert sum(len(data) for data, _ in peer.replies().values()) == 500
 
 
 def test_settings_frame_visits_the_streams_once(peer):
-    """However often it changes the initial window: a frame of 16 KiB has room for 2,700 changes."""
+    """One frame of 16 KiB can change the initial window 2,700 times."""
     for number in range(1, 1000, 2):
         peer.call(number, b"x", HOLD)
     changes = b"".join(h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, at) for at in range(2700))
-    assert lines_run(lambda p: p.send(h2.SETTINGS, 0, 0, changes), peer) < 20 * (2700 + 500)
+    assert lines_executed(lambda p: p.send(h2.SETTINGS, 0, 0, changes), peer) < 20 * (2700 + 500)
 
 
 def test_changes_of_the_initial_window_are_limited(peer):
-    """With many streams each change is expensive. Hundreds of them at once end the connection."""
+    """Each change is expensive when many streams are open, so a burst of 200 changes ends the connection."""
     for number in range(1, 20_000, 2):
         peer.call(number, b"x", HOLD)
     change = h2.frame(h2.SETTINGS, 0, 0, h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, 7))
@@ -297,23 +300,23 @@ def test_changes_of_the_initial_window_are_limited(peer):
 
 def test_calls_leave_nothing_behind(peer):
     """After ten thousand calls the connection uses as little memory as before."""
-    widest(peer)
+    open_all_windows(peer)
     for number in (1, 3, 5):
-        peer.call(number, b"x" * 100)  # HPACK's table and the remembered heads have what they will have
+        peer.call(number, b"x" * 100)  # fill the HPACK table and the header cache before measuring
     script = [peer.request(number, ECHO, b"x" * 100) for number in range(7, 20_000, 2)]
     tracemalloc.start()
     try:
         for data in script:
             peer.feed(data)
             peer.connection.sender.output.clear()
-        held, _ = tracemalloc.get_traced_memory()
+        retained_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     assert peer.connection.is_idle
-    assert held < 50_000
+    assert retained_bytes < 50_000
 
 
-# Work in slices, answers as they are taken
+# Time slices and backpressure on replies
 
 
 @pytest.mark.parametrize(
@@ -333,16 +336,19 @@ def test_new_streams_count_for_many_frames(opened):
     assert 0 < len(peer.connection.streams) + len(peer.replies()) <= 7
 
 
-def test_known_calls_are_cheap_in_any_order_of_frames():
+def test_calls_with_cached_headers_are_cheap_in_any_order_of_frames():
     """h2load sends the headers of all calls before their requests."""
     peer = Peer()
     peer.call(1, b"x")
-    peer.call(3, b"x")  # its header block is the one that further calls have
+    peer.call(3, b"x")  # later calls have the same header block as this one
     peer.take()
     frames = [peer.request(number) for number in range(5, 55, 2)]
-    size = frames[0].index(framed(b"x")) - h2.FRAME_BYTES
+    headers_size = frames[0].index(framed(b"x")) - h2.FRAME_BYTES
     peer.connection.receive(
-        b"".join([each[:size] for each in frames] + [each[size:] for each in frames]), peer.now
+        b"".join(
+            [request[:headers_size] for request in frames] + [request[headers_size:] for request in frames]
+        ),
+        peer.now,
     )
     assert len(peer.replies()) == 25
 
@@ -352,88 +358,90 @@ def test_slices_consider_the_size_of_header_blocks():
     blocks = [literal("n", str(at)) + literal("x", "y" * 3_000) for at in range(4)]
     frames = [h2.frame(h2.HEADERS, h2.END_HEADERS, 2 * at + 1, block) for at, block in enumerate(blocks)]
     peer.connection.receive(b"".join(frames), peer.now)
-    assert peer.connection.has_more  # after the first: 150 frames' worth
+    assert peer.connection.has_more  # the first block alone costs as much as 150 frames
     assert len(peer.take()) <= 2
 
 
-class Large:
+class LargeReplies:
     """A method with large replies, which are created only when there is room."""
 
     def __init__(self, size):
-        self.made = 0
+        self.replies_built = 0
         self.answer = b"x" * size
 
     def __call__(self, call, data):
         if call.congested:
             call.when_room(lambda: self(call, data))
             return
-        self.made += 1
+        self.replies_built += 1
         call.reply(self.answer)
 
 
-def with_large(limits, call_metrics=None):
-    large = Large(10_000)
+def peer_with_large_replies(limits, call_metrics=None):
+    large = LargeReplies(10_000)
     methods = {"/test.Test/Large": UnaryMethod(large)}
     return Peer(limits, window=0, call_metrics=call_metrics, methods=methods), large
 
 
-def written(peer):
-    """Tells the connection that its output was written, as the protocol does."""
-    found = {}
+def drain(peer):
+    """Takes all output and resumes the connection, as the protocol does. Returns the merged replies by stream."""
+    merged = {}
     while peer.connection.sender.output:
         for stream, (data, headers) in peer.replies().items():
-            before = found.get(stream, (b"", {}))
-            found[stream] = before[0] + data, before[1] | headers
+            before = merged.get(stream, (b"", {}))
+            merged[stream] = before[0] + data, before[1] | headers
         peer.connection.resume()
-    return found
+    return merged
 
 
 def test_no_more_replies_for_a_client_that_does_not_read():
-    peer, large = with_large(Limits(congested_bytes=100_000))
+    peer, large = peer_with_large_replies(Limits(congested_bytes=100_000))
     for number in range(1, 101, 2):
         peer.call(number, b"q", "/test.Test/Large")
-    written(peer)
-    assert large.made == 10  # with the one that goes beyond
+    drain(peer)
+    assert large.replies_built == 10  # including the reply that reaches the limit
     reset(peer, 99)
-    widest(peer)
+    open_all_windows(peer)
     peer.connection.resume()
-    answers = written(peer)
-    assert large.made == 49  # all but the one whose caller has gone
-    assert [len(data) for data, _ in answers.values()].count(10_005) == 39  # the first ten went before
+    answers = drain(peer)
+    assert large.replies_built == 49  # all except the call that was reset
+    # The first ten replies were already taken by open_all_windows().
+    assert [len(data) for data, _ in answers.values()].count(10_005) == 39
     assert peer.connection.is_idle
 
 
 def test_no_large_replies_to_calls_that_are_reset_in_the_same_read():
     """Otherwise some calls of a rapid reset would be answered with a MiB each, while their resets wait for the next
     slice."""
-    peer, large = with_large(Limits(slice_frames=7))  # one frame or call at a time
-    widest(peer)
+    peer, large = peer_with_large_replies(Limits(slice_frames=7))  # one frame or call at a time
+    open_all_windows(peer)
     attack = b"".join(
         peer.request(number, "/test.Test/Large")
         + h2.frame(h2.RST_STREAM, 0, number, h2.U32.pack(h2.CANCEL)) * (number != 401)
         for number in range(1, 403, 2)
     )
     peer.connection.receive(attack, peer.now)
-    made = []
+    replies_built = []
     while peer.connection.has_more:
         peer.take()
         peer.connection.resume()
         peer.connection.receive(b"", peer.now)
-        made.append(large.made)
+        replies_built.append(large.replies_built)
     peer.take()
     peer.connection.resume()
-    assert made[-1] <= 12  # until it was clear who this is
-    assert large.made == made[-1] + 1
+    assert replies_built[-1] <= 12  # only before the server has noticed the resets
+    assert large.replies_built == replies_built[-1] + 1
 
 
 def test_limit_over_all_clients_that_do_not_read():
     limits, call_metrics = Limits(congested_bytes=100_000, congested_bytes_of_all=150_000), CallMetrics()
-    peers = [with_large(limits, call_metrics) for _ in range(20)]
+    peers = [peer_with_large_replies(limits, call_metrics) for _ in range(20)]
     for peer, _ in peers:
         for number in range(1, 101, 2):
             peer.call(number, b"q", "/test.Test/Large")
-        written(peer)
-    assert sum(large.made for _, large in peers) <= 16 + 20  # what is shared, and one for each
+        drain(peer)
+    # The shared allowance, plus one reply per client.
+    assert sum(large.replies_built for _, large in peers) <= 16 + 20
     for peer, _ in peers:
         while peer.connection.lost():
             pass
@@ -442,13 +450,15 @@ def test_limit_over_all_clients_that_do_not_read():
 
 def test_defaults_are_consistent():
     limits = Limits()
-    # As etcd: --max-request-bytes and its 512 KiB on top.
+    # As in etcd, the limit is --max-request-bytes plus 512 KiB.
     assert limits.max_message_bytes == 1_572_864 + 524_288
     assert limits.stream_window_bytes > limits.max_message_bytes + 5  # no update within a unary request
     assert limits.max_message_bytes > h2.MAX_FRAME_BYTES  # a message in one frame is not measured again
     assert h2.DEFAULT_WINDOW < limits.stream_window_bytes < limits.connection_window_bytes <= h2.WINDOW_MAX
-    assert limits.connection_window_bytes > 1 << 20  # given back by the MiB: a smaller one would never be
-    assert limits.header_block_bytes >= h2.MAX_FRAME_BYTES  # or a HEADERS frame could be too large by itself
+    # Updates are sent per MiB, so a smaller window would stall.
+    assert limits.connection_window_bytes > 1 << 20
+    # Otherwise a single HEADERS frame could exceed the limit.
+    assert limits.header_block_bytes >= h2.MAX_FRAME_BYTES
     assert limits.partial_bytes > limits.max_message_bytes
     assert limits.queued_bytes > limits.max_message_bytes
     assert limits.keepalive_min_time_s < limits.keepalive_timeout_s < limits.keepalive_interval_s

@@ -12,7 +12,7 @@ LIST_BYTES_MAX = 6_000
 NAMES = (b":path", b":method", b"grpc-timeout", b"te", b"", b"n" * 130)
 
 
-def some_block(random, encoder):
+def random_block(random, encoder):
     if random.random() < 0.05:
         encoder.header_table_size = random.choice((0, 31, 100, 1_000, 4096))
     fields = []
@@ -36,7 +36,7 @@ def test_agrees_with_the_hpack_package(seed):
     for _ in range(40):
         encoder, ours, theirs = Encoder(), HeaderDecoder(LIST_BYTES_MAX), Decoder(LIST_BYTES_MAX)
         for _ in range(30):
-            block = some_block(random, encoder)
+            block = random_block(random, encoder)
             if random.random() < 0.1:
                 block = corrupted(random, block)
             before = list(theirs.header_table.dynamic_entries), theirs.header_table_size

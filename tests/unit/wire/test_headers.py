@@ -49,7 +49,7 @@ def test_method_of_a_request(name):
         ("250m", 0.25),
         ("7u", 7e-6),
         ("1n", 1e-9),
-        ("99999999H", 99_999_999 * 3600.0),  # eight digits are the most
+        ("99999999H", 99_999_999 * 3600.0),  # the maximum is eight digits
     ],
 )
 def test_timeouts(text, seconds):
@@ -79,7 +79,7 @@ INVALID_VERSION = {"grpc-status": "3", "grpc-message": "etcdserver: invalid clie
         ({":path": ECHO + "/"}, {"grpc-status": "12"}),
         ({":path": "/ü%\n"}, {"grpc-status": "12"}),
         *(({"grpc-timeout": text}, {"grpc-status": "13"}) for text in INVALID_TIMEOUTS),
-        # Not in UTF-8. So does etcd from 3.6 on.
+        # A version that is not valid UTF-8 is rejected, as in etcd 3.6 and later.
         *(({"client-api-version": text}, INVALID_VERSION) for text in ("3.5\xff", "\xc3")),
     ],
 )
@@ -91,10 +91,10 @@ def test_refusals(changes, expected):
     assert next(iter(reply)) == ":status"  # pseudo-headers come first
 
 
-def test_what_else_is_accepted():
+def test_content_subtypes_gzip_and_valid_versions_are_accepted():
     assert read(content_type="application/grpc+proto").refusal is None
     assert read(grpc_encoding="gzip").encoding == b"gzip"
-    # The metric's truncated value may end within a character.
+    # The second version is truncated for the metric's label, possibly within a character.
     for version in ("3.5.21", ("ü" * 40).encode().decode("latin-1")):
         assert read(client_api_version=version).refusal is None
 
@@ -111,7 +111,7 @@ def test_metadata_that_is_not_utf_8():
     assert head.metadata["ÿ"] == "\N{REPLACEMENT CHARACTER}("
 
 
-# What is remembered
+# The header cache
 
 
 def test_cache_is_limited():
@@ -120,9 +120,10 @@ def test_cache_is_limited():
     first = [reader.read(block) for block in blocks]
     assert [reader.read(block) is head for block, head in zip(blocks, first)] == [True, True, False]
     reader, large = HeadReader(METHODS, Limits()), plain(REQUEST | {"note": "x" * 12_000})
-    assert reader.read(large) is not reader.read(large), "a thousand of them would be 12 MB"
+    assert reader.read(large) is not reader.read(large), "large blocks are not cached: 1,000 would take 12 MB"
 
 
+# HPACK bytes: references to the two newest entries of the dynamic table, and updates of the table's size.
 INDEXED_62, INDEXED_63 = b"\xbe", b"\xbf"
 TABLE_OF_0, TABLE_OF_100, TABLE_OF_4096 = b"\x20", b"\x3f\x45", b"\x3f\xe1\x1f"
 
@@ -140,26 +141,27 @@ FIRST, SECOND = insert("note", "first" + "x" * 100), insert("note", "second")
     [
         # The same byte, 62, always refers to the newest entry.
         (FIRST, INDEXED_62, SECOND, "second"),
-        (FIRST, INDEXED_62, TABLE_OF_0 + TABLE_OF_4096 + SECOND, "second"),  # as many as before, all others
-        (FIRST, INDEXED_62, insert("filler", "x" * 4000) + SECOND, "second"),  # evicts
+        # Same number of entries, different content.
+        (FIRST, INDEXED_62, TABLE_OF_0 + TABLE_OF_4096 + SECOND, "second"),
+        (FIRST, INDEXED_62, insert("filler", "x" * 4000) + SECOND, "second"),  # the filler evicts FIRST
         (FIRST, INDEXED_62, TABLE_OF_0 + TABLE_OF_4096, None),
-        # The newest entry and the size of the table are the same, so only the number of entries shows it.
+        # The newest entry and the table's size stay the same. Only the number of entries shows the change.
         (FIRST + SECOND, INDEXED_63, TABLE_OF_100 + TABLE_OF_4096, None),
     ],
 )
 def test_cached_index_is_invalid_after_a_change_of_the_table(before, index, change, after):
-    """after: what the index refers to then; None: to nothing, which is an error."""
+    """`after` is the value at the index after the change, or None if the index has become invalid."""
     reader = HeadReader(METHODS, Limits())
     reader.read(before)
-    asks = plain(REQUEST) + index
+    request = plain(REQUEST) + index
     for _ in range(2):
-        assert reader.read(asks).metadata["note"].startswith("first")
+        assert reader.read(request).metadata["note"].startswith("first")
     reader.read(change)
     if after:
-        assert reader.read(asks).metadata["note"] == after
+        assert reader.read(request).metadata["note"] == after
     else:
         with pytest.raises(ConnectionFault) as fault:
-            reader.read(asks)
+            reader.read(request)
         assert fault.value.code == COMPRESSION_ERROR
 
 
@@ -167,7 +169,7 @@ def test_block_that_changes_the_size_of_the_table_is_not_cached():
     reader = HeadReader(METHODS, Limits())
     for block in (TABLE_OF_100, TABLE_OF_4096, TABLE_OF_100):
         reader.read(block)
-    reader.read(insert("note", "x" * 100))  # more than the table takes: it stays empty
+    reader.read(insert("note", "x" * 100))  # too large for the table, which stays empty
     with pytest.raises(ConnectionFault):
         reader.read(plain(REQUEST) + INDEXED_62)
 
@@ -198,8 +200,8 @@ def test_malformed_header_blocks(block):
 def test_literals_of_every_length(size):
     decoder = Decoder()
     name, value = "n" * size, "v" * (60_000 - size)
-    (found,) = decoder.decode(literal(name, value), raw=True)
-    assert (found[0], found[1]) == (name.encode(), value.encode())
+    (field,) = decoder.decode(literal(name, value), raw=True)
+    assert (field[0], field[1]) == (name.encode(), value.encode())
     assert len(decoder.header_table.dynamic_entries) == 0
 
 

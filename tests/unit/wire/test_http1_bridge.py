@@ -19,7 +19,7 @@ GET = ((b":method", b"GET"), (b":scheme", b"https"), (b":path", b"/version"), (b
 def test_request_head():
     fields = [*GET, (b"cookie", b"a=1"), (b"accept", b"*/*"), (b"cookie", b"b=2"), (b"te", b"trailers")]
     assert request_head(fields, has_body=False) == (
-        # 8.2.3
+        # 8.2.3: cookie fields are joined.
         b"GET /version HTTP/1.1\r\nhost: h:1\r\naccept: */*\r\ncookie: a=1; b=2\r\nconnection: close\r\n\r\n"
     )
     assert b"transfer-encoding: chunked\r\n" in request_head([*GET, (b"content-length", b"5")], has_body=True)
@@ -48,7 +48,7 @@ def test_malformed_requests(fields):
 
 
 def replies(data, *, to_head=False, size=1):
-    """Status codes, body, and whether the reply is complete, of data in fragments of a size."""
+    """Parses `data` in fragments of `size` bytes. Returns the status codes, the body and whether the reply ended."""
     reader, parts = ReplyReader(to_head=to_head), []
     for at in range(0, len(data), size):
         parts += reader.feed(data[at : at + size])
@@ -70,12 +70,12 @@ def test_reply_reader_with_any_fragmentation(size):
 
 
 class Server(asyncio.Protocol):
-    """An HTTP/1.1 server that behaves as the path says."""
+    """An HTTP/1.1 server whose behavior depends on the request path."""
 
-    made: list[Server]
+    instances: list[Server]
 
     def __init__(self):
-        self.made.append(self)
+        self.instances.append(self)
         self.request = b""
         self.lost = []
         self.pauses = 0
@@ -137,7 +137,7 @@ class Client(Peer):
 
 @pytest.fixture
 async def client():
-    Server.made = []
+    Server.instances = []
     sock = socket.create_server(("127.0.0.1", 0))
     sock.setblocking(False)
     listening = await serve(sock, {}, http1_factory=Server, limits=Limits(stream_window_bytes=1 << 16))
@@ -151,13 +151,13 @@ async def test_get(client):
     client.get(1, "/version")
     head = await client.frame(h2.HEADERS)
     assert client.headers_of(head) == {":status": "404", "content-length": "2"}, (
-        "no connection: close (8.2.2)"
+        "8.2.2: the connection header is removed"
     )
     assert (await client.frame(h2.DATA)).payload == b"no"
     assert (await client.frame(h2.DATA)).flags == h2.END_STREAM
     client.get(3, "/again")
     assert (await client.frame(h2.HEADERS)).stream == 3
-    assert Server.made[0].lost == [None]
+    assert Server.instances[0].lost == [None]
 
 
 async def test_request_body_is_forwarded(client):
@@ -165,13 +165,13 @@ async def test_request_body_is_forwarded(client):
     client.send(h2.DATA, 0, 1, b"abc")
     client.send(h2.DATA, h2.END_STREAM, 1, b"de")
     await client.frame(h2.HEADERS)
-    assert Server.made[0].request.endswith(b"\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n")
+    assert Server.instances[0].request.endswith(b"\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n")
 
 
 async def test_malformed_request_is_answered_without_the_server(client):
     client.get(1, "/version", upgrade="websocket")
     assert client.headers_of(await client.frame(h2.HEADERS))[":status"] == "400"  # 8.1.1
-    assert Server.made == []
+    assert Server.instances == []
 
 
 async def test_incomplete_reply_resets_the_stream(client):
@@ -183,14 +183,14 @@ async def test_incomplete_reply_resets_the_stream(client):
 
 async def test_the_server_waits_for_a_client_that_does_not_read(client):
     client.get(1, "/much")
-    taken = 0
-    while taken < h2.DEFAULT_WINDOW:
-        taken += len((await client.frame(h2.DATA)).payload)
-    assert Server.made[0].pauses == 0, "the whole reply was written at once"
+    received = 0
+    while received < h2.DEFAULT_WINDOW:
+        received += len((await client.frame(h2.DATA)).payload)
+    assert Server.instances[0].pauses == 0, "the whole reply was written at once"
     client.send(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(1 << 24))
     client.send(h2.WINDOW_UPDATE, 0, 1, h2.U32.pack(1 << 24))
-    while taken < 3_000_000:
-        taken += len((await client.frame(h2.DATA)).payload)
+    while received < 3_000_000:
+        received += len((await client.frame(h2.DATA)).payload)
 
 
 async def test_window_opens_only_when_the_server_reads(client):
@@ -200,7 +200,7 @@ async def test_window_opens_only_when_the_server_reads(client):
     client.send(h2.PING, 0, 0, bytes(8))
     while (frame := await client.frame(h2.PING, h2.WINDOW_UPDATE)).kind != h2.PING:
         assert frame.stream == 0
-    (server,) = Server.made
+    (server,) = Server.instances
     assert len(server.request) < 1000
     server.transport.resume_reading()
     while (await client.frame(h2.WINDOW_UPDATE)).stream != 1:
@@ -212,4 +212,4 @@ async def test_a_reset_ends_the_request(client):
     client.send(h2.RST_STREAM, 0, 1, h2.U32.pack(h2.CANCEL))
     client.get(3, "/version")
     await client.frame(h2.HEADERS)
-    assert isinstance(Server.made[0].lost[0], ConnectionResetError)
+    assert isinstance(Server.instances[0].lost[0], ConnectionResetError)

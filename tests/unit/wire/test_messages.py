@@ -13,8 +13,8 @@ from kvstore.transport.wire.messages import MessageFault, MessageReader
 from tests.unit.wire.peer import framed
 
 
-def packed(data):
-    """Compressed without the current time, which gzip would write and which would make test names differ."""
+def compressed(data):
+    """Compresses without gzip's timestamp, which would make the test IDs differ between runs."""
     return gzip.compress(data, mtime=0)
 
 
@@ -26,25 +26,25 @@ def test_any_fragmentation(messages, cuts):
     data = b"".join(map(framed, messages))
     edges = sorted({0, len(data), *(cut for cut in cuts if cut < len(data))})
     reader = MessageReader(5_000, b"identity")
-    found = []
+    received = []
     for begin, end in pairwise(edges):
-        found += reader.feed(data[begin:end])
-        assert reader.partial_bytes == end - sum(map(len, map(framed, found)))
-    assert found == messages
+        received += reader.feed(data[begin:end])
+        assert reader.partial_bytes == end - sum(map(len, map(framed, received)))
+    assert received == messages
 
 
 def test_memory_of_tiny_fragments():
-    """Stored one by one, fragments of two bytes would take twenty times as much."""
+    """Two-byte fragments would take twenty times their size if each were stored separately."""
     reader, piece = MessageReader(1 << 20, b"identity"), b"xy"
     reader.feed(framed(b"x" * (1 << 20))[:5])
     tracemalloc.start()
     try:
         for _ in range(50_000):
             reader.feed(piece[:1] + piece[1:])
-        held, _ = tracemalloc.get_traced_memory()
+        retained_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert held < 150_000
+    assert retained_bytes < 150_000
 
 
 def test_too_long_message_is_refused_by_its_prefix():
@@ -56,7 +56,7 @@ def test_too_long_message_is_refused_by_its_prefix():
 
 def test_message_of_exactly_the_limit():
     reader = MessageReader(100, b"gzip")
-    assert reader.feed(framed(b"x" * 100) + framed(packed(b"y" * 100), 1)) == [b"x" * 100, b"y" * 100]
+    assert reader.feed(framed(b"x" * 100) + framed(compressed(b"y" * 100), 1)) == [b"x" * 100, b"y" * 100]
 
 
 @pytest.mark.parametrize(
@@ -65,11 +65,11 @@ def test_message_of_exactly_the_limit():
         (b"identity", b"x", Status.INTERNAL, "compressed flag set with identity"),
         (b"gzip", b"", Status.INTERNAL, "unexpected EOF"),
         (b"gzip", b"not gzip at all", Status.INTERNAL, "failed to decompress"),
-        # Its data, not its checksum.
-        (b"gzip", packed(b"x" * 50)[:-9], Status.INTERNAL, "unexpected EOF"),
-        (b"gzip", packed(b"x" * 50)[:-8] + b"\0" * 8, Status.INTERNAL, "incorrect data check"),
-        (b"gzip", packed(b"x" * 101), Status.RESOURCE_EXHAUSTED, r"larger than max \(101 vs. 100\)"),
-        (b"gzip", packed(b"x" * 40_000), Status.RESOURCE_EXHAUSTED, r"larger than max \(101 vs. 100\)"),
+        # The cut removes the 8-byte trailer and the last byte of the compressed data.
+        (b"gzip", compressed(b"x" * 50)[:-9], Status.INTERNAL, "unexpected EOF"),
+        (b"gzip", compressed(b"x" * 50)[:-8] + b"\0" * 8, Status.INTERNAL, "incorrect data check"),
+        (b"gzip", compressed(b"x" * 101), Status.RESOURCE_EXHAUSTED, r"larger than max \(101 vs. 100\)"),
+        (b"gzip", compressed(b"x" * 40_000), Status.RESOURCE_EXHAUSTED, r"larger than max \(101 vs. 100\)"),
     ],
 )
 def test_invalid_compressed_messages(encoding, data, status, reason):

@@ -24,11 +24,11 @@ __all__ = ["sides"]
 
 @pytest.fixture
 def side(sides):
-    """One whose client has sent its preface."""
+    """Returns a connection whose client has sent its preface."""
     return sides(greet=True)
 
 
-# Who is there
+# Protocol detection
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 23, 24, 25])
@@ -52,7 +52,7 @@ def test_http_1_server_gets_every_byte(sides, request_line, size):
         side.receive(request_line[at : at + size])
     assert side.http1.data == request_line
     assert side.connections == set()
-    assert side.loop.waiting == 0  # the preface's timer is not HTTP/1.1's
+    assert side.loop.waiting == 0  # the preface timer does not apply to HTTP/1.1
     side.transport.close()
     side.loop.run()
     assert side.http1.is_lost
@@ -66,7 +66,7 @@ def test_http_1_server_gets_every_byte(sides, request_line, size):
     ],
 )
 def test_other_protocols_are_closed_silently(sides, data, http1):
-    """http1: whether there is a server for it."""
+    """`http1` says whether the listener also serves HTTP/1.1."""
     side = sides(http1=http1)
     side.receive(data)
     side.loop.run()
@@ -89,7 +89,7 @@ def test_preface_timeout(sides, beginning):
 # Writing
 
 
-def test_replies_of_one_turn_are_one_write(side):
+def test_replies_of_one_iteration_are_one_write(side):
     side.receive(b"".join(side.request(number, HOLD) for number in range(1, 21, 2)))
     assert side.transport.writes == []
     for call, message in side.service.held:
@@ -99,7 +99,7 @@ def test_replies_of_one_turn_are_one_write(side):
     assert len(side.transport.writes) == 1
     assert side.kinds() == [h2.HEADERS, h2.DATA, h2.HEADERS] * 10
     side.receive(side.request(21, ECHO) + side.request(23, ECHO))
-    assert len(side.transport.writes) == 1, "at once, as they were answered at once"
+    assert len(side.transport.writes) == 1, "immediate replies are written immediately"
 
 
 def test_a_full_socket_holds_messages_back(side):
@@ -137,8 +137,8 @@ def test_connection_above_the_limit_of_queued_replies_is_aborted(sides):
     assert side.loop.waiting == 0
 
 
-def test_calls_of_a_lost_connection_end_over_several_turns(side):
-    """Ending ten thousand at once took 15 ms, and more with watches."""
+def test_calls_of_a_lost_connection_end_over_several_iterations(side):
+    """Ending 10,000 calls in one iteration would take 15 ms, and longer for watches."""
     side.receive(b"".join(side.request(number, HOLD, grpc_timeout="5S") for number in range(1, 2001, 2)))
     side.loop.run()
     side.protocol.connection_lost(None)
@@ -151,7 +151,7 @@ def test_calls_of_a_lost_connection_end_over_several_turns(side):
     assert side.loop.waiting == 0
 
 
-def test_an_exception_in_the_end_of_one_call_keeps_no_other_from_ending(side):
+def test_an_exception_while_canceling_one_call_does_not_affect_the_others(side):
     for stream in (1, 3):
         side.receive(h2.frame(h2.HEADERS, h2.END_HEADERS, stream, side.client.head(CHAT)))
     side.service.chats[0].on_cancel = lambda: {}["nobody expects it"]
@@ -160,14 +160,14 @@ def test_an_exception_in_the_end_of_one_call_keeps_no_other_from_ending(side):
     assert side.service.ends == ["cancelled"] * 2
 
 
-def test_nobody_waits_for_a_service_that_has_raised_an_exception(side):
-    side.service.held = None  # it cannot append to it
+def test_an_exception_in_a_service_aborts_the_connection(side):
+    side.service.held = None  # makes the Hold method raise
     with pytest.raises(AttributeError):
         side.receive(side.request(1, HOLD))
     assert side.transport.end == "aborted"
 
 
-# Time
+# Deadlines and keepalive
 
 
 def test_one_timer_for_all_deadlines(side):
@@ -188,7 +188,7 @@ def test_one_timer_for_all_deadlines(side):
 
 
 def test_no_call_ends_before_its_deadline(side):
-    """The event loop's clock is cut to milliseconds, and the client's is not."""
+    """The event loop's clock is truncated to milliseconds, but the client's clock is not."""
     side.loop.time = lambda: math.floor(side.loop.now * 1000) / 1000
     for number in range(1, 100, 2):
         side.loop.run(0.00037)
@@ -230,37 +230,37 @@ def test_keepalive_pings_only_idle_clients(sides):
 
 
 @pytest.mark.parametrize(
-    ("flood", "is_read_at_once"),
+    ("flood", "is_read_immediately"),
     [
         (h2.frame(h2.PRIORITY, 0, 1, b"\0" * 5) * 9, False),
-        (h2.frame(h2.PING, 0, 0, b"12345678") * 5, True),  # too often, but not much
+        (h2.frame(h2.PING, 0, 0, b"12345678") * 5, True),  # too frequent, but not a flood
         (h2.frame(h2.PUSH_PROMISE, 0, 1), True),
     ],
     ids=["flood", "pings", "fault"],
 )
-def test_penalty_after_a_flood(sides, flood, is_read_at_once):
+def test_penalty_after_a_flood(sides, flood, is_read_immediately):
     side = sides(Limits(control_frames_burst=8), greet=True)
     side.receive(flood)
     assert (side.kinds()[-1], side.transport.end) == (h2.GOAWAY, "closed")
-    again = sides(after=side)
-    again.receive(START + again.request(1, ECHO))  # uvloop reads once, whatever it was asked for
+    reconnected = sides(after=side)
+    reconnected.receive(START + reconnected.request(1, ECHO))  # uvloop reads once even if reading is paused
     side.loop.run()
-    assert again.transport.reading == is_read_at_once
-    assert bool(again.transport.writes) == is_read_at_once
+    assert reconnected.transport.reading == is_read_immediately
+    assert bool(reconnected.transport.writes) == is_read_immediately
     side.loop.run(Limits().penalty_s + 0.1)
-    assert again.transport.reading
-    again.receive(again.request(3, ECHO))
+    assert reconnected.transport.reading
+    reconnected.receive(reconnected.request(3, ECHO))
     side.loop.run()
-    assert again.kinds().count(h2.DATA) == 2
+    assert reconnected.kinds().count(h2.DATA) == 2
 
 
 def test_buffer_during_a_penalty_is_limited(sides):
     side = sides(Limits(control_frames_burst=8), greet=True)
     side.receive(h2.frame(h2.PRIORITY, 0, 1, b"\0" * 5) * 9)
-    again = sides(after=side)
-    again.receive(START + b"x" * PENALTY_BUFFER_BYTES_MAX)
+    reconnected = sides(after=side)
+    reconnected.receive(START + b"x" * PENALTY_BUFFER_BYTES_MAX)
     side.loop.run(Limits().penalty_s + 0.1)
-    assert (again.transport.end, again.transport.writes) == ("closed", [])
+    assert (reconnected.transport.end, reconnected.transport.writes) == ("closed", [])
 
 
 def test_reading_yields_after_a_large_read(side):
@@ -275,24 +275,24 @@ def test_reading_yields_after_a_large_read(side):
     assert len(side.service.held) == 10
 
 
-def unfinished(client, count=5, first=1):
-    """Data of so many messages of a mebibyte, each without its last byte."""
+def unfinished_messages(client, count=5, first=1):
+    """Returns the frames of `count` messages of 1 MiB, each without its last byte."""
     numbers = range(first, first + 2 * count, 2)
-    begun = [h2.frame(h2.HEADERS, h2.END_HEADERS, number, client.head(HOLD)) for number in numbers]
+    heads = [h2.frame(h2.HEADERS, h2.END_HEADERS, number, client.head(HOLD)) for number in numbers]
     data = framed(b"x" * (1 << 20))[:-1]
     pieces = [data[at : at + h2.MAX_FRAME_BYTES] for at in range(0, len(data), h2.MAX_FRAME_BYTES)]
     return b"".join(
         head + b"".join(h2.frame(h2.DATA, 0, number, piece) for piece in pieces)
-        for number, head in zip(numbers, begun)
+        for number, head in zip(numbers, heads)
     )
 
 
-def opened(client):
+def many_open_streams(client):
     numbers = range(1, 2 * 1_001 + 1, 2)
     return b"".join(h2.frame(h2.HEADERS, h2.END_HEADERS, number, client.head(CHAT)) for number in numbers)
 
 
-def reset(client):
+def reset_streams(client):
     head, cancel = client.head(CHAT), h2.U32.pack(h2.CANCEL)
     return b"".join(
         h2.frame(h2.HEADERS, h2.END_HEADERS, number, head) + h2.frame(h2.RST_STREAM, 0, number, cancel)
@@ -300,14 +300,14 @@ def reset(client):
     )
 
 
-@pytest.mark.parametrize("throttle_factor", [unfinished, opened, reset])
-def test_throttled_client_is_read_after_a_delay(side, throttle_factor):
-    data = throttle_factor(side.client)
+@pytest.mark.parametrize("make_frames", [unfinished_messages, many_open_streams, reset_streams])
+def test_throttled_client_is_read_after_a_delay(side, make_frames):
+    data = make_frames(side.client)
     half = len(data) // 2
     side.receive(data[:half])
     side.loop.run()
     assert side.transport.reading
-    side.protocol._read_queue.begin(1, side.loop.time())  # somebody else
+    side.protocol._read_queue.begin(1, side.loop.time())  # another client is active
     side.receive(data[half:] + side.request(5_001, ECHO))
     side.loop.run()
     assert not side.transport.reading
@@ -318,32 +318,32 @@ def test_throttled_client_is_read_after_a_delay(side, throttle_factor):
 
 def test_delay_grows_with_the_memory_in_use(side):
     connection = side.protocol._connection
-    connection.receive(unfinished(side.client, 3), 0.0)
+    connection.receive(unfinished_messages(side.client, 3), 0.0)
     while connection.has_more:
         connection.receive(b"", 0.0)
     assert connection.throttle_factor == 1.0
-    connection.receive(unfinished(side.client, 20, first=21), 0.0)
+    connection.receive(unfinished_messages(side.client, 20, first=21), 0.0)
     while connection.has_more:
         connection.receive(b"", 0.0)
-    assert 5.5 < connection.throttle_factor < 6.0  # 23 MiB, of which 4 are nothing unusual
+    assert 5.5 < connection.throttle_factor < 6.0  # 23 MiB divided by 4 MiB
 
 
 def test_no_delay_without_other_clients(side):
     side.loop.run(2 * THROTTLE_ONLY_IF_OTHERS_WITHIN_S)
-    side.receive(unfinished(side.client))
+    side.receive(unfinished_messages(side.client))
     side.loop.run()
     assert side.transport.reading
 
 
 def test_large_replies_are_delayed_only_for_slow_clients(sides):
     side = sides(Limits(turn_bytes=50_000), greet=True)
-    made = []
+    reply_times = []
 
     def answer(call):
         if call.congested:
             call.when_room(lambda: answer(call))
         else:
-            made.append(side.loop.time())
+            reply_times.append(side.loop.time())
             call.reply(b"x" * 60_000)
 
     side.receive(b"".join(side.request(number, HOLD) for number in range(1, 9, 2)))
@@ -351,43 +351,43 @@ def test_large_replies_are_delayed_only_for_slow_clients(sides):
     for call, _ in side.service.held:
         answer(call)
     side.loop.run()
-    assert made == [began] * 2  # the first fits the window, the second does not
+    assert reply_times == [began] * 2  # the first fits the window, the second does not
     side.loop.run(THROTTLE_DELAY_S / 2)
-    assert len(made) == 2
+    assert len(reply_times) == 2
     side.receive(h2.frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(1 << 20)))
     side.loop.run()
-    assert len(made) == 4
+    assert len(reply_times) == 4
 
 
 def test_large_replies_continue_when_all_frames_are_handled(side):
-    asked = []
-    made = []
+    seen_calls = []
+    replied = []
 
     def answer(call):
         if call.congested:
             call.when_room(lambda: answer(call))
         else:
-            made.append(asked.index(call))
+            replied.append(seen_calls.index(call))
             call.reply(b"x")
 
-    def attend():
-        """Works off the service's queue, as a service that has to wait for others."""
-        for call, _ in side.service.held[len(asked) :]:
-            asked.append(call)
+    def serve_pending():
+        """Handles the calls that have arrived, and polls for more, like a service that replies asynchronously."""
+        for call, _ in side.service.held[len(seen_calls) :]:
+            seen_calls.append(call)
             answer(call)
         if side.protocol._connection is not None and side.protocol._connection.has_more:
-            assert not made
-            side.loop.call_later(THROTTLE_DELAY_S / 2, attend)
+            assert not replied
+            side.loop.call_later(THROTTLE_DELAY_S / 2, serve_pending)
 
-    data = reset(side.client)
+    data = reset_streams(side.client)
     data += b"".join(side.request(number, HOLD) for number in range(1_001, 1_201, 2))
     side.receive(data)
-    side.loop.call_soon(attend)
+    side.loop.call_soon(serve_pending)
     side.loop.run(1)
-    assert sorted(made) == list(range(100))
+    assert sorted(replied) == list(range(100))
 
 
-# Ending
+# Closing
 
 
 @pytest.mark.parametrize(("greet", "frames"), [(True, [h2.GOAWAY]), (False, [])])
@@ -422,20 +422,20 @@ def test_end_of_file_closes_the_connection(sides):
     assert not sides(greet=True).protocol.eof_received()
 
 
-def connections():
+def count_connections():
     return sum(type(each) is Connection for each in gc.get_objects())
 
 
 def test_a_closed_connection_is_freed_without_the_garbage_collector(side):
-    """A member's collector visits objects only while they are new (spare_survivors in server/member.py)."""
+    """A member's garbage collector visits only new objects (see spare_survivors in member/server/member.py)."""
     side.receive(side.request(1, ECHO))
     side.loop.run()
     gc.collect()
     gc.disable()
     try:
-        before = connections()
+        before = count_connections()
         side.transport.close()
         side.loop.run()
-        assert connections() == before - 1
+        assert count_connections() == before - 1
     finally:
         gc.enable()

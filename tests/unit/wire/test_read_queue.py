@@ -21,21 +21,21 @@ __all__ = ["sides"]
 
 
 def test_each_iteration_has_a_limit_and_new_connections_go_first():
-    """Two pieces take a little longer than there is time."""
+    """Each step takes 0.6 of a time slice, so two steps exhaust the slice."""
     loop, done = FakeLoop(), []
     queue = ReadQueue(loop, TimeSlice(SLICE_S, count(0, 0.6 * SLICE_S).__next__, loop.call_soon))
 
     def work(name, times):
-        def go_on():
+        def step():
             nonlocal times
             times -= 1
             done.append(name)
             queue.begin(1, 0.0)
             queue.time.spend()
             if times:
-                queue.add(go_on)
+                queue.add(step)
 
-        return go_on
+        return step
 
     for name in "ab":
         queue.add(work(name, 3))
@@ -45,7 +45,7 @@ def test_each_iteration_has_a_limit_and_new_connections_go_first():
         queue.add(work(name, 1), is_new=True)
     done.clear()
     loop.iterate()
-    assert done == ["x", "y", "a"], "those with much to do are not forgotten"
+    assert done == ["x", "y", "a"], "busy connections are not starved"
     loop.iterate()
     assert done[3:] == ["z", "b"]
     while loop.waiting:
@@ -59,22 +59,22 @@ def test_input_of_many_connections_is_handled_late_and_in_order(sides):
     connections = [first, *[sides(greet=True, after=first) for _ in range(30)]]
     messages = [b"%d" % number for number in range(Limits().slice_frames // 2)]
     for side in connections:
-        requests = [side.request(2 * number + 1, HOLD, each) for number, each in enumerate(messages)]
+        requests = [side.request(2 * number + 1, HOLD, message) for number, message in enumerate(messages)]
         half = len(requests) // 2
         side.receive(b"".join(requests[:half]))
         side.receive(b"".join(requests[half:]))
     late = [side for side in connections if side.protocol._late]
-    assert late and not late[-1].service.held, "there was no time for all"
+    assert late and not late[-1].service.held, "some connections must be deferred"
     new = sides(after=first)
     new.receive(START + new.request(1, HOLD, b"new"))
     late[0].transport.close()
     first.loop.run(1.0)
     for side in (*connections, new):
-        heard = [data for _, data in side.service.held]
+        received = [data for _, data in side.service.held]
         if side is not late[0]:
-            assert heard == ([b"new"] if side is new else messages)
+            assert received == ([b"new"] if side is new else messages)
         else:
-            assert heard == messages[: len(heard)]
+            assert received == messages[: len(received)]
 
 
 def test_writes_in_the_next_iteration_or_on_request():
@@ -91,15 +91,15 @@ def test_writes_in_the_next_iteration_or_on_request():
     assert written == ["a", "b", "c"]
 
 
-@pytest.mark.parametrize("shared", [ReadQueue, WriteScheduler])
-def test_an_exception_of_one_connection_does_not_stop_the_others(shared):
+@pytest.mark.parametrize("queue_class", [ReadQueue, WriteScheduler])
+def test_an_exception_of_one_connection_does_not_stop_the_others(queue_class):
     loop, done = FakeLoop(), []
-    queue = shared(loop)
+    queue = queue_class(loop)
     queue.add(lambda: done.append(1 // 0))
     queue.add(lambda: done.append(1))
     loop.iterate()
     assert done == [1]
-    assert [type(each["exception"]) for each in loop.problems] == [ZeroDivisionError]
+    assert [type(problem["exception"]) for problem in loop.problems] == [ZeroDivisionError]
 
 
 def test_busy_connections_wait_while_the_server_is_behind():

@@ -10,7 +10,7 @@ from kvstore.transport.wire.limits import Limits
 from tests.unit.wire.peer import CHAT, HOLD, Peer
 
 WINDOW_MAX = h2.U32.pack(h2.WINDOW_MAX)
-PADDED = b"\xc8" + b"\0" * 1100
+PADDED = b"\xc8" + b"\0" * 1100  # 0xc8 declares 200 bytes of padding
 
 
 def sends(kind, flags, stream, payload=b""):
@@ -32,12 +32,12 @@ def opens(*numbers):
 
 
 def after_call(act):
-    """Ends the client's side of stream 1 before."""
+    """Returns an action that half-closes stream 1 with a complete request, and then runs `act`."""
     return lambda peer: (peer.call(1, b"x", HOLD), act(peer))
 
 
 def data_beyond_the_connections_window(peer):
-    """Over many streams, some of them closed. Each stays within its own window."""
+    """Exceeds the connection's window with DATA on many reset streams, each within its own window."""
     for number in range(1, 400, 2):
         peer.open(number, HOLD)
         peer.send(h2.RST_STREAM, 0, number, h2.U32.pack(h2.CANCEL))
@@ -53,14 +53,14 @@ def interrupted_by(kind, stream, payload):
 
 
 def stream_window_beyond_by_settings(peer):
-    """6.9.2: the change applies to open streams, and the window of one was enlarged before."""
+    """6.9.2: a new initial window applies to open streams, and overflows a window that was already enlarged."""
     peer.open(1, HOLD)
     peer.send(h2.WINDOW_UPDATE, 0, 1, h2.U32.pack(1000))
     settings(h2.INITIAL_WINDOW_SIZE, h2.WINDOW_MAX)(peer)
 
 
 RULES = [
-    # section, what the fault says, its code, what the peer does
+    # (RFC section, text of the error, error code, the peer's action)
     ("4.2", "a frame of 16385 bytes", h2.FRAME_SIZE_ERROR, sends(h2.DATA, 0, 1, b"x" * 16_385)),
     ("4.3", "cannot be decoded", h2.COMPRESSION_ERROR, sends(h2.HEADERS, h2.END_HEADERS, 1, b"\xff" * 3)),
     ("4.3", "cannot be decoded", h2.COMPRESSION_ERROR, sends(h2.HEADERS, h2.END_HEADERS, 1, b"\x7e\0")),
@@ -95,7 +95,7 @@ RULES = [
     ("6.9.1", "window update out", h2.FLOW_CONTROL_ERROR, sends(h2.WINDOW_UPDATE, 0, 0, WINDOW_MAX)),
     ("6.9.1", "window update out", h2.FLOW_CONTROL_ERROR, after_open(h2.WINDOW_UPDATE, 0, 1, WINDOW_MAX)),
     ("6.9.1", "window of stream 1", h2.FLOW_CONTROL_ERROR, after_open(h2.DATA, 0, 1, b"\0" * 1001)),
-    # Padding counts: of 1,101 bytes 900 belong to a message.
+    # Padding counts against the window: only 900 of these 1,101 bytes are message data.
     ("6.9.1", "window of stream 1", h2.FLOW_CONTROL_ERROR, after_open(h2.DATA, h2.PADDED, 1, PADDED)),
     ("6.9.1", "beyond the connection's window", h2.FLOW_CONTROL_ERROR, data_beyond_the_connections_window),
     ("6.9.2", "window update out", h2.FLOW_CONTROL_ERROR, stream_window_beyond_by_settings),
@@ -139,15 +139,15 @@ def test_bytes_that_are_not_http_2():
 @pytest.mark.parametrize(
     "action",
     [
-        sends(0xEE, 0xFF, 7, b"whatever"),  # 5.5: kinds this version does not know
+        sends(0xEE, 0xFF, 7, b"whatever"),  # 5.5: unknown frame types are ignored
         sends(h2.PRIORITY, 0, 9, b"\0" * 5),  # 5.3.2: deprecated, and allowed on an idle stream
         # 4.1: the reserved bit is ignored.
         lambda peer: peer.feed(h2.frame(h2.PING, 0, 1 << 31, b"12345678")),
-        settings(0xFF, 12),  # 6.5.2: settings it does not know
+        settings(0xFF, 12),  # 6.5.2: unknown settings are ignored
         settings(h2.MAX_FRAME_SIZE, 16_384),
         settings(h2.MAX_FRAME_SIZE, (1 << 24) - 1),
         settings(h2.INITIAL_WINDOW_SIZE, h2.WINDOW_MAX),
-        sends(h2.DATA, 0, 1, b"late"),  # 5.1: a closed stream's frames may still be under way
+        sends(h2.DATA, 0, 1, b"late"),  # 5.1: frames of a closed stream may still be in flight
         sends(h2.WINDOW_UPDATE, 0, 1, b"\0\0\0\1"),
         sends(h2.RST_STREAM, 0, 1, b"\0\0\0\0"),
         sends(h2.WINDOW_UPDATE, 0, 0, b"\x80\0\0\1"),  # 6.9: the reserved bit is ignored
@@ -163,7 +163,7 @@ def test_tolerated_frames(peer, action):
 
 
 @pytest.mark.parametrize(
-    ("made", "expected"),
+    ("encoded", "expected"),
     [  # written out by hand from RFC 9113 section 4.1
         (h2.frame(h2.SETTINGS, h2.ACK, 0), "000000 04 01 00000000"),
         (h2.frame(h2.PING, 0, 0, b"12345678"), "000008 06 00 00000000 3132333435363738"),
@@ -175,8 +175,8 @@ def test_tolerated_frames(peer, action):
         (h2.frame(h2.DATA, 0, 1, bytes(65_537))[: h2.FRAME_BYTES], "010001 00 00 00000001"),
     ],
 )
-def test_frame_layout(made, expected):
-    assert made == bytes.fromhex(expected)
+def test_frame_layout(encoded, expected):
+    assert encoded == bytes.fromhex(expected)
 
 
 @given(st.binary(max_size=300), st.integers(0, 255))

@@ -7,7 +7,7 @@ from kvstore.transport.wire.server import serve
 
 
 async def test_a_connection_that_is_half_accepted_ends_with_the_others():
-    """Its client would stay for ever at a member that another cluster has taken over from."""
+    """Otherwise its client would stay connected to a member forever after a cutover to another cluster."""
     loop, factories = asyncio.get_running_loop(), []
 
     def add_tls(make_protocol):
@@ -16,10 +16,10 @@ async def test_a_connection_that_is_half_accepted_ends_with_the_others():
 
     server = await serve(socket.create_server(("127.0.0.1", 0)), {}, add_tls=add_tls)
     await server.switch_protocol(asyncio.Protocol, 0.0)
-    near, far = socket.socketpair()
-    with near:
-        near.setblocking(False)
-        await loop.connect_accepted_socket(factories[0], far)
+    client_socket, server_socket = socket.socketpair()
+    with client_socket:
+        client_socket.setblocking(False)
+        await loop.connect_accepted_socket(factories[0], server_socket)
         async with asyncio.timeout(2):
-            assert await loop.sock_recv(near, 1) == b""
+            assert await loop.sock_recv(client_socket, 1) == b""
     await server.close(0.0)

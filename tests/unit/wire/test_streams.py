@@ -10,49 +10,49 @@ from kvstore.transport.wire.headers import CLOCK_LAG_S
 from tests.unit.wire.peer import CHAT, HOLD, Peer, framed
 
 
-def held(peer, **extra):
+def unary_call(peer, **extra):
     peer.call(1, b"x", HOLD, **extra)
     return peer.service.held[-1][0]
 
 
-def chat(peer, **extra):
+def streaming_call(peer, **extra):
     peer.open(1, CHAT, **extra)
     return peer.service.chats[-1].call
 
 
-@pytest.mark.parametrize("made", [held, chat])
-def test_metadata_and_deadline(made):
-    call = made(peer := Peer(), note="n", grpc_timeout="1500m")
+@pytest.mark.parametrize("start_call", [unary_call, streaming_call])
+def test_metadata_and_deadline(start_call):
+    call = start_call(peer := Peer(), note="n", grpc_timeout="1500m")
     assert call.metadata["note"] == "n"
     assert call.deadline == pytest.approx(peer.now + 1.5 + CLOCK_LAG_S)
-    assert made(Peer()).deadline is None
+    assert start_call(Peer()).deadline is None
 
 
-END = {
+ENDINGS = {
     "reset": lambda peer, call: peer.send(h2.RST_STREAM, 0, 1, h2.U32.pack(h2.CANCEL)),
     "deadline": lambda peer, call: peer.connection.check_deadlines(peer.now + 2),
     "lost": lambda peer, call: [peer.connection.lost() for _ in "12"],
 }
-ends = pytest.mark.parametrize("end", END.values(), ids=END)
+for_each_ending = pytest.mark.parametrize("end", ENDINGS.values(), ids=ENDINGS)
 
 
-@pytest.mark.parametrize("made", [held, chat])
-@ends
-def test_ended_call_ignores_everything(peer, made, end):
-    call = made(peer, grpc_timeout="1S")
+@pytest.mark.parametrize("start_call", [unary_call, streaming_call])
+@for_each_ending
+def test_ended_call_ignores_everything(peer, start_call, end):
+    call = start_call(peer, grpc_timeout="1S")
     assert not call.cancelled
     end(peer, call)
     peer.take()
-    assert call.cancelled and peer.service.ends == ["cancelled"] * (made is chat)
-    (call.reply if made is held else call.send)(b"late")
-    (call.fail if made is held else call.finish)(Status.ABORTED, "later")
+    assert call.cancelled and peer.service.ends == ["cancelled"] * (start_call is streaming_call)
+    (call.reply if start_call is unary_call else call.send)(b"late")
+    (call.fail if start_call is unary_call else call.finish)(Status.ABORTED, "later")
     assert peer.take() == []
 
 
 def test_nothing_is_sent_after_finish():
-    """Not even while the trailers wait behind queued messages."""
+    """This also holds while the trailers wait behind queued messages."""
     peer = Peer(window=0)
-    call = chat(peer)
+    call = streaming_call(peer)
     call.send(b"first")
     call.finish(Status.ABORTED, "the end")
     call.send(b"second")
@@ -65,11 +65,11 @@ def test_nothing_is_sent_after_finish():
     assert call.cancelled and peer.service.ends == []
 
 
-@ends
+@for_each_ending
 def test_no_cancelled_after_finish(end):
-    """The trailers wait for a window. rpc.StreamHandler: cancelled() does not follow finish()."""
+    """rpc.StreamHandler promises no cancelled() after finish(), even while the trailers wait for a window."""
     peer = Peer(window=10)
-    call = chat(peer, grpc_timeout="1S")
+    call = streaming_call(peer, grpc_timeout="1S")
     call.send(b"q" * 300)
     call.finish()
     end(peer, call)
@@ -84,7 +84,7 @@ def test_streams_that_finish_one_another_end_once(peer, end):
         peer.open(number, CHAT, grpc_timeout="1S")
     first, second = peer.service.chats
     first.on_cancel, second.on_cancel = second.call.finish, first.call.finish
-    END[end](peer, first)
+    ENDINGS[end](peer, first)
     trailers = [frame.stream for frame in peer.take() if frame.kind == h2.HEADERS]
     assert len(trailers) == len(set(trailers))
     assert peer.service.ends == ["cancelled"]
@@ -93,7 +93,7 @@ def test_streams_that_finish_one_another_end_once(peer, end):
 
 def test_messages_sent_in_drained():
     peer = Peer(window=10)
-    call = chat(peer)
+    call = streaming_call(peer)
     peer.service.chats[0].on_drain = lambda: call.send(b"more")
     call.send(b"a" * 10)
     assert call.buffered_bytes == 5
@@ -106,8 +106,8 @@ def test_messages_sent_in_drained():
 
 
 def test_users_of_one_connection_are_distinguished():
-    """A relay has many users on one, with and without a name."""
-    call = chat(peer := Peer())
+    """A relay sends the calls of many users, named and anonymous, over one connection."""
+    call = streaming_call(peer := Peer())
     peer.connection.common_name, peer.connection.usage = "relay", Usages().of("10.0.0.1")
     for user in ("", "ann", "", "bob", ""):
         assert call.author(user) == author("10.0.0.1", user, "relay", CHAT)
