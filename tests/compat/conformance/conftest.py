@@ -1,4 +1,4 @@
-"""A server, and a client to it: test modules are about what they do, not about how they start."""
+"""Provides the cluster and client fixtures of the conformance tests."""
 
 import pytest
 
@@ -9,24 +9,25 @@ from tools.launcher.cluster import running_cluster
 
 @pytest.fixture(scope="module", params=SERVERS)
 def cluster(request):
-    """Servers of each kind, one after the other. CLUSTER in a test module: the arguments of running_cluster()."""
+    """Yields a cluster of each server in SERVERS. A test module can set CLUSTER to the keyword arguments of
+    running_cluster()."""
     with running_cluster(request.param, **getattr(request.module, "CLUSTER", {})) as running:
         yield running
 
 
 @pytest.fixture
 def restored(cluster):
-    """All members run again after the test."""
+    """Restarts or resumes all members after the test."""
     yield
     cluster.revive()
 
 
 @pytest.fixture
 async def client(cluster):
-    """The store is empty."""
-    async with Client(cluster.endpoints) as made:
-        await made.delete("", prefix=True)
-        yield made
+    """Yields a client of an empty store."""
+    async with Client(cluster.endpoints) as client:
+        await client.delete("", prefix=True)
+        yield client
 
 
 @pytest.fixture

@@ -1,6 +1,8 @@
-"""`python -m tests.compat.conformance.relayed FLAGS`: a member and a relay in front of it, at the member's client URL.
+"""Runs a member behind a relay (`kvstore grpc-proxy`) that listens at the member's client URL.
 
-So the suite says whether clients see a difference."""
+Usage: `python -m tests.compat.conformance.relayed FLAGS`. Running the conformance tests against this server shows
+whether clients can tell the relay from a member.
+"""
 
 import ctypes
 import os
@@ -18,15 +20,15 @@ def die_with_parent():
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def main(words):
-    at = words.index("--listen-client-urls") + 1
-    own, port = words[at], free_ports(1)[0]
-    flags = [*words[:at], f"http://127.0.0.1:{port}", *words[at + 1 :]]
+def main(args):
+    url_index = args.index("--listen-client-urls") + 1
+    client_url, port = args[url_index], free_ports(1)[0]
+    flags = [*args[:url_index], f"http://127.0.0.1:{port}", *args[url_index + 1 :]]
     subprocess.Popen([sys.executable, "-m", "kvstore", *flags], preexec_fn=die_with_parent)
-    relay = [f"--listen-addr={own.removeprefix('http://')}", f"--endpoints=127.0.0.1:{port}"]
-    if "--max-request-bytes" in words:
-        relay.append(f"--max-send-bytes={words[words.index('--max-request-bytes') + 1]}")
-    grpc_proxy.main(["start", "--advertise-client-url=", *relay])
+    relay_flags = [f"--listen-addr={client_url.removeprefix('http://')}", f"--endpoints=127.0.0.1:{port}"]
+    if "--max-request-bytes" in args:
+        relay_flags.append(f"--max-send-bytes={args[args.index('--max-request-bytes') + 1]}")
+    grpc_proxy.main(["start", "--advertise-client-url=", *relay_flags])
 
 
 if __name__ == "__main__":

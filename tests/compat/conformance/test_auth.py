@@ -1,4 +1,5 @@
-"""Authentication with the client library. tests/compat/differential compares the calls and the command lines."""
+"""Tests authentication with the client library. tests/compat/differential compares the RPCs and the command lines with
+etcd's."""
 
 import grpc
 import pytest
@@ -15,27 +16,29 @@ CLUSTER = {"flags": ["--bcrypt-cost", "4"]}
 @pytest.fixture(scope="module")
 def cluster(cluster):
     """A cluster on which etcdctl has added the user root and enabled authentication."""
-    for words in ("user add root:secret", "auth enable"):  # it makes the role by itself
+    for words in ("user add root:secret", "auth enable"):  # etcdctl creates the root role automatically
         output_of([program_path("etcdctl")], f"--endpoints={cluster.endpoints[0]}", *words.split())
     return cluster
 
 
 async def test_the_first_of_several_tokens_counts(cluster):
-    """python-etcd3 and others send theirs as metadata and as call credentials, so it comes twice over TLS."""
+    """python-etcd3 and other clients send the token both as metadata and as call credentials, so it arrives twice over
+    TLS."""
     async with Client(cluster.endpoints) as client:
         token = await client.authenticate("root", "secret")
     read = cluster.members[0].calls.method("unary_unary", "KV/Range")
 
-    def answer(*tokens):
-        metadata = [("token", each) for each in tokens]
+    def status_with(*tokens):
+        metadata = [("token", value) for value in tokens]
         return read.future(pb.RangeRequest(key=b"k"), timeout=10, metadata=metadata).code()
 
-    assert answer(token, token) is answer(token, "x.1") is grpc.StatusCode.OK
-    assert answer("x.1", token) is grpc.StatusCode.UNAUTHENTICATED
+    assert status_with(token, token) is status_with(token, "x.1") is grpc.StatusCode.OK
+    assert status_with("x.1", token) is grpc.StatusCode.UNAUTHENTICATED
 
 
-async def person(root, name, *, kind="readwrite"):
-    """A user of that name, made anew, whose password is "p" and who may do so to keys that begin with a/."""
+async def recreate_user(root, name, *, kind="readwrite"):
+    """Deletes the user if it exists, and adds it with the password "p" and a permission of this kind for the prefix
+    a/."""
     if name in await root.users():
         await root.user_delete(name)
     if kind not in await root.roles():
@@ -52,18 +55,18 @@ async def test_client_renews_an_expired_token(cluster):
         Client(cluster.endpoints, user="u", password="p") as client,
         Client(cluster.endpoints, user="u", password="p") as other,
     ):
-        await person(root, "u")
+        await recreate_user(root, "u")
         lease = await client.lease_grant(60)
         await client.put("a/k", "1", lease=lease.id)
         watch = client.watch("a/k")
         await watch.created()
         await other.get("a/k")
-        await person(root, "u")
+        await recreate_user(root, "u")
         put = await client.put("a/k", "2", lease=lease.id)
         assert (await anext(watch)).revision == put.revision
         async with other.watch("a/k", start_revision=put.revision) as late:
             assert (await anext(late)).events[0].kv.value == b"2"
-        await person(root, "u")
+        await recreate_user(root, "u")
         assert (await other.lease_keep_alive_once(lease.id)).id == lease.id
         assert (await client.get("a/k")).kvs[0].value == b"2"
         await watch.cancel()
@@ -71,13 +74,13 @@ async def test_client_renews_an_expired_token(cluster):
 
 async def test_missing_permission_is_reported_to_the_client(cluster):
     async with Client(cluster.endpoints, user="root", password="secret") as root:
-        await person(root, "reader", kind="read")
+        await recreate_user(root, "reader", kind="read")
         assert (await root.auth_status()).enabled
         async with Client(cluster.endpoints, user="reader", password="p") as client:
             assert (await client.get("a/", prefix=True)).revision
-            for refused in (client.put("a/k", "1"), client.get("b"), client.users()):
+            for request in (client.put("a/k", "1"), client.get("b"), client.users()):
                 with pytest.raises(errors.PermissionDenied) as denied:
-                    await refused
+                    await request
                 assert denied.value.definite
             async with client.watch("b") as watch:
                 with pytest.raises(errors.WatchCanceled, match="permission denied"):
@@ -86,9 +89,9 @@ async def test_missing_permission_is_reported_to_the_client(cluster):
             await root.user_change_password("reader", "changed")
             with pytest.raises(errors.AuthenticationFailed):
                 await client.get("a/k")
-        async with Client(cluster.endpoints) as nobody:
+        async with Client(cluster.endpoints) as anonymous:
             with pytest.raises(errors.NoUserName):
-                await nobody.put("k", "1")
+                await anonymous.put("k", "1")
 
 
 async def test_client_logs_in_when_authentication_is_enabled_later():
@@ -103,7 +106,7 @@ async def test_client_logs_in_when_authentication_is_enabled_later():
             await client.auth_enable()
             put = await client.put("k", "2")
             assert (await anext(watch)).revision == put.revision, (
-                "cancelled for want of a name, and resumed with it"
+                "the watch must resume with a token after the server cancels it"
             )
             await watch.cancel()
             await client.auth_disable()

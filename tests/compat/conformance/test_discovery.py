@@ -21,7 +21,7 @@ def member():
         yield running
 
 
-def test_without_an_event_loop_and_with_a_client_that_stays_open(member):
+def test_synchronous_discovery_leaves_the_given_client_open(member):
     with member.client() as client:
         with Instances("web", endpoints=client) as web:
             assert list(web) == []
@@ -35,14 +35,14 @@ def test_without_an_event_loop_and_with_a_client_that_stays_open(member):
         assert client.value("missing") is None
 
 
-async def test_within_an_event_loop(member):
+async def test_asyncio_discovery_leaves_the_given_client_open(member):
     async with Client(member.endpoint) as client, announce("api", port=9000, endpoints=member.endpoint):
         async with Instances("api", endpoints=client) as api:
-            assert [one.address for one in api] == ["127.0.0.1:9000"]
+            assert [instance.address for instance in api] == ["127.0.0.1:9000"]
         assert await client.value("missing") is None
 
 
-def test_given_folder_keeps_the_data(tmp_path):
+def test_embedded_member_keeps_its_data_in_the_given_directory(tmp_path):
     for expected in (None, b"1"):
         with running_member(folder=tmp_path / "state") as member, member.client() as client:
             assert client.swap("runs", "1") == expected

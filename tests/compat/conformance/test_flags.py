@@ -1,4 +1,4 @@
-"""The flags that etcd and etcdctl list, against those of kvstore and kvctl."""
+"""kvstore and kvctl have every flag that etcd and etcdctl list in their help."""
 
 import re
 import subprocess
@@ -11,7 +11,7 @@ from tests.compat.differential.command_lines import flags
 from tests.support.fixtures.etcd_flags import etcd_flags
 from tools.launcher.programs import program_path
 
-LATER = {
+OTHER_RELEASE_FLAGS = {
     "": "auth-jwt-token max-recv-bytes max-request-bytes",
     "completion": "no-descriptions",
     "del": "range",
@@ -36,13 +36,16 @@ def help_of(program):
 
 
 def options_of(path):
-    """Each spelling of a flag of kvctl, and whether the flag takes no value."""
+    """Maps each spelling of each flag of a kvctl command to whether the flag is boolean."""
     command = root
     for word in path.split():
         command = command.get_command(click.Context(command), word)
         assert command is not None, f"kvctl {path} is missing"
     return {
-        name: one.is_flag for one in command.params if one.param_type_name == "option" for name in one.opts
+        name: param.is_flag
+        for param in command.params
+        if param.param_type_name == "option"
+        for name in param.opts
     }
 
 
@@ -50,20 +53,20 @@ def test_kvctl_has_every_command_and_flag_of_etcdctl():
     commands = re.findall(r"^\t(\w[\w-]*(?: [\w-]+)?)\t", help_of("etcdctl"), re.MULTILINE)
     assert len(commands) > 40
     for path in commands:
-        wanted = {f"--{name}": is_switch for each in flags(path) for name, is_switch in each.items()}
+        wanted = {f"--{name}": is_switch for group in flags(path) for name, is_switch in group.items()}
         assert wanted.items() <= options_of(path).items(), path
 
 
-@pytest.mark.parametrize("path", LATER)
+@pytest.mark.parametrize("path", OTHER_RELEASE_FLAGS)
 def test_kvctl_has_the_flags_of_other_releases(path):
-    assert {f"--{name}" for name in LATER[path].split()} <= options_of(path).keys()
+    assert {f"--{name}" for name in OTHER_RELEASE_FLAGS[path].split()} <= options_of(path).keys()
 
 
 def test_every_flag_and_default_of_etcd_is_known():
-    found = re.findall(r"^\s+--([a-z0-9-]+)(?: '(.*?)'| (\S+))?$", help_of("etcd"), re.MULTILINE)
-    listed = {name: quoted or plain for name, quoted, plain in found if name not in ("version", "help")}
+    matches = re.findall(r"^\s+--([a-z0-9-]+)(?: '(.*?)'| (\S+))?$", help_of("etcd"), re.MULTILINE)
+    listed = {name: quoted or plain for name, quoted, plain in matches if name not in ("version", "help")}
     known = {
-        each.name: each.default for each in etcd_flags() if each.releases[:3] <= "3.5" <= each.releases[-3:]
+        flag.name: flag.default for flag in etcd_flags() if flag.releases[:3] <= "3.5" <= flag.releases[-3:]
     }
     assert len(listed) > 80
     assert listed.items() <= known.items()

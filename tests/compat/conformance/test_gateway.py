@@ -1,7 +1,7 @@
-"""The JSON gateway and the pages beside etcd's: the same bytes sent to both, the same JSON and status from both.
+"""Sends the same bytes to the JSON gateway and the HTTP endpoints of etcd and kvstore, and compares status and JSON.
 
-What may differ is who answered, and what DIFFERENT lists, each with its reason. Replies are compared as values: the
-order of fields and the spelling of the same JSON are nobody's promise.
+Only the fields in MASKED and the cases in DIFFERENT may differ. Responses are compared as parsed values, because field
+order and JSON formatting are not part of the API.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ MASKED = {"cluster_id", "member_id", "raft_term", "leader", "clientURLs", "peerU
 MASKED |= {"raftAppliedIndex", "dbSize", "dbSizeInUse", "details"}
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     status: int
     body: Any
     headers: dict[str, str]
@@ -28,11 +28,11 @@ class Answer(NamedTuple):
 
 @pytest.fixture(scope="module")
 def servers():
-    """Shared by the module's tests: both are given the same, so both stay alike. Some history is there for watches,
-    whichever of the tests run here."""
+    """Yields an etcd and a kvstore that all tests of the module share. Both receive the same requests, so their
+    contents stay equal. The initial writes give the watch tests a history, whichever tests are selected."""
     with running_cluster("etcd") as reference, running_cluster("kvstore") as ours:
         for _ in range(5):
-            both((reference, ours), "/v3/kv/put", f'{{"key":"{A}","value":"{B}"}}')
+            call_both((reference, ours), "/v3/kv/put", f'{{"key":"{A}","value":"{B}"}}')
         yield reference, ours
 
 
@@ -40,20 +40,22 @@ def call(endpoint, path, body="", verb="POST", **headers):
     connection = http.client.HTTPConnection(endpoint, timeout=15)
     try:
         connection.request(verb, path, body, {name.replace("_", "-"): text for name, text in headers.items()})
-        answer = connection.getresponse()
-        text = answer.read().decode()
+        response = connection.getresponse()
+        text = response.read().decode()
     finally:
         connection.close()
-    given = {name.lower(): value for name, value in answer.getheaders()}
-    is_json = text and given.get("content-type", "").startswith("application/json")
+    response_headers = {name.lower(): value for name, value in response.getheaders()}
+    is_json = text and response_headers.get("content-type", "").startswith("application/json")
     lines = [json.loads(line) for line in text.splitlines()] if is_json else []
-    return Answer(answer.status, lines[0] if len(lines) == 1 else lines if is_json else text, given)
+    return Response(
+        response.status, lines[0] if len(lines) == 1 else lines if is_json else text, response_headers
+    )
 
 
 def masked(value):
-    """Without what depends on who answered, and when."""
+    """Returns the value with the fields hidden that depend on the server or the time."""
     if isinstance(value, list):
-        return [masked(each) for each in value]
+        return [masked(item) for item in value]
     if not isinstance(value, dict):
         return value
     hidden = MASKED | {"ID"} if "peerURLs" in value else MASKED
@@ -62,15 +64,15 @@ def masked(value):
     }
 
 
-def both(servers, path, body="", **more):
-    reference, ours = (call(cluster.endpoints[0], path, body, **more) for cluster in servers)
+def call_both(servers, path, body="", **options):
+    reference, ours = (call(cluster.endpoints[0], path, body, **options) for cluster in servers)
     return reference, ours
 
 
-A, B, FOO = "YQ==", "Yg==", "Zm9v"
-# How requests may be spelled, and which paths there are. In order: some find what those before them left. What is
-# answered to valid requests is compared by tests/compat/differential, in JSON too; tests/unit/http has the malformed
-# ones.
+A, B, FOO = "YQ==", "Yg==", "Zm9v"  # "a", "b" and "foo" in base64
+# These (path, body) pairs cover the accepted request syntax and the available paths. Their order matters, because some
+# depend on earlier writes. tests/compat/differential compares the responses to valid requests, also as JSON, and
+# tests/unit/http covers malformed requests.
 SAME = [
     ("/v3/kv/put", "{}"),
     ("/v3/kv/put", f'{{"key":"{A}","ignoreValue":true,"prevKv":true}}'),
@@ -118,55 +120,64 @@ SAME = [
 ]
 # (path, body, etcd 3.5.1's status, ours, the reason)
 DIFFERENT = [
-    ("/v3/kv/range", '{"key":"-_-_"}', 400, 200, "URL-safe base64: taken from 3.6 on"),
-    ("/v3/kv/range", '{"key":"Zm8"}', 400, 200, "base64 without padding: taken from 3.6 on"),
+    ("/v3/kv/range", '{"key":"-_-_"}', 400, 200, "URL-safe base64: accepted since etcd 3.6"),
+    ("/v3/kv/range", '{"key":"Zm8"}', 400, 200, "base64 without padding: accepted since etcd 3.6"),
     (
         "/v3/kv/range",
         f'{{"key":"{A}","limit":1.0}}',
         400,
         200,
-        "whole numbers with a point: taken from 3.6 on",
+        "integers with a decimal point: accepted since etcd 3.6",
     ),
-    ("/v3/kv/range", f'{{"key":"{A}","sort_order":17}}', 200, 400, "unknown sort order: refused from 3.6 on"),
+    (
+        "/v3/kv/range",
+        f'{{"key":"{A}","sort_order":17}}',
+        200,
+        400,
+        "unknown sort order: rejected since etcd 3.6",
+    ),
     (
         "/v3/kv/txn",
         f'{{"compare":[{{"key":"{A}","version":1,"create_revision":4}}]}}',
         *(200, 400),
-        "two fields of a oneof: refused from 3.6 on",
+        "two fields of a oneof: rejected since etcd 3.6",
     ),
-    ("/v3/lease/keepalive", '{"ID":"x"}', 500, 400, "bad JSON on a stream is the client's mistake too"),
-    ("/v3/watch", "bad", 500, 400, "bad JSON on a stream is the client's mistake too"),
+    ("/v3/lease/keepalive", '{"ID":"x"}', 500, 400, "invalid JSON on a stream is also a client error"),
+    ("/v3/watch", "bad", 500, 400, "invalid JSON on a stream is also a client error"),
     ("/v3/maintenance/hashkv", "{}", 404, 200, "the path was wrong until 3.5.10"),
     ("/v3//kv/range", "{}", 301, 404, "paths are exact: nothing is redirected"),
 ]
 
 
 @pytest.mark.parametrize(("path", "body"), SAME)
-def test_the_same_answer(servers, path, body):
-    reference, ours = both(servers, path, body)
+def test_responses_are_equal(servers, path, body):
+    reference, ours = call_both(servers, path, body)
     assert (ours.status, masked(ours.body)) == (reference.status, masked(reference.body))
     assert ours.headers.get("content-type") == reference.headers.get("content-type")
 
 
 @pytest.mark.parametrize(("path", "body", "theirs", "mine", "reason"), DIFFERENT)
-def test_differences(servers, path, body, theirs, mine, reason):
-    reference, ours = both(servers, path, body)
-    assert (reference.status, ours.status) == (theirs, mine), reason
+def test_known_differences(servers, path, body, etcd_status, our_status, reason):
+    reference, ours = call_both(servers, path, body)
+    assert (reference.status, ours.status) == (etcd_status, our_status), reason
 
 
 def test_changes_of_an_unknown_member(servers):
     """Only kvstore is tested, because etcd 3.5.1 sometimes drops one of two quick changes, and does not answer."""
     endpoint = servers[1].endpoints[0]
     for name, urls in (("update", ',"peerURLs":["http://127.0.0.1:1"]'), ("promote", "")):
-        answer = call(endpoint, f"/v3/cluster/member/{name}", f'{{"ID":"5"{urls}}}')
-        assert (answer.status, answer.body["message"]) == (404, "etcdserver: member not found")
+        response = call(endpoint, f"/v3/cluster/member/{name}", f'{{"ID":"5"{urls}}}')
+        assert (response.status, response.body["message"]) == (404, "etcdserver: member not found")
     (voter,) = call(endpoint, "/v3/cluster/member/list", "{}").body["members"]
-    answer = call(endpoint, "/v3/cluster/member/promote", f'{{"ID":"{voter["ID"]}"}}')
-    assert (answer.status, answer.body["message"]) == (400, "etcdserver: can only promote a learner member")
+    response = call(endpoint, "/v3/cluster/member/promote", f'{{"ID":"{voter["ID"]}"}}')
+    assert (response.status, response.body["message"]) == (
+        400,
+        "etcdserver: can only promote a learner member",
+    )
 
 
 def test_status(servers):
-    reference, ours = (answer.body for answer in both(servers, "/v3/maintenance/status", "{}"))
+    reference, ours = (response.body for response in call_both(servers, "/v3/maintenance/status", "{}"))
     assert set(reference) <= set(ours) and re.fullmatch(r"3\.5\.\d+", ours["version"])
     assert ours["leader"] == ours["header"]["member_id"] and int(ours["raftIndex"]) > 0
 
@@ -176,22 +187,22 @@ HEALTH = ("/health", "/health?serializable=true", "/health?exclude=NOSPACE")
 
 def test_verbs(servers):
     for verb in ("GET", "PUT", "DELETE", "HEAD", "OPTIONS"):
-        reference, ours = both(servers, "/v3/kv/range", verb=verb)
+        reference, ours = call_both(servers, "/v3/kv/range", verb=verb)
         assert (ours.status, ours.body) == (reference.status, reference.body), verb
     for path in (*HEALTH, "/v3/nothing", "/nothing", "/"):
         reference, ours = (get(cluster, path) for cluster in servers)
         assert ours == reference, path
-    assert both(servers, "/version", verb="HEAD")[1].status == 200  # etcd: 405
+    assert call_both(servers, "/version", verb="HEAD")[1].status == 200  # etcd returns 405
 
 
-def heard(servers, talk):
-    """Calls `talk` with a session for each server, and returns the results."""
+def run_on_both(servers, scenario):
+    """Calls `scenario` with an HTTP session for each server, and returns the masked results."""
 
-    async def hear(cluster):
+    async def run_on(cluster):
         async with asyncio.timeout(20), aiohttp.ClientSession(f"http://{cluster.endpoints[0]}") as session:
-            return masked(await talk(session))
+            return masked(await scenario(session))
 
-    return [asyncio.run(hear(cluster)) for cluster in servers]
+    return [asyncio.run(run_on(cluster)) for cluster in servers]
 
 
 @pytest.mark.parametrize(
@@ -208,39 +219,45 @@ def heard(servers, talk):
     ],
 )
 def test_watches(servers, body, count):
-    """created, events, canceled: in the order that lua-resty-etcd and APISIX rely on."""
+    """The responses arrive in the order that lua-resty-etcd and APISIX rely on: created, events, canceled."""
 
     async def watch(session):
-        async with session.post("/v3/watch", data=body) as answer:
-            assert answer.status == 200
-            return [json.loads(await answer.content.readline()) for _ in range(count)]
+        async with session.post("/v3/watch", data=body) as response:
+            assert response.status == 200
+            return [json.loads(await response.content.readline()) for _ in range(count)]
 
-    reference, ours = heard(servers, watch)
+    reference, ours = run_on_both(servers, watch)
     for line in (*reference, *ours):
-        if "events" in line["result"]:  # of the past: etcd names its revision of now, ours the last event's
+        # For past events, etcd reports its current revision, and kvstore reports the last event's.
+        if "events" in line["result"]:
             del line["result"]["header"]["revision"]
     assert ours == reference
 
 
 def test_watch_receives_later_events(servers):
     async def watch(session):
-        async with session.post("/v3/watch", data=f'{{"create_request":{{"key":"{FOO}"}}}}') as answer:
-            lines = [json.loads(await answer.content.readline())]
-            for path, more in ("put", f',"value":"{A}"'), ("put", f',"value":"{B}"'), ("deleterange", ""):
-                await (await session.post(f"/v3/kv/{path}", data=f'{{"key":"{FOO}"{more}}}')).read()
-                lines.append(json.loads(await answer.content.readline()))
+        async with session.post("/v3/watch", data=f'{{"create_request":{{"key":"{FOO}"}}}}') as response:
+            lines = [json.loads(await response.content.readline())]
+            for path, value_field in (
+                ("put", f',"value":"{A}"'),
+                ("put", f',"value":"{B}"'),
+                ("deleterange", ""),
+            ):
+                await (await session.post(f"/v3/kv/{path}", data=f'{{"key":"{FOO}"{value_field}}}')).read()
+                lines.append(json.loads(await response.content.readline()))
             return lines
 
-    reference, ours = heard(servers, watch)
+    reference, ours = run_on_both(servers, watch)
     assert ours == reference
 
 
-# Pages
+# HTTP endpoints outside the gateway
 
 
 def get(cluster, path):
     status, body, _ = call(cluster.endpoints[0], path, verb="GET")
-    return status, json.loads(body) if str(body).startswith('{"') else body  # etcd calls it text
+    # etcd labels this JSON as plain text
+    return status, json.loads(body) if str(body).startswith('{"') else body
 
 
 def test_version(servers):
@@ -251,12 +268,12 @@ def test_version(servers):
 
 
 def test_pages_on_the_peer_port(servers):
-    """Alike but for ids, ports and the time."""
+    """The responses are equal except for IDs, ports and the time."""
 
     def ask(cluster, path):
-        found = call(cluster.members[0].peer_url.removeprefix("http://"), path, verb="GET")
-        header = found.headers.get("content-type"), "x-etcd-cluster-id" in found.headers
-        return found.status, *header, re.sub(r"\d+", "0", json.dumps(found.body))
+        response = call(cluster.members[0].peer_url.removeprefix("http://"), path, verb="GET")
+        header = response.headers.get("content-type"), "x-etcd-cluster-id" in response.headers
+        return response.status, *header, re.sub(r"\d+", "0", json.dumps(response.body))
 
     for path in ("/members", "/raft/probing", "/downgrade/enabled", "/leases", "/nothing", "/health"):
         reference, ours = (ask(cluster, path) for cluster in servers)
@@ -264,18 +281,19 @@ def test_pages_on_the_peer_port(servers):
     assert ask(servers[1], "/version")[-1] == re.sub(r"\d+", "0", json.dumps(get(servers[1], "/version")[1]))
 
 
-def test_without_a_majority():
-    """The other members are gone: this one lives, and is ready for nothing. All at once, as each takes seconds."""
+def test_health_endpoints_without_a_quorum():
+    """A member that has lost its quorum is live, but neither ready nor writable. The probes run concurrently, because
+    each takes seconds."""
     with running_cluster("kvstore", size=3) as ours, ThreadPoolExecutor() as pool:
         for member in ours.members[1:]:
             member.kill()
         health, ready, write, live = pool.map(get, [ours] * 4, ("/health", "/readyz", "/writez", "/livez"))
-        alone, leader = get(ours, "/health?serializable=true"), get(ours, "/writez/leader")
+        serializable, leader = get(ours, "/health?serializable=true"), get(ours, "/writez/leader")
     assert health[0] == 503 and health[1]["health"] == "false" and health[1]["reason"]
     assert ready[0] == 503 and "[-]linearizable_read failed: etcdserver: " in ready[1]
     assert "[+]serializable_read ok\n" in ready[1]
     assert write[0] == 503 and "[-]quorum failed: " in write[1]
     assert "[+]disk ok\n" in write[1]
     assert live == (200, "ok\n")
-    assert alone[0] == 200  # as etcd from 3.5.3 on
+    assert serializable[0] == 200  # as in etcd 3.5.3 and later
     assert leader == (503, "[-]leader failed: no leader\n\n")

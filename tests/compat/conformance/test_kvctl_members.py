@@ -1,4 +1,5 @@
-"""kvctl's changes of membership print what etcdctl's do, against both servers; and what only ours can."""
+"""kvctl's membership commands print the same as etcdctl's on both servers. The last test covers the features that only
+kvctl has."""
 
 import re
 import socket
@@ -24,23 +25,25 @@ def run(program, endpoints, *words):
 
 
 def masked(text):
-    """Without ids and ports; members are listed by id, so in any order."""
+    """Replaces IDs and ports with placeholders, and sorts the initial cluster, whose order depends on the IDs."""
     text = re.sub(r":\d{4,5}\b", ":PORT", re.sub(r" *\b[0-9a-f]{12,16}\b", " ID", text))  # ids are padded
-    return re.sub(r'(?<=CLUSTER=")[^"]*', lambda found: ",".join(sorted(found[0].split(","))), text)
+    return re.sub(r'(?<=CLUSTER=")[^"]*', lambda match: ",".join(sorted(match[0].split(","))), text)
 
 
 def last_line(text):
-    """etcd makes a member's id of its URLs and the second, so an add repeated within that finds the id first."""
+    """Returns the last line of an error, normalized. etcd derives a member's ID from its URLs and the current second,
+    so adding a member twice within one second reports a duplicate ID instead of duplicate URLs."""
     line = text.rstrip("\n").rpartition("\n")[2].partition("; ")[0]
     return line.replace("member ID already exist", "Peer URLs already exists")
 
 
 def test_output_and_errors_equal_etcdctls(cluster):
-    """Each command by etcdctl, and then by kvctl with another URL or id, must say the same."""
+    """Runs the same commands with etcdctl and then with kvctl, using another URL and ID, and compares the output."""
     first = ["member", "add", "first", "--learner", f"--peer-urls=http://127.0.0.1:{free_ports(1)[0]}"]
-    # etcd takes no change within five seconds of its start.
+    # etcd rejects membership changes for five seconds after it starts.
     added = wait_for(
-        lambda: run([program_path("etcdctl")], cluster.endpoints, *first).stdout, "a change is taken"
+        lambda: run([program_path("etcdctl")], cluster.endpoints, *first).stdout,
+        "the cluster accepts a membership change",
     )
     removed = re.findall(r"Member\s+([0-9a-f]+) added", added)[0]
     assert run([program_path("etcdctl")], cluster.endpoints, "member", "remove", removed).returncode == 0
@@ -48,21 +51,21 @@ def test_output_and_errors_equal_etcdctls(cluster):
     for name, program in (("etcdctl", [program_path("etcdctl")]), ("kvctl", KVCTL)):
         with socket.create_server(("127.0.0.1", 0)) as sock:
             url = f"http://127.0.0.1:{sock.getsockname()[1]}"
-        told = seen[name]
+        results = seen[name]
 
-        def tell(*words, told=told, program=program):
-            done = run(program, cluster.endpoints, *words)
-            told.append((done.returncode, masked(done.stdout), last_line(done.stderr)))
-            return done.stdout
+        def record(*words, results=results, program=program):
+            result = run(program, cluster.endpoints, *words)
+            results.append((result.returncode, masked(result.stdout), last_line(result.stderr)))
+            return result.stdout
 
-        added = tell("member", "add", "new", "--learner", f"--peer-urls={url}")
+        added = record("member", "add", "new", "--learner", f"--peer-urls={url}")
         member_id = re.findall(r"Member\s+([0-9a-f]+) added", added)[0]
-        tell("member", "add", "again", "--learner", f"--peer-urls={url}")
-        tell("member", "promote", member_id)
-        tell("member", "update", member_id, f"--peer-urls={url}1")
-        tell("member", "update", member_id, "--peer-urls=http://127.0.0.1:1", "-w", "fields")
-        tell("member", "remove", member_id)
-        tell("member", "remove", member_id)
+        record("member", "add", "again", "--learner", f"--peer-urls={url}")
+        record("member", "promote", member_id)
+        record("member", "update", member_id, f"--peer-urls={url}1")
+        record("member", "update", member_id, "--peer-urls=http://127.0.0.1:1", "-w", "fields")
+        record("member", "remove", member_id)
+        record("member", "remove", member_id)
         for words in (
             ["member", "add"],
             ["member", "add", "x"],
@@ -74,20 +77,20 @@ def test_output_and_errors_equal_etcdctls(cluster):
             ["move-leader", "xyz"],
             ["move-leader", "1234"],
         ):
-            tell(*words)
+            record(*words)
         for write_out in ("simple", "json", "protobuf"):
-            tell("move-leader", follower(cluster), "-w", write_out)
+            record("move-leader", follower_id(cluster), "-w", write_out)
     assert seen["kvctl"] == seen["etcdctl"]
 
 
-def follower(cluster):
-    """The id of a member that does not lead."""
-    shown = run(KVCTL, cluster.endpoints, "endpoint", "status").stdout
-    return next(row.split(", ")[1] for row in shown.splitlines() if row.split(", ")[4] == "false")
+def follower_id(cluster):
+    """Returns the ID of a follower."""
+    output = run(KVCTL, cluster.endpoints, "endpoint", "status").stdout
+    return next(row.split(", ")[1] for row in output.splitlines() if row.split(", ")[4] == "false")
 
 
-def start(cluster, member, printed):
-    member.join(printed)
+def start(cluster, member, add_output):
+    member.join(add_output)
     cluster.members.append(member)
     member.start()
 

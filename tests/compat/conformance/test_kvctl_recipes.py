@@ -1,5 +1,5 @@
-"""kvctl lock, elect, make-mirror, watch -i, check, defrag and downgrade, against both servers: they take turns
-with etcdctl's, print what it prints, and do what they say."""
+"""Tests kvctl lock, elect, make-mirror, watch -i, check and defrag on both servers. The commands must interoperate with
+etcdctl's, and print the same output."""
 
 import base64
 import os
@@ -19,7 +19,7 @@ from tools.launcher.waiting import wait_for
 
 @pytest.fixture
 def start(endpoint):
-    """Starts programs with the endpoint; they are gone afterwards."""
+    """Yields a function that starts kvctl or etcdctl with the endpoint. The processes are killed after the test."""
     running = []
 
     def run(program, *words, stdin=subprocess.DEVNULL):
@@ -45,28 +45,28 @@ def kvctl(endpoint, *words):
 
 
 def wait_for_keys(endpoint, prefix, count):
-    """Waits until there are so many keys with the prefix; returns them, oldest first."""
+    """Waits until exactly `count` keys have the prefix, and returns them, oldest first."""
 
-    def found():
+    def matching_keys():
         keys = kvctl(endpoint, "get", prefix, "--prefix", "--keys-only", "--sort-by=create").split()
         return (keys,) if len(keys) == count else None
 
-    return wait_for(found, f"{count} keys under {prefix}")[0]
+    return wait_for(matching_keys, f"{count} keys under {prefix}")[0]
 
 
 @pytest.mark.parametrize(("first", "second"), [("etcdctl", "kvctl"), ("kvctl", "etcdctl")])
 def test_locks_exclude_each_other(endpoint, start, first, second):
-    """The second waits for the first, and gets its turn when the first is stopped."""
+    """The second program waits for the lock, and acquires it when the first is stopped."""
     name = f"lock-{first}"
     holder = start(first, "lock", name)
     (key,) = wait_for_keys(endpoint, f"{name}/", 1)
     assert holder.stdout.readline() == f"{key}\n"
     waiter = start(second, "lock", name, "--", "sh", "-c", "echo $ETCD_LOCK_KEY; exit 7")
-    _, behind = wait_for_keys(endpoint, f"{name}/", 2)
+    _, waiter_key = wait_for_keys(endpoint, f"{name}/", 2)
     assert waiter.poll() is None
     holder.send_signal(signal.SIGINT)
     out, _ = waiter.communicate(timeout=20)
-    assert out == f"{behind}\n"
+    assert out == f"{waiter_key}\n"
     assert waiter.returncode == 7
     assert holder.wait(20) == 0
     wait_for_keys(endpoint, f"{name}/", 0)
@@ -76,12 +76,12 @@ def test_a_waiting_lock_that_is_stopped_leaves_the_queue(endpoint, start):
     start("etcdctl", "lock", "busy")
     wait_for_keys(endpoint, "busy/", 1)
     waiter = start("kvctl", "lock", "busy")
-    _, behind = wait_for_keys(endpoint, "busy/", 2)
+    _, waiter_key = wait_for_keys(endpoint, "busy/", 2)
     waiter.send_signal(signal.SIGTERM)
     _, error = waiter.communicate(timeout=20)
     assert (waiter.returncode, error) == (1, "Error: stopped while waiting\n")
     wait_for_keys(endpoint, "busy/", 1)
-    assert "already expired" in kvctl(endpoint, "lease", "timetolive", behind.removeprefix("busy/"))
+    assert "already expired" in kvctl(endpoint, "lease", "timetolive", waiter_key.removeprefix("busy/"))
 
 
 def test_a_lock_whose_lease_ends_is_lost(endpoint, start):
@@ -91,7 +91,7 @@ def test_a_lock_whose_lease_ends_is_lost(endpoint, start):
         stdin=subprocess.PIPE,
     )
     for prefix, owner in (("lost/", holder), ("lost-too/", runner)):
-        assert owner.stdout.readline()  # it has the lock
+        assert owner.stdout.readline()  # waits until the process holds the lock
         (key,) = wait_for_keys(endpoint, prefix, 1)
         kvctl(endpoint, "lease", "revoke", key.removeprefix(prefix))
     _, error = holder.communicate(timeout=20)
@@ -122,17 +122,17 @@ def test_sigterm_is_passed_on_to_the_command(endpoint, start, flags):
 
 
 def test_elect_listen_prints_the_same_as_etcdctl(endpoint, start):
-    """One leader after another, the second by kvctl; both observers tell the same."""
+    """etcdctl and then kvctl become the leader. Both observers print the same."""
     observers = [start(program, "elect", "-l", "boss") for program in ("etcdctl", "kvctl")]
-    shown = []
+    observed = []
     for program in ("etcdctl", "kvctl"):
         leader = start(program, "elect", "boss", f"by-{program}")
         (key,) = wait_for_keys(endpoint, "boss/", 1)
         expected = [f"{key}\n", f"by-{program}\n"]
         assert [leader.stdout.readline(), leader.stdout.readline()] == expected
         for observer in observers:
-            shown.append([observer.stdout.readline(), observer.stdout.readline()])
-        assert shown[-2:] == [expected, expected]
+            observed.append([observer.stdout.readline(), observer.stdout.readline()])
+        assert observed[-2:] == [expected, expected]
         leader.send_signal(signal.SIGINT)
         assert leader.wait(20) == 0
         wait_for_keys(endpoint, "boss/", 0)
@@ -142,45 +142,53 @@ def test_elect_listen_prints_the_same_as_etcdctl(endpoint, start):
 
 def test_interactive_watches_print_the_same_as_etcdctl(endpoint, start):
     key = "interactive"
-    begin = int(kvctl(endpoint, "put", key, "0", "-w", "fields").split('"Revision" : ')[1].split()[0])
-    lines = (
-        f"watch {key} --prev-kv --rev={begin}\n\nnonsense\nwatch\nwatch a b --prefix\n"
-        f"watch {key} --rev={begin} -- echo ran\n"
+    start_revision = int(
+        kvctl(endpoint, "put", key, "0", "-w", "fields").split('"Revision" : ')[1].split()[0]
     )
-    said = []
+    lines = (
+        f"watch {key} --prev-kv --rev={start_revision}\n\nnonsense\nwatch\nwatch a b --prefix\n"
+        f"watch {key} --rev={start_revision} -- echo ran\n"
+    )
+    results = []
     for program in ("etcdctl", "kvctl"):
         process = start(program, "watch", "-i", stdin=subprocess.PIPE)
         process.stdin.write(lines)
         process.stdin.flush()
-        read = [process.stdout.readline() for _ in range(7)]  # both watches have told of the past
+        event_lines = [process.stdout.readline() for _ in range(7)]  # both watches print the past event
         process.stdin.close()
         process.stdin = None
         out, error = process.communicate(timeout=20)
-        said.append((process.returncode, sorted(read), out, error))
-    assert said[1] == said[0]
-    assert said[1][0] == 3
-    assert said[1][1].count("ran\n") == 1
+        results.append((process.returncode, sorted(event_lines), out, error))
+    assert results[1] == results[0]
+    assert results[1][0] == 3
+    assert results[1][1].count("ran\n") == 1
 
 
 FORMATS = ("simple", "json", "fields", "protobuf")
 
 
 def test_watches_print_the_same_as_etcdctl_in_every_format(endpoint, start):
-    """All programs see the same past, and then one event more, at which the comparison ends."""
+    """All programs see the same past events and then one live event. Their output is compared up to that event."""
     # Revoke the leases of other tests, because an expiry would add events.
     for lease in kvctl(endpoint, "lease", "list").splitlines()[1:]:
         kvctl(endpoint, "lease", "revoke", lease)
-    begin = int(kvctl(endpoint, "put", "wf/1", "0", "-w", "fields").split('"Revision" : ')[1].split()[0])
+    start_revision = int(
+        kvctl(endpoint, "put", "wf/1", "0", "-w", "fields").split('"Revision" : ')[1].split()[0]
+    )
     for words in (["put", "wf/1", "1"], ["put", "wf/2", "t\tab"], ["del", "wf/1"], ["put", "wf/3", "PAST"]):
         kvctl(endpoint, *words)
-    flags = ("watch", "wf/", "--prefix", "--prev-kv", f"--rev={begin}", "-w")
-    running = {(program, f): start(program, *flags, f) for f in FORMATS for program in ("etcdctl", "kvctl")}
-    seen = {which: until_said(process, "PAST") for which, process in running.items()}
+    flags = ("watch", "wf/", "--prefix", "--prev-kv", f"--rev={start_revision}", "-w")
+    running = {
+        (program, write_out): start(program, *flags, write_out)
+        for write_out in FORMATS
+        for program in ("etcdctl", "kvctl")
+    }
+    seen = {case: read_until(process, "PAST") for case, process in running.items()}
     kvctl(endpoint, "put", "wf/4", "LIVE")
-    for which, process in running.items():
-        seen[which] = cut(seen[which] + until_said(process, "LIVE"), "LIVE")
-    for f in FORMATS:
-        assert seen["kvctl", f] == seen["etcdctl", f]
+    for case, process in running.items():
+        seen[case] = text_before(seen[case] + read_until(process, "LIVE"), "LIVE")
+    for write_out in FORMATS:
+        assert seen["kvctl", write_out] == seen["etcdctl", write_out]
 
 
 def test_a_rejected_watch_prints_the_same_as_etcdctl_in_every_format(start):
@@ -191,23 +199,24 @@ def test_a_rejected_watch_prints_the_same_as_etcdctl_in_every_format(start):
         assert ours == theirs, name
 
 
-def until_said(process, word):
+def read_until(process, word):
     """Reads the output until it contains the word, plain or in base64. Returns everything that was read."""
-    said = b""
-    while len(cut(said, word)) == len(said):
+    output = b""
+    while len(text_before(output, word)) == len(output):
         more = os.read(process.stdout.fileno(), 65536)
-        assert more, f"ended without {word}: {said!r}"
-        said += more
-    return said
+        assert more, f"ended without {word}: {output!r}"
+        output += more
+    return output
 
 
-def cut(said, word):
-    return said.partition(word.encode())[0].partition(base64.b64encode(word.encode()))[0]
+def text_before(output, word):
+    """Returns the output before the word, which may be plain or in base64."""
+    return output.partition(word.encode())[0].partition(base64.b64encode(word.encode()))[0]
 
 
 def test_mirror_copies_follows_and_resumes(endpoint, start):
-    """The destination is another prefix of the same server, so etcdctl's mirror of the same source beside it
-    must come to the same keys."""
+    """The destination is another prefix on the same server. etcdctl mirrors the same source concurrently, and both
+    mirrors must produce the same keys."""
     for number in range(5):
         kvctl(endpoint, "put", f"src/{number}", f"v{number}")
     mirrors = {
@@ -220,20 +229,20 @@ def test_mirror_copies_follows_and_resumes(endpoint, start):
     for program, process in mirrors.items():
         assert [key.rpartition("/")[2] for key in wait_for_keys(endpoint, f"{program}/", 2)] == ["0", "4"]
         process.send_signal(signal.SIGINT)
-    _, told = mirrors["kvctl"].communicate(timeout=20)
+    _, stderr = mirrors["kvctl"].communicate(timeout=20)
     assert mirrors["kvctl"].returncode == 0
     kvctl(endpoint, "put", "src/5", "later")
-    revision = told.rpartition("--rev ")[2].strip()
+    revision = stderr.rpartition("--rev ")[2].strip()
     process = start(
         "kvctl", "make-mirror", endpoint, "--prefix=src/", "--dest-prefix=kvctl/", f"--rev={revision}"
     )
     assert wait_for_keys(endpoint, "kvctl/", 3) == ["kvctl/0", "kvctl/4", "kvctl/5"]
     process.send_signal(signal.SIGINT)
-    _, told = process.communicate(timeout=20)
-    assert told.startswith("1 keys; resume with --rev ")
+    _, stderr = process.communicate(timeout=20)
+    assert stderr.startswith("1 keys; resume with --rev ")
 
 
-def test_copies_under_a_lease_end_with_the_mirror_or_live_on_with_the_next(endpoint, start):
+def test_mirrored_keys_with_a_ttl_expire_unless_the_next_mirror_renews_them(endpoint, start):
     words = ("make-mirror", endpoint, "--prefix=from/", "--dest-prefix=to/", "--ttl=3s")
     for key in ("from/a", "from/b"):
         kvctl(endpoint, "put", key, "v")
@@ -242,19 +251,19 @@ def test_copies_under_a_lease_end_with_the_mirror_or_live_on_with_the_next(endpo
     mirror.kill()
     kvctl(endpoint, "del", "from/a")
     start("kvctl", *words)
-    assert wait_for_keys(endpoint, "to/", 1) == ["to/b"]  # nobody has deleted to/a
+    assert wait_for_keys(endpoint, "to/", 1) == ["to/b"]  # to/a expires with the first mirror's lease
     assert kvctl(endpoint, "get", "from/", "--prefix", "--keys-only").split() == ["from/b"]
 
 
-def test_a_mirror_of_a_wrong_destination_fails_immediately(endpoint):
-    shown = run_ours(Side(endpoint, (), b"\0none"), ["make-mirror", "127.0.0.1:1"])
-    assert shown.status == 1
-    assert shown.stderr.startswith(b"Error: cannot reach 127.0.0.1:1")
+def test_a_mirror_to_an_unreachable_destination_fails_immediately(endpoint):
+    result = run_ours(Side(endpoint, (), b"\0none"), ["make-mirror", "127.0.0.1:1"])
+    assert result.status == 1
+    assert result.stderr.startswith(b"Error: cannot reach 127.0.0.1:1")
 
 
 @pytest.fixture
-def brief(monkeypatch):
-    """Loads of a moment, as the verbs' own take a minute."""
+def short_loads(monkeypatch):
+    """Replaces the "s" loads with much shorter ones, because the real ones take a minute."""
     monkeypatch.setitem(check.PERF, "s", Load(clients=4, puts_per_second=40, duration_s=0.4))
     monkeypatch.setitem(check.DATASCALE, "s", Load(clients=4, puts=50, key_bytes=512, value=bytes(512)))
 
@@ -265,13 +274,13 @@ def test_no_check_deletes_all_keys(endpoint, check):
     assert status and b"--prefix is empty" in errors
 
 
-def test_check_perf(endpoint, brief, monkeypatch):
+def test_check_perf(endpoint, short_loads, monkeypatch):
     """Large loads are written by several processes, here by two."""
     monkeypatch.setattr(check, "PUTS_PER_PROCESS", 20)
     monkeypatch.setattr(os, "cpu_count", lambda: 3)
     side = Side(endpoint, (), b"\0none")
-    shown = run_ours(side, ["check", "perf", "--auto-compact", "--auto-defrag"])
-    lines = shown.stdout.decode().splitlines()
+    result = run_ours(side, ["check", "perf", "--auto-compact", "--auto-defrag"])
+    lines = result.stdout.decode().splitlines()
     assert [line.partition(" ")[0] for line in lines[:4]] == [
         "Compacting",
         "Compacted",
@@ -280,35 +289,35 @@ def test_check_perf(endpoint, brief, monkeypatch):
     ]
     verdicts = [line for line in lines[4:] if line.startswith(("PASS", "FAIL", "Slow", "Stddev"))]
     for word in ("writes/s", "request", "tddev"):
-        # The output about this host is irrelevant here.
-        assert any(word in line for line in verdicts), shown
-    assert verdicts[-1] in ("PASS", "FAIL"), shown
+        # PASS or FAIL depends on the speed of this host, so only the presence of each verdict is checked.
+        assert any(word in line for line in verdicts), result
+    assert verdicts[-1] in ("PASS", "FAIL"), result
     assert kvctl(endpoint, "get", "/etcdctl-check-perf/", "--prefix", "--keys-only") == ""
 
 
-def test_checks_refuse_what_etcdctl_refuses(endpoint, brief):
+def test_checks_reject_the_same_arguments_as_etcdctl(endpoint, short_loads):
     kvctl(endpoint, "put", "taken/1", "x")
     for words in (["--prefix=taken/"], ["--load=nonsense"]):
         for verb in ("perf", "datascale"):
-            given = ["check", verb, *words]
-            etcdctl, ours = (run(Side(endpoint, (), b"\0none"), given) for run in (run_etcdctl, run_ours))
+            arguments = ["check", verb, *words]
+            etcdctl, ours = (run(Side(endpoint, (), b"\0none"), arguments) for run in (run_etcdctl, run_ours))
             assert (ours.status, ours.stdout) == (etcdctl.status, etcdctl.stdout)
-            # etcdctl quotes the command it advises in one of the two.
+            # For one of the two checks, etcdctl puts quotes around the command that it suggests.
             assert ours.stderr.replace(b"kvctl", b"etcdctl").replace(b"'", b"") == etcdctl.stderr.replace(
                 b"'", b""
             )
     kvctl(endpoint, "del", "taken/1")
 
 
-def test_check_datascale_needs_the_servers_metrics(endpoint, brief):
-    shown = run_ours(Side(endpoint, (), b"\0none"), ["check", "datascale"])
-    if shown.status == 0:
-        assert shown.stdout.startswith(
+def test_check_datascale_needs_the_servers_metrics(endpoint, short_loads):
+    result = run_ours(Side(endpoint, (), b"\0none"), ["check", "datascale"])
+    if result.status == 0:
+        assert result.stdout.startswith(
             b"Start data scale check for work load [50 key-value pairs, 1024 bytes"
         )
-        assert b"PASS: Approximate system memory used : " in shown.stdout
+        assert b"PASS: Approximate system memory used : " in result.stdout
     else:
-        assert shown.stdout == (
+        assert result.stdout == (
             b"FAIL: Could not read process_resident_memory_bytes before the put operations.\n"
         )
     assert kvctl(endpoint, "get", "/etcdctl-check-datascale/", "--prefix", "--keys-only") == ""
@@ -318,16 +327,16 @@ def test_defrag(endpoint):
     side = Side(endpoint, (), b"\0none")
     for words in (["defrag"], ["defrag", "--cluster"], ["defrag", "-w", "json"]):
         assert run_ours(side, words) == run_etcdctl(side, words)
-    some = Side(f"{endpoint},127.0.0.1:1", (), b"\0none")
-    shown = run_ours(some, ["defrag", "--command-timeout=1s"])
-    assert shown.stdout == f"Finished defragmenting etcd member[{endpoint}]\n".encode()
-    assert shown.stderr.startswith(b"Failed to defragment etcd member[127.0.0.1:1] (")
-    assert shown.status == 1
+    partly_unreachable = Side(f"{endpoint},127.0.0.1:1", (), b"\0none")
+    result = run_ours(partly_unreachable, ["defrag", "--command-timeout=1s"])
+    assert result.stdout == f"Finished defragmenting etcd member[{endpoint}]\n".encode()
+    assert result.stderr.startswith(b"Failed to defragment etcd member[127.0.0.1:1] (")
+    assert result.status == 1
     assert run_ours(side, ["defrag", "--data-dir=x"]).status == 128
 
 
-def test_mirrored_transactions_reach_the_count(endpoint, monkeypatch):
-    """The line of progress is the number of keys copied; --max-txn-ops cuts transactions, not their number."""
+def test_mirror_progress_counts_keys(endpoint, monkeypatch):
+    """The progress line shows the number of keys copied, however --max-txn-ops splits them into transactions."""
     monkeypatch.setattr(mirror, "COUNT_INTERVAL_S", 0.05)
     for number in range(7):
         kvctl(endpoint, "put", f"many/{number}", "x")

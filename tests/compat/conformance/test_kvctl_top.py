@@ -26,12 +26,15 @@ def endpoint():
 
 
 def announce(endpoint, name, state):
-    one = Instance("web", name, "10.0.0.1:80", state=state)
-    assert run_kvctl(["--endpoints", endpoint, "put", one.key.decode(), encode(one).decode()])[0] == 0
+    instance = Instance("web", name, "10.0.0.1:80", state=state)
+    assert (
+        run_kvctl(["--endpoints", endpoint, "put", instance.key.decode(), encode(instance).decode()])[0] == 0
+    )
 
 
 class Terminal:
-    """80 columns and 24 lines. seen: all that was written to it."""
+    """Runs a command in a pseudo-terminal of 80 columns and 24 lines. `seen` is the output that has been read so
+    far."""
 
     def __init__(self, command):
         self.master, slave = pty.openpty()
@@ -75,7 +78,7 @@ def test_top_updates_and_restores_the_terminal(endpoint, key):
     announce(endpoint, later, State.STARTING)
     terminal.wait_for(later)
     terminal.press(key)
-    terminal.wait_for("\x1b[?1049l")  # the screen of before
+    terminal.wait_for("\x1b[?1049l")  # leaves the alternate screen
     assert terminal.process.wait(20) == 0
     assert termios.tcgetattr(terminal.slave) == terminal.before
     assert "Traceback" not in terminal.seen
@@ -86,10 +89,12 @@ def test_top_updates_and_restores_the_terminal(endpoint, key):
 def test_top_prints_one_json_object_for_scripts(endpoint):
     announce(endpoint, "first", State.READY)
     status, out, _ = run_kvctl(["--endpoints", endpoint, "top", "--once", "-w", "json"])
-    found = json.loads(out)
-    assert (status, found["leader"], found["members"][0]["lag"]) == (0, "m1", 0)
-    assert {"127.0.0.1"} == {client["address"] for client in found["clients"]}
-    assert {"service": "web", "instance": "first", "state": "ready"}.items() <= found["instances"][0].items()
+    overview = json.loads(out)
+    assert (status, overview["leader"], overview["members"][0]["lag"]) == (0, "m1", 0)
+    assert {"127.0.0.1"} == {client["address"] for client in overview["clients"]}
+    assert {"service": "web", "instance": "first", "state": "ready"}.items() <= overview["instances"][
+        0
+    ].items()
 
 
 def test_top_prints_lines_until_interrupted(endpoint):

@@ -11,11 +11,11 @@ from kvstore.pb import v3electionpb_pb2 as election
 from tools.launcher.calls import response_class
 from tools.launcher.waiting import until
 
-PATIENCE_S = 15.0
+TIMEOUT_S = 15.0
 
 
 class Caller:
-    """Calls of one channel, below the name of a test."""
+    """Calls the Lock and Election services. Each test uses its own name as the name of the lock or election."""
 
     def __init__(self, channel, client, name):
         self.client = client
@@ -27,7 +27,7 @@ class Caller:
         method = getattr(self._channel, kind)(
             path, type(request).SerializeToString, response_class(type(request)).FromString
         )
-        return method(request, timeout=PATIENCE_S)
+        return method(request, timeout=TIMEOUT_S)
 
     def lock(self, lease):
         return self._call("/v3lockpb.Lock/Lock", name=self.name, lease=lease)
@@ -54,13 +54,13 @@ class Caller:
         return (await self.client.lease_grant(ttl_s)).id
 
     async def wait_for_keys(self, count):
-        """Waits until so many keys are below the name; oldest first."""
+        """Waits until exactly `count` keys exist under the name, and returns them, oldest first."""
 
-        async def found():
+        async def matching_keys():
             keys = await self.client.get(self.name + b"/", prefix=True, sort_target="create")
             return len(keys.kvs) == count and [kv.key for kv in keys.kvs]
 
-        return await until(found, f"{count} keys")
+        return await until(matching_keys, f"{count} keys")
 
 
 @pytest.fixture
@@ -70,7 +70,8 @@ async def caller(endpoint, request):
         yield Caller(channel, client, name)
 
 
-async def refusal(call):
+async def error_of(call):
+    """Awaits a call that must fail, and returns its status code and message."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call
     return caught.value.code().name, caught.value.details() or ""
@@ -80,7 +81,7 @@ async def test_lock_is_granted_in_order_of_the_requests(caller):
     leases = [await caller.lease() for _ in range(3)]
     first = await caller.lock(leases[0])
     assert first.key == caller.name + b"/%x" % leases[0]
-    assert (await caller.lock(leases[0])).key == first.key  # the same lease has it already
+    assert (await caller.lock(leases[0])).key == first.key  # this lease already holds the lock
     waiting = []
     for number, lease in enumerate(leases[1:], start=2):
         waiting.append(asyncio.ensure_future(caller.lock(lease)))
@@ -95,7 +96,7 @@ async def test_lock_is_granted_in_order_of_the_requests(caller):
     assert (await waiting[1]).key == caller.name + b"/%x" % leases[2]
 
 
-async def test_without_a_lease_one_is_granted(caller):
+async def test_a_lock_request_without_a_lease_is_granted_a_lease(caller):
     held = await caller.lock(0)
     lease = int(held.key.rpartition(b"/")[2], 16)
     status = await caller.client.lease_time_to_live(lease, keys=True)
@@ -103,21 +104,21 @@ async def test_without_a_lease_one_is_granted(caller):
 
 
 async def test_invalid_lock_requests_are_refused(caller, request):
-    """etcd's own client stands between these calls and its store, and loses the code on the way."""
-    leaked = "UNKNOWN" if request.node.callspec.params["cluster"] == "etcd" else ""
-    missing = await refusal(caller.lock(12345))
-    assert missing == (leaked or "NOT_FOUND", "etcdserver: requested lease not found")
-    empty = await refusal(caller.unlock(b""))
-    assert empty == (leaked or "INVALID_ARGUMENT", "etcdserver: key is not provided")
+    """etcd implements these calls with an internal client, which turns the status code into UNKNOWN."""
+    etcd_code = "UNKNOWN" if request.node.callspec.params["cluster"] == "etcd" else ""
+    missing = await error_of(caller.lock(12345))
+    assert missing == (etcd_code or "NOT_FOUND", "etcdserver: requested lease not found")
+    empty = await error_of(caller.unlock(b""))
+    assert empty == (etcd_code or "INVALID_ARGUMENT", "etcdserver: key is not provided")
 
 
-async def test_keys_of_others_hold_no_lock(caller, request):
+async def test_unrelated_keys_do_not_hold_a_lock(caller, request):
     for number in range(20):
         await caller.client.put(caller.name + b"/setting-%d" % number, b"older than the lock")
     if request.node.callspec.params["cluster"] == "etcd":  # as DIFFERENCES.md says
         assert (await caller.leader()).kv.value == b"older than the lock"
         return
-    assert await refusal(caller.leader()) == ("UNKNOWN", "election: no leader")
+    assert await error_of(caller.leader()) == ("UNKNOWN", "election: no leader")
     stream = caller.observe()
     held = await caller.campaign(await caller.lease(), b"mine")
     assert (await caller.leader()).kv.value == (await stream.read()).kv.value == b"mine"
@@ -129,7 +130,7 @@ async def test_keys_of_others_hold_no_lock(caller, request):
 
 
 async def test_an_election_from_end_to_end(caller):
-    assert await refusal(caller.leader()) == ("UNKNOWN", "election: no leader")
+    assert await error_of(caller.leader()) == ("UNKNOWN", "election: no leader")
     observed = caller.observe()
     first, second = await caller.lease(), await caller.lease()
     won = await caller.campaign(first, b"one")
@@ -139,18 +140,18 @@ async def test_an_election_from_end_to_end(caller):
     again = await caller.campaign(first, b"one and a half")
     assert again.leader == won.leader
     assert (await observed.read()).kv.value == b"one and a half"
-    told = await caller.proclaim(won.leader, b"two")
-    assert told.header.revision > won.header.revision
+    proclaimed = await caller.proclaim(won.leader, b"two")
+    assert proclaimed.header.revision > won.header.revision
     seen = await observed.read()
     assert (seen.kv.value, seen.kv.create_revision) == (b"two", won.leader.rev)
-    next_ = asyncio.ensure_future(caller.campaign(second, b"three"))
+    successor = asyncio.ensure_future(caller.campaign(second, b"three"))
     await caller.wait_for_keys(2)
     assert (await caller.leader()).kv.value == b"two"
     await caller.resign(won.leader)
-    assert (await next_).leader.lease == second
+    assert (await successor).leader.lease == second
     assert (await observed.read()).kv.value == b"three"
-    assert await refusal(caller.proclaim(won.leader, b"late")) == ("UNKNOWN", "election: not leader")
-    await caller.resign(won.leader)  # what one does not have any more
+    assert await error_of(caller.proclaim(won.leader, b"late")) == ("UNKNOWN", "election: not leader")
+    await caller.resign(won.leader)  # resigning again has no effect
     assert (await caller.leader()).kv.value == b"three"
     observed.cancel()
 
@@ -158,10 +159,10 @@ async def test_an_election_from_end_to_end(caller):
 @pytest.mark.parametrize("kind", ["lock", "campaign"])
 async def test_a_cancelled_request_deletes_its_key(caller, kind):
     caller.name += kind.encode()
-    more = (b"value",) if kind == "campaign" else ()
-    await getattr(caller, kind)(await caller.lease(), *more)
+    value_args = (b"value",) if kind == "campaign" else ()
+    await getattr(caller, kind)(await caller.lease(), *value_args)
     held = await caller.wait_for_keys(1)
-    waiting = getattr(caller, kind)(await caller.lease(), *more)
+    waiting = getattr(caller, kind)(await caller.lease(), *value_args)
     task = asyncio.ensure_future(waiting)
     await caller.wait_for_keys(2)
     waiting.cancel()
@@ -180,27 +181,27 @@ async def test_unlock_deletes_any_key(caller):
     held = await caller.lock(await caller.lease())
     waiting = asyncio.ensure_future(caller.lock(await caller.lease()))
     await caller.wait_for_keys(2)
-    await caller.unlock(held.key)  # on another's behalf
+    await caller.unlock(held.key)  # releases the holder's lock
     assert (await waiting).key != held.key
 
 
-def changed(leader, **fields):
-    """A copy of a leader key."""
+def with_fields(leader, **fields):
+    """Returns a copy of a leader key with some fields replaced."""
     return election.LeaderKey(**{**{field.name: value for field, value in leader.ListFields()}, **fields})
 
 
-async def test_leader_keys_that_are_not_as_they_were_given(caller, request):
+async def test_modified_leader_keys(caller, request):
     """Covers a stale leader key, one whose lease has expired, and one without a lease. A key without a lease would lead
     forever, so etcd creates a session of 60 seconds."""
     won = (await caller.campaign(await caller.lease(), b"one")).leader
-    stale = changed(won, rev=won.rev - 1)
-    assert await refusal(caller.proclaim(stale, b"two")) == ("UNKNOWN", "election: not leader")
+    stale = with_fields(won, rev=won.rev - 1)
+    assert await error_of(caller.proclaim(stale, b"two")) == ("UNKNOWN", "election: not leader")
     assert (await caller.resign(stale)).header.revision == won.rev
     assert (await caller.leader()).kv.value == b"one"
-    leaked = "UNKNOWN" if request.node.callspec.params["cluster"] == "etcd" else "NOT_FOUND"
-    gone = await refusal(caller.proclaim(changed(won, lease=4711), b"two"))
-    assert gone == (leaked, "etcdserver: requested lease not found")
-    await caller.proclaim(changed(won, lease=0), b"two")
+    code = "UNKNOWN" if request.node.callspec.params["cluster"] == "etcd" else "NOT_FOUND"
+    error = await error_of(caller.proclaim(with_fields(won, lease=4711), b"two"))
+    assert error == (code, "etcdserver: requested lease not found")
+    await caller.proclaim(with_fields(won, lease=0), b"two")
     kv = (await caller.leader()).kv
     assert kv.value == b"two"
     assert kv.lease not in (0, won.lease)
@@ -209,17 +210,18 @@ async def test_leader_keys_that_are_not_as_they_were_given(caller, request):
 
 @pytest.mark.parametrize(("kind", "recipe"), [("lock", "mutex"), ("campaign", "election")])
 async def test_a_request_fails_when_its_lease_ends(caller, request, kind, recipe):
-    """etcd says elected, of a key that is not there: its mutex looks again, its election does not."""
+    """etcd reports a won election although the candidate's key is gone. Its mutex checks the key again after waiting,
+    but its election does not."""
     caller.name += kind.encode()
-    more = (b"value",) if kind == "campaign" else ()
-    await getattr(caller, kind)(await caller.lease(), *more)
+    value_args = (b"value",) if kind == "campaign" else ()
+    await getattr(caller, kind)(await caller.lease(), *value_args)
     lease = await caller.lease()
-    waiting = asyncio.ensure_future(getattr(caller, kind)(lease, *more))
+    waiting = asyncio.ensure_future(getattr(caller, kind)(lease, *value_args))
     holder, _ = await caller.wait_for_keys(2)
     await caller.client.lease_revoke(lease)
     await caller.unlock(holder)
     if request.node.callspec.params["cluster"] == "etcd" and kind == "campaign":
         assert (await waiting).leader.lease == lease
     else:
-        assert await refusal(waiting) == ("UNKNOWN", f"{recipe}: session is expired")
-    assert await refusal(caller.leader()) == ("UNKNOWN", "election: no leader")
+        assert await error_of(waiting) == ("UNKNOWN", f"{recipe}: session is expired")
+    assert await error_of(caller.leader()) == ("UNKNOWN", "election: no leader")

@@ -1,4 +1,5 @@
-"""GET /metrics beside real etcd's: every name, kind and label it has but Go's own, and numbers that move."""
+"""Compares /metrics with etcd's. Every metric except Go's must exist with the same type and labels, and the values must
+reflect the requests."""
 
 import grpc
 import pytest
@@ -10,9 +11,9 @@ from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
 from tools.launcher.ports import free_ports
 from tools.launcher.waiting import wait_for
 
-# What etcd's alerting rules (contrib/mixin) and its dashboard (op-guide/grafana.json) ask for, and a single etcd of the
-# release that is compared with does not have; by the labels that tell them apart.
-ASKED_FOR = {
+# etcd's alerting rules (contrib/mixin) and dashboard (op-guide/grafana.json) use these metrics, but a single member of
+# the reference etcd release does not export them. Each key lists the labels of its metrics.
+DASHBOARD_METRICS = {
     "": "etcd_debugging_mvcc_db_total_size_in_bytes",
     "type name": "etcd_server_healthcheck",
     "type name status": "etcd_server_healthchecks_total",
@@ -39,19 +40,22 @@ ASKED_FOR = {
         etcd_network_active_peers etcd_network_known_peers etcd_network_disconnected_peers_total""",
     "From le": "etcd_network_snapshot_receive_total_duration_seconds_bucket",
 }
-# There and without a sample until there is something to tell.
-ONLY_NAMED = ("etcd_server_learner_promote_failures", "etcd_network_server_stream_failures_total")
+# These metrics are declared, but have no samples until the first failure.
+METRICS_WITHOUT_SAMPLES = (
+    "etcd_server_learner_promote_failures",
+    "etcd_network_server_stream_failures_total",
+)
 
 
 @pytest.fixture(scope="module")
 def ours():
-    """Three members that time every call."""
+    """Yields three kvstore members that record the latency of every RPC."""
     with running_cluster("kvstore", size=3, flags=["--metrics", "extensive", *QUICK_ELECTIONS]) as cluster:
         yield cluster
 
 
 def exercise(cluster):
-    """A little of everything, so that metrics with labels have samples. Returns the first member's metrics."""
+    """Sends a few requests, so that metrics with labels have samples. Returns the first member's metrics."""
     (member, *_) = cluster.members
     member.calls.put(b"a")
     member.calls.range(b"a")
@@ -60,30 +64,34 @@ def exercise(cluster):
 
 
 def test_every_metric_of_etcd_exists(ours):
-    mine = exercise(ours)
+    our_metrics = exercise(ours)
     with running_cluster("etcd", flags=["--metrics", "extensive", *QUICK_ELECTIONS]) as reference:
-        theirs = exercise(reference)
-    wanted = {name: kind for name, kind in theirs.types.items() if not name.startswith("go_")}
-    assert len(wanted) > 90, "etcd shows more than that"
-    assert {name: mine.types.get(name) for name in wanted} == wanted
-    labels = {name: sets for name, sets in theirs.labels.items() if not name.startswith("go_")}
-    assert {name: mine.labels.get(name) for name in labels} == labels
+        etcd_metrics = exercise(reference)
+    wanted = {name: kind for name, kind in etcd_metrics.types.items() if not name.startswith("go_")}
+    assert len(wanted) > 90, "the scrape of etcd is incomplete"
+    assert {name: our_metrics.types.get(name) for name in wanted} == wanted
+    labels = {name: sets for name, sets in etcd_metrics.labels.items() if not name.startswith("go_")}
+    assert {name: our_metrics.labels.get(name) for name in labels} == labels
     for name, kind in wanted.items():
         if kind == "histogram":
-            their_bounds = {given["le"] for given, _ in theirs.samples(f"{name}_bucket")}
-            assert their_bounds <= {given["le"] for given, _ in mine.samples(f"{name}_bucket")}, name
+            their_bounds = {
+                sample_labels["le"] for sample_labels, _ in etcd_metrics.samples(f"{name}_bucket")
+            }
+            assert their_bounds <= {
+                sample_labels["le"] for sample_labels, _ in our_metrics.samples(f"{name}_bucket")
+            }, name
 
 
 def test_metrics_of_etcds_alerts_and_dashboards_exist(ours):
     for probe in ("readyz", "livez"):
         assert fetch(f"http://{ours.endpoints[0]}/{probe}")[0] == 200
-    mine = exercise(ours)
-    for labels, names in ASKED_FOR.items():
+    our_metrics = exercise(ours)
+    for labels, names in DASHBOARD_METRICS.items():
         for name in names.split():
-            assert mine.labels.get(name) == {frozenset(labels.split())}, name
-    assert mine.types.keys() >= set(ONLY_NAMED)
-    assert mine.value("etcd_server_healthcheck", type="readyz", name="linearizable_read") == 1
-    assert mine.value("etcd_server_healthchecks_total", type="livez", status="success") >= 1
+            assert our_metrics.labels.get(name) == {frozenset(labels.split())}, name
+    assert our_metrics.types.keys() >= set(METRICS_WITHOUT_SAMPLES)
+    assert our_metrics.value("etcd_server_healthcheck", type="readyz", name="linearizable_read") == 1
+    assert our_metrics.value("etcd_server_healthchecks_total", type="livez", status="success") >= 1
 
 
 def test_metrics_change_with_requests(ours):
@@ -101,7 +109,7 @@ def test_metrics_change_with_requests(ours):
     assert len(next(watch.responses).events) == 1
     with pytest.raises(grpc.RpcError):
         calls.put(b"")
-    for number in range(32):  # single reads are timed now and then
+    for number in range(32):  # the latency of point reads is sampled
         calls.range(b"moves/%d" % number)
     watched = scrape(endpoint)
     assert watched.value("etcd_debugging_mvcc_watcher_total") == 1
@@ -112,35 +120,41 @@ def test_metrics_change_with_requests(ours):
     calls.compact(revision)
     after = scrape(endpoint)
 
-    def grew(name, by, **labels):
-        def value(at):
-            return sum(v for given, v in at.samples(name) if labels.items() <= given.items())
+    def assert_increase(name, by, **labels):
+        def value(metrics):
+            return sum(
+                v for sample_labels, v in metrics.samples(name) if labels.items() <= sample_labels.items()
+            )
 
         assert value(after) - value(before) == by, (name, labels)
 
-    grew("etcd_mvcc_put_total", 6)
-    grew("etcd_debugging_mvcc_keys_total", 5)
-    grew("etcd_debugging_mvcc_total_put_size_in_bytes", 5 * 7 + 12)
-    grew("etcd_debugging_lease_granted_total", 1)
-    grew("etcd_debugging_lease_revoked_total", 1)
-    grew("etcd_debugging_mvcc_events_total", 1)
-    grew("etcd_mvcc_range_total", 32)
-    grew("etcd_server_apply_duration_seconds_count", 6, op="Put", success="true")
-    grew("etcd_server_apply_duration_seconds_count", 1, op="LeaseGrant", success="true")
-    grew("etcd_server_range_duration_seconds_count", 32)
-    grew("grpc_server_started_total", 7, grpc_method="Put", grpc_service="etcdserverpb.KV")
-    grew("grpc_server_handled_total", 6, grpc_method="Put", grpc_code="OK")
-    grew("grpc_server_handled_total", 1, grpc_method="Put", grpc_code="InvalidArgument")
-    grew("grpc_server_handling_seconds_count", 7, grpc_method="Put")
-    grew("etcd_server_request_duration_seconds_count", 6, type="put", success="true")
-    grew("grpc_server_msg_sent_total", 2, grpc_method="Watch", grpc_service="etcdserverpb.Watch")
-    grew("grpc_server_msg_received_total", 1, grpc_method="Watch", grpc_service="etcdserverpb.Watch")
-    grew("etcd_server_client_requests_total", 7 + 2 + 32 + 1, type="unary", client_api_version="3.5")
+    assert_increase("etcd_mvcc_put_total", 6)
+    assert_increase("etcd_debugging_mvcc_keys_total", 5)
+    assert_increase("etcd_debugging_mvcc_total_put_size_in_bytes", 5 * 7 + 12)
+    assert_increase("etcd_debugging_lease_granted_total", 1)
+    assert_increase("etcd_debugging_lease_revoked_total", 1)
+    assert_increase("etcd_debugging_mvcc_events_total", 1)
+    assert_increase("etcd_mvcc_range_total", 32)
+    assert_increase("etcd_server_apply_duration_seconds_count", 6, op="Put", success="true")
+    assert_increase("etcd_server_apply_duration_seconds_count", 1, op="LeaseGrant", success="true")
+    assert_increase("etcd_server_range_duration_seconds_count", 32)
+    assert_increase("grpc_server_started_total", 7, grpc_method="Put", grpc_service="etcdserverpb.KV")
+    assert_increase("grpc_server_handled_total", 6, grpc_method="Put", grpc_code="OK")
+    assert_increase("grpc_server_handled_total", 1, grpc_method="Put", grpc_code="InvalidArgument")
+    assert_increase("grpc_server_handling_seconds_count", 7, grpc_method="Put")
+    assert_increase("etcd_server_request_duration_seconds_count", 6, type="put", success="true")
+    assert_increase("grpc_server_msg_sent_total", 2, grpc_method="Watch", grpc_service="etcdserverpb.Watch")
+    assert_increase(
+        "grpc_server_msg_received_total", 1, grpc_method="Watch", grpc_service="etcdserverpb.Watch"
+    )
+    assert_increase(
+        "etcd_server_client_requests_total", 7 + 2 + 32 + 1, type="unary", client_api_version="3.5"
+    )
     assert after.value("etcd_debugging_mvcc_compact_revision") == revision
     for name in ("etcd_disk_wal_fsync_duration_seconds_count", "etcd_disk_wal_write_bytes_total"):
         assert after.value(name) > before.value(name)
-    for way in ("sent", "received"):
-        name = f"etcd_network_client_grpc_{way}_bytes_total"
+    for direction in ("sent", "received"):
+        name = f"etcd_network_client_grpc_{direction}_bytes_total"
         assert after.value(name) > before.value(name)
     assert wait_for(lambda: scrape(endpoint).value("etcd_debugging_mvcc_watcher_total") == 0)
 
@@ -149,12 +163,12 @@ def test_alarms_and_feature_gates_are_labelled_by_name(ours):
     (member, *_) = ours.members
     endpoint, calls = member.endpoint, member.calls
     (member_id,) = (labels["server_id"] for labels, _ in scrape(endpoint).samples("etcd_server_id"))
-    raised = {"server_id": member_id, "alarm_type": "CORRUPT"}
+    alarm_labels = {"server_id": member_id, "alarm_type": "CORRUPT"}
     for action in (pb.AlarmRequest.ACTIVATE, pb.AlarmRequest.DEACTIVATE):
         alarm = pb.AlarmRequest(action=action, memberID=int(member_id, 16), alarm=pb.AlarmType.CORRUPT)
         calls("Maintenance/Alarm", alarm)
         is_raised = action == pb.AlarmRequest.ACTIVATE
-        assert scrape(endpoint).value("etcd_debugging_server_alarms", **raised) == is_raised
+        assert scrape(endpoint).value("etcd_debugging_server_alarms", **alarm_labels) == is_raised
     assert (
         scrape(endpoint).value("etcd_server_feature_enabled", name="InitialCorruptCheck", stage="ALPHA") == 0
     )
@@ -184,7 +198,7 @@ def test_leader_changes_are_counted(ours):
         ours.wait_ready()
 
 
-def test_a_listener_for_metrics_has_no_keys():
+def test_the_metrics_listener_does_not_serve_the_api():
     listener = f"127.0.0.1:{free_ports(1)[0]}"
     with running_cluster("kvstore", flags=["--listen-metrics-urls", f"http://{listener}"]):
         assert scrape(listener).value("etcd_server_has_leader") == 1

@@ -28,27 +28,30 @@ from tools.launcher.waiting import wait_for
 DEPLOY = Path(__file__).parents[3] / "deploy"
 ALERTS = DEPLOY / "prometheus/alerts.yml"
 DASHBOARD = json.loads((DEPLOY / "grafana/kvstore.json").read_text())
-WINDOW = "8s"  # of rates, with a scrape every second
+WINDOW = "8s"  # the window of rate(), with a scrape every second
 
 
 class Prometheus:
     def __init__(self, port):
         self._url = f"http://127.0.0.1:{port}/api/v1/"
 
-    def ask(self, path, **query):
-        """Raises AssertionError with Prometheus's own words if it refuses the query."""
+    def get(self, path, **query):
+        """Returns the data of an API response. Raises AssertionError with Prometheus's message if it rejects the
+        query."""
         status, text = fetch(f"{self._url}{path}?{urllib.parse.urlencode(query)}")
         assert status == 200, f"{query}: {text}"
         return json.loads(text)["data"]
 
     def has_data(self, expression):
-        """Whether there is a sample now that is a number."""
-        found = self.ask("query", query=expression)["result"]
-        return any(not math.isnan(float(each["value"][1])) for each in found)
+        """Returns whether the expression currently has a sample that is not NaN."""
+        samples = self.get("query", query=expression)["result"]
+        return any(not math.isnan(float(sample["value"][1])) for sample in samples)
 
     def firing(self):
         return {
-            each["labels"]["alertname"] for each in self.ask("alerts")["alerts"] if each["state"] == "firing"
+            alert["labels"]["alertname"]
+            for alert in self.get("alerts")["alerts"]
+            if alert["state"] == "firing"
         }
 
 
@@ -74,22 +77,22 @@ def prometheus(folder, endpoints, rules=""):
     with (folder / "log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
         try:
             server = Prometheus(port)
-            wait_for(lambda: answers(server), lambda: (folder / "log").read_text())
+            wait_for(lambda: has_scraped(server), lambda: (folder / "log").read_text())
             yield server
         finally:
             process.terminate()
 
 
-def answers(server):
+def has_scraped(server):
     try:
-        return bool(server.ask("query", query="up == 1")["result"])
-    except AssertionError:  # it starts
+        return bool(server.get("query", query="up == 1")["result"])
+    except AssertionError:  # Prometheus is still starting
         return False
 
 
 @contextlib.contextmanager
 def repeated(action, pause_s):
-    """Runs an action again and again in a thread. Errors of calls are expected."""
+    """Repeats an action in a thread, and ignores RPC errors."""
     stop = threading.Event()
 
     def work():
@@ -108,7 +111,7 @@ def repeated(action, pause_s):
 
 @contextlib.contextmanager
 def traffic(cluster):
-    """Requests of each kind, and a service with an instance that is ready."""
+    """Sends requests of each kind in the background, and announces a service with one ready instance."""
     calls = cluster.members[0].calls
     web = Instance("web", "w1", "10.0.0.1:80")
     calls.put(web.key, encode(web))
@@ -130,13 +133,13 @@ def cluster():
 
 
 def dashboard_expressions():
-    """{title of the panel: expression}, with values for the variables that users select in Grafana."""
-    found = {
+    """Maps each panel query to its expression, with values for the variables that users select in Grafana."""
+    expressions = {
         f"{panel['title']} {target['refId']}": target["expr"]
         for panel in DASHBOARD["panels"]
         for target in panel.get("targets", ())
     }
-    return {title: fill_in(expression) for title, expression in found.items()}
+    return {title: fill_in(expression) for title, expression in expressions.items()}
 
 
 def fill_in(expression):
@@ -148,10 +151,10 @@ def test_every_panel_of_the_dashboard_shows_data(cluster, tmp_path):
     assert len(expressions) > 30
     with traffic(cluster), prometheus(tmp_path / "prometheus", cluster.endpoints) as server:
         served = {name for endpoint in cluster.endpoints for name in scrape(endpoint).labels}
-        asked = set(re.findall(r"(\w+){", " ".join(expressions.values()))) - {"up"}
-        assert asked - served == set()
+        queried = set(re.findall(r"(\w+){", " ".join(expressions.values()))) - {"up"}
+        assert queried - served == set()
         for annotation in DASHBOARD["annotations"]["list"]:
-            server.ask("query", query=fill_in(annotation["expr"]))
+            server.get("query", query=fill_in(annotation["expr"]))
         empty = dict(expressions)
 
         def all_shown():
@@ -163,42 +166,54 @@ def test_every_panel_of_the_dashboard_shows_data(cluster, tmp_path):
 
 
 def test_panels_do_not_overlap():
-    taken = set()
+    occupied = set()
     for panel in DASHBOARD["panels"]:
-        at = panel["gridPos"]
-        cells = {(at["x"] + x, at["y"] + y) for x in range(at["w"]) for y in range(at["h"])}
-        assert not cells & taken, panel["title"]
-        assert at["x"] + at["w"] <= 24
-        taken |= cells
+        position = panel["gridPos"]
+        cells = {
+            (position["x"] + x, position["y"] + y) for x in range(position["w"]) for y in range(position["h"])
+        }
+        assert not cells & occupied, panel["title"]
+        assert position["x"] + position["w"] <= 24
+        occupied |= cells
 
 
 def test_each_alert_fires_only_for_its_cause():
-    """promtool has the causes in alerts_test.yml; none of the alerts may be missing there."""
+    """promtool runs the scenarios in alerts_test.yml, which must make every alert fire."""
     folder = ALERTS.parent
-    done = subprocess.run(
+    result = subprocess.run(
         [require_program("promtool"), "test", "rules", "alerts_test.yml"],
         cwd=folder,
         capture_output=True,
         text=True,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
     rules = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
     tests = yaml.safe_load((folder / "alerts_test.yml").read_text())["tests"]
-    fire = {each["alertname"] for test in tests for each in test["alert_rule_test"] if each.get("exp_alerts")}
-    assert fire == {rule["alert"] for rule in rules}
+    firing = {
+        alert["alertname"] for test in tests for alert in test["alert_rule_test"] if alert.get("exp_alerts")
+    }
+    assert firing == {rule["alert"] for rule in rules}
 
 
-def hasty(rules):
-    """The alerts as they are, with seconds in place of minutes and hours."""
+def accelerated(rules):
+    """Returns the alerting rules with their durations shortened to a minute or less."""
     rules = re.sub(r"for: \d+m", "for: 1s", rules)
     return re.sub(r"\[(\d+[mh])\]", lambda span: f"[{WINDOW if span[1] == '5m' else '1m'}]", rules)
 
 
 @contextlib.contextmanager
 def slow_disk(member):
-    """Each write to the member's log takes 30 ms longer."""
-    late = [f"--inject={call}:delay_exit=30000" for call in ("pwritev2", "fdatasync")]
-    command = [require_program("strace"), "-f", "-qq", "-o", "/dev/null", "--trace=pwritev2,fdatasync", *late]
+    """Delays each write to the member's log by 30 ms."""
+    delays = [f"--inject={call}:delay_exit=30000" for call in ("pwritev2", "fdatasync")]
+    command = [
+        require_program("strace"),
+        "-f",
+        "-qq",
+        "-o",
+        "/dev/null",
+        "--trace=pwritev2,fdatasync",
+        *delays,
+    ]
     with subprocess.Popen([*command, "-p", str(member.process.pid)]) as tracer:
         try:
             yield
@@ -212,12 +227,12 @@ def test_alerts_fire_for_real_faults(tmp_path):
     flags = [*QUICK_ELECTIONS, "--quota-backend-bytes", str(16 << 20)]
     with (
         running_cluster("kvstore", size=3, flags=flags) as cluster,
-        prometheus(tmp_path / "prometheus", cluster.endpoints, hasty(ALERTS.read_text())) as server,
+        prometheus(tmp_path / "prometheus", cluster.endpoints, accelerated(ALERTS.read_text())) as server,
     ):
         calls, (first, second, third) = cluster.members[0].calls, cluster.members
 
         def wait_for_alerts(*names):
-            wait_for(lambda: set(names) <= server.firing(), lambda: (names, server.ask("alerts")))
+            wait_for(lambda: set(names) <= server.firing(), lambda: (names, server.get("alerts")))
 
         def move_leader():
             leader = cluster.leader()
@@ -231,7 +246,7 @@ def test_alerts_fire_for_real_faults(tmp_path):
 
         with traffic(cluster), slow_disk(first):
             wait_for_alerts("KvstoreSlowDisk")
-        assert server.firing() <= {"KvstoreSlowDisk", "KvstoreSlowNetwork"}, "the rest is well"
+        assert server.firing() <= {"KvstoreSlowDisk", "KvstoreSlowNetwork"}, "an unrelated alert fires"
         calls.delete(Instance("web", "w1", "10.0.0.1:80").key)
         wait_for_alerts("KvstoreServiceDown")
         with repeated(move_leader, 1.5):

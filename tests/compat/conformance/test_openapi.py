@@ -1,7 +1,7 @@
-"""The HTTP API as /openapi.json describes it, driven by schemathesis against a real member.
+"""Tests a real member against /openapi.json with schemathesis.
 
-Requests are made up from the schemas, valid and otherwise. Whatever they are, the member answers as described and
-stays in service; a status of 500 would be a fault of ours.
+Valid and invalid requests are generated from the schemas. The member must respond as described and stay healthy. An
+unexpected status 500 is a bug in the server.
 """
 
 import json
@@ -24,11 +24,11 @@ from kvstore.rpc import Status
 from tests.support.http import fetch
 from tools.launcher.cluster import running_cluster
 
-# Streams have no end to wait for; the others would change who may call, or what the cluster is made of.
+# These paths are skipped because streams never end, and the other calls would change access or membership.
 SKIPPED = (
     *(binding.paths[0] for binding in bindings() if binding.streams),
     *("/v3/auth/enable", "/v3/cluster/member/add", "/v3/cluster/member/remove", "/v3/cluster/member/update"),
-    *("/v3/lock/lock", "/v3/election/campaign"),  # which wait for their turn
+    *("/v3/lock/lock", "/v3/election/campaign"),  # these calls can block
 )
 CHECKS = [
     content_type_conformance,
@@ -47,28 +47,28 @@ BOUNDED = hypothesis.settings(
 
 @pytest.mark.deep
 def test_openapi_description_matches_the_gateway():
-    described = document()
-    described["paths"] = {path: item for path, item in described["paths"].items() if path not in SKIPPED}
-    schema = schemathesis.openapi.from_dict(described)
+    spec = document()
+    spec["paths"] = {path: item for path, item in spec["paths"].items() if path not in SKIPPED}
+    schema = schemathesis.openapi.from_dict(spec)
     schema.config.generation.update(modes=list(GenerationMode))
     with running_cluster("kvstore") as cluster:
         url = f"http://{cluster.endpoints[0]}"
         assert json.loads(fetch(f"{url}/openapi.json")[1]) == document()
-        seen = Counter()
+        status_counts = Counter()
         for result in schema.get_all_operations():
             assert isinstance(result, Ok), result
-            drive(result.ok(), url, seen)
-        assert seen[200] > 40 and seen[400] > 20, seen
+            drive(result.ok(), url, status_counts)
+        assert status_counts[200] > 40 and status_counts[400] > 20, status_counts
         assert '"true"' in fetch(f"{url}/health?exclude=NOSPACE&exclude=CORRUPT")[1]
 
 
-def drive(operation, url, seen):
+def drive(operation, url, status_counts):
     @BOUNDED
     @hypothesis.given(case=operation.as_strategy())
     def check(case):
         response = case.call(base_url=url, timeout=20)
-        seen[response.status_code] += 1
-        # 500 is also etcd's for an error it has no code for, such as an election without a leader
+        status_counts[response.status_code] += 1
+        # etcd also returns 500 for errors that have no status code, such as an election without a leader.
         assert response.status_code != 500 or response.json()["code"] == Status.UNKNOWN, response.text
         case.validate_response(response, checks=CHECKS)
 

@@ -1,5 +1,5 @@
-"""README.md and the pages under docs/: their commands are run as they stand. Those that need a proxy are in
-tests/integration/routing/test_pages.py."""
+"""Runs the commands in README.md and docs/ exactly as written. tests/integration/routing/test_pages.py runs the pages
+that need a proxy."""
 
 import contextlib
 import re
@@ -28,7 +28,7 @@ PAGES_WITH_PROXIES = (
     "route-haproxy",
 )
 PAGES_WITH_PROXIES += ("route-nginx", "route-traefik")
-ELSEWHERE = {
+TESTED_ELSEWHERE = {
     "from-etcd": "needs etcd's programs: test_moving_from_etcd_and_back",
     "python": "test_every_python_example_runs",
     "python-reference": "test_every_python_example_runs",
@@ -43,8 +43,8 @@ ELSEWHERE = {
 PAGES = [
     path.stem
     for path in sorted(MANUAL_PAGES)
-    if path.stem not in (*PAGES_WITH_PROXIES, *ELSEWHERE)
-    if any(each.is_runnable for each in blocks(path.read_text()))
+    if path.stem not in (*PAGES_WITH_PROXIES, *TESTED_ELSEWHERE)
+    if any(block.is_runnable for block in blocks(path.read_text()))
 ]
 REPLACED = {
     "backup": {
@@ -60,12 +60,12 @@ VARYING = (
     r"(?<=TIME) +",  # the width of this column depends on the time zone
     r"[\d,]+ operations, \d+ elections",
     r"\| +[0-9a-f]+ \| +\d+ \| +\d+ \| +\d+ kB \|",
-    r"(?<=\+)-+(?=\+)|(?<=\|) +| +(?=\|)",  # as wide as what is in the table
+    r"(?<=\+)-+(?=\+)|(?<=\|) +| +(?=\|)",  # the width of a table depends on its contents
 )
 
 
 def test_readme(tmp_path):
-    """All but the installation, which is this environment's."""
+    """Runs every command except the installation, because kvstore is already installed here."""
     run_readme(tmp_path)
 
 
@@ -76,7 +76,7 @@ def test_kvctl_tutorial(tmp_path):
 
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_print_what_the_page_shows(page, tmp_path):
-    """A page that starts no member is read by somebody who has a cluster, and KVCTL_ENDPOINTS as in
+    """A page that starts no member assumes a running cluster, with KVCTL_ENDPOINTS set as in
     docs/tutorials/cluster.md."""
     path = path_of(page)
     with contextlib.ExitStack() as stack:
@@ -86,7 +86,7 @@ def test_commands_print_what_the_page_shows(page, tmp_path):
 
 @pytest.mark.parametrize("page", ["backup", pytest.param("recovery", marks=pytest.mark.deep)])
 def test_commands_work_with_tls_and_users(page, tmp_path):
-    """Their settings are in the environment, as docs/how-to/tls.md and auth.md have them."""
+    """The TLS and user settings are environment variables, as in docs/how-to/tls.md and auth.md."""
     authority = Authority(tmp_path / "ca")
     flags = [*authority.issue("member").flags(), "--bcrypt-cost=4"]
     with running_cluster(size=3, flags=flags, prepare=lambda member: member.add_tls_port()) as cluster:
@@ -104,14 +104,14 @@ def test_commands_work_with_tls_and_users(page, tmp_path):
 
 ETCDCTL = """\
 #!/bin/sh
-# At the port of this run, where none is named.
+# Use this test's endpoint unless the command names one.
 case "$*" in *--endpoints*) exec {program} "$@" ;; *) exec {program} --endpoints "$KVCTL_ENDPOINTS" "$@" ;; esac
 """
 
 
 ETCD = """\
 #!/bin/sh
-# It refuses a flag beside the variable for it.
+# etcd rejects a flag if the corresponding environment variable is also set.
 case "$*" in *--listen*) exec env -i {program} "$@" ;; *) exec {program} "$@" ;; esac
 """
 
@@ -121,8 +121,8 @@ def test_moving_from_etcd_and_back(tmp_path):
     for name, script in (("etcdctl", ETCDCTL), ("etcd", ETCD)):
         (tmp_path / name).write_text(script.format(program=program_path(name)))
         (tmp_path / name).chmod(0o755)
-    *_, back = run("docs/how-to/from-etcd.md", tmp_path)
-    assert back.endswith("greeting\nhello\n")
+    *_, last_output = run("docs/how-to/from-etcd.md", tmp_path)
+    assert last_output.endswith("greeting\nhello\n")
 
 
 def test_every_command_on_a_page_is_in_a_block_that_is_run():
@@ -130,7 +130,9 @@ def test_every_command_on_a_page_is_in_a_block_that_is_run():
         hidden = re.findall(
             r"\n\n    (?:\$|make|docker|curl|etcdctl|openssl|dig|python|pip|apt-get) .*", path.read_text()
         )
-        assert not hidden or path.stem in ("README", *ELSEWHERE), f"{path}: put {hidden} in a ```sh block"
+        assert not hidden or path.stem in ("README", *TESTED_ELSEWHERE), (
+            f"{path}: put {hidden} in a ```sh block"
+        )
 
 
 @pytest.mark.parametrize("page", ["python.md", "python-reference.md"])
@@ -140,7 +142,7 @@ def test_every_python_example_runs(page):
 
 
 def test_replacements_for_other_clients_calls_exist():
-    """The names in the last column of docs/how-to/python-migration.md."""
+    """Every function in the last column of docs/how-to/python-migration.md exists."""
     known = {
         name
         for kind in (sync.Client, sync.Leased, sync.Watch, sync.Group, sync.Barrier, sync.Counter, sync.View)

@@ -10,7 +10,7 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tools.launcher.cluster import running_cluster
 
-# In a process of its own: the client's generated files declare the same names as ours.
+# This client runs in a separate process, because its generated modules declare the same protobuf names as kvstore's.
 CLIENT = """
 import sys
 import grpc
@@ -40,15 +40,15 @@ for service in database.get_services():
 
 def test_client_without_protobuf_files():
     with running_cluster("kvstore") as cluster:
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-c", CLIENT, cluster.endpoints[0]],
             capture_output=True,
             text=True,
             timeout=30,
             cwd="/",
         )
-    assert done.returncode == 0, done.stderr
-    services, value = done.stdout.splitlines()
+    assert result.returncode == 0, result.stderr
+    services, value = result.stdout.splitlines()
     assert {"etcdserverpb.KV", "etcdserverpb.Watch", "grpc.health.v1.Health"} <= set(services.split())
     assert {"grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"} <= set(
         services.split()
@@ -56,7 +56,7 @@ def test_client_without_protobuf_files():
     assert value == "bar"
 
 
-def test_compressed_requests_and_texts_that_are_not_ascii():
+def test_compressed_requests_and_non_ascii_error_messages():
     prefix = "100 % ü → ".encode()
     with running_cluster("kvstore") as cluster:
         calls = cluster.members[0].calls

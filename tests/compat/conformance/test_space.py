@@ -1,4 +1,5 @@
-"""A member that runs out of space, as a process: the alarm, what goes on under it, and the way back."""
+"""A real member that exceeds its quota raises the NOSPACE alarm, still serves reads and deletions, and recovers once
+space is freed."""
 
 import grpc
 import pytest
@@ -13,11 +14,11 @@ QUOTA = 4 << 20
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
 
 
-def refused(call):
-    with pytest.raises(grpc.RpcError) as problem:
+def exhausted_message(call):
+    with pytest.raises(grpc.RpcError) as raised:
         call()
-    assert problem.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
-    return str(problem.value.details())
+    assert raised.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+    return str(raised.value.details())
 
 
 def test_space_alarm_is_raised_and_disarmed():
@@ -26,18 +27,18 @@ def test_space_alarm_is_raised_and_disarmed():
         endpoint = cluster.endpoints[0]
         calls = Calls(endpoint)
         granted = calls("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=60))
-        with pytest.raises(grpc.RpcError) as problem:
+        with pytest.raises(grpc.RpcError) as raised:
             for number in range(200):
                 calls.put(b"fill/%d" % number, bytes(100_000))
-        assert problem.value.details() == NO_SPACE
+        assert raised.value.details() == NO_SPACE
 
         def alarms():
             return list(calls("Maintenance/Alarm", pb.AlarmRequest()).alarms)
 
-        wait_for(lambda: [each.alarm for each in alarms()] == [pb.AlarmType.NOSPACE])
-        assert refused(lambda: calls.put(b"small", b"x")) == NO_SPACE
+        wait_for(lambda: [alarm.alarm for alarm in alarms()] == [pb.AlarmType.NOSPACE])
+        assert exhausted_message(lambda: calls.put(b"small", b"x")) == NO_SPACE
         lease = pb.LeaseGrantRequest(TTL=60)
-        assert refused(lambda: calls("Lease/LeaseGrant", lease)) == NO_SPACE
+        assert exhausted_message(lambda: calls("Lease/LeaseGrant", lease)) == NO_SPACE
         assert fetch(f"http://{endpoint}/health")[0] == 503
         assert calls.range(b"fill/0").count == 1
         calls("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=granted.ID))
@@ -45,7 +46,7 @@ def test_space_alarm_is_raised_and_disarmed():
         deleted = calls.delete(b"fill/", b"fill0")
         assert deleted.deleted > 10
         calls.compact(deleted.header.revision)
-        wait_for(lambda: not alarms(), "disarmed by itself")
+        wait_for(lambda: not alarms(), "the alarm clears automatically")
         calls.put(b"small", b"x")
         status = calls("Maintenance/Status", pb.StatusRequest())
         assert status.dbSizeInUse < QUOTA // 2 < status.dbSize

@@ -1,7 +1,8 @@
-"""etcd and kvstore accept and refuse the same clients over TLS.
+"""etcd and kvstore accept and reject the same clients over TLS.
 
-Two servers of each kind: one that asks its clients for nothing, one that asks for certificates and has a list of
-revoked ones. Every client tries every server; the slow programs only where they add something.
+Two servers of each kind run. The "open" one requires no client certificate. The "mutual" one requires a certificate,
+and has a revocation list. Every client configuration tries every server, except that etcdctl, which is slow, tries only
+a few.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ from tools.launcher.waiting import until
 
 @dataclass(frozen=True)
 class Attempt:
-    """One client: how it comes, and at which of the two servers it is let in."""
+    """A client configuration. `open` and `mutual` say whether the server of that name must accept it."""
 
     name: str
     open: bool
@@ -43,15 +44,18 @@ class Attempt:
 
 @dataclass(frozen=True)
 class Matrix:
+    """The ports of the running servers by (server, "open" or "mutual"), and the client configurations by name."""
+
     ports: dict[tuple[str, str], int]
     attempts: dict[str, Attempt]
 
     def outcomes(self, program, names):
-        """(attempt, server, its settings) to whether the client was let in; all side by side."""
+        """Tries all cases concurrently. Maps (attempt, server, "open" or "mutual") to whether the client was
+        accepted."""
         cases = [(name, server, kind) for name in names for server, kind in self.ports]
         with ThreadPoolExecutor(8) as pool:
-            found = pool.map(lambda case: self._try(program, *case), cases)
-        return dict(zip(cases, found))
+            accepted = pool.map(lambda case: self._try(program, *case), cases)
+        return dict(zip(cases, accepted))
 
     def expected(self, names):
         return {
@@ -109,14 +113,15 @@ def _grpcio(attempt, address):
 
 
 def _etcdctl(program, attempt, address, *, patient):
-    """It tries again until its time is up, so a refusal is waited for as short as it allows."""
+    """Returns whether etcdctl can write. It retries until its timeout, so the timeout is short if a rejection is
+    expected."""
     command = [program, f"--endpoints={attempt.scheme}://{address}"]
     command += [f"--cacert={attempt.ca}"] if attempt.ca else []
     command += [f"--cert={attempt.pair.cert}", f"--key={attempt.pair.key}"] if attempt.pair else []
     command += ["--command-timeout=20s" if patient else "--command-timeout=400ms", "put", "k", "v"]
     environment = {**clean_environment(), "ETCDCTL_API": "3"}
-    done = subprocess.run(command, capture_output=True, text=True, env=environment)
-    return done.returncode == 0 and done.stdout == "OK\n"
+    result = subprocess.run(command, capture_output=True, text=True, env=environment)
+    return result.returncode == 0 and result.stdout == "OK\n"
 
 
 def _curl(attempt, *words):
@@ -125,27 +130,27 @@ def _curl(attempt, *words):
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=20).stdout
 
 
-def _attempts(authority, stranger, alice, revoked):
+def _attempts(authority, other_authority, alice, revoked):
     ca = authority.cert
     issue = authority.issue
     return [
         Attempt("plain", False, False, scheme="http"),
         Attempt("no certificate", True, False, ca=ca),
-        Attempt("a good one", True, True, alice, ca),
-        Attempt("of another ca", True, False, stranger.issue("mallory", cn="alice"), ca),
+        Attempt("valid certificate", True, True, alice, ca),
+        Attempt("issued by another ca", True, False, other_authority.issue("mallory", cn="alice"), ca),
         Attempt("expired", True, False, issue("expired", expired=True), ca),
         Attempt("revoked", True, False, revoked, ca),
         Attempt("for servers only", True, False, issue("serves", uses=SERVER_ONLY), ca),
-        Attempt("trusting another ca", False, False, alice, stranger.cert),
-        Attempt("by a name not in it", False, False, alice, ca, host="localhost"),
+        Attempt("trusting another ca", False, False, alice, other_authority.cert),
+        Attempt("host name not in the server certificate", False, False, alice, ca, host="localhost"),
     ]
 
 
 @pytest.fixture(scope="module")
 def matrix():
-    with tempfile.TemporaryDirectory(prefix="kv-tls-", ignore_cleanup_errors=True) as made:
-        folder = Path(made)
-        authority, stranger = Authority(folder / "ca"), Authority(folder / "stranger", "stranger")
+    with tempfile.TemporaryDirectory(prefix="kv-tls-", ignore_cleanup_errors=True) as temporary:
+        folder = Path(temporary)
+        authority, other_authority = Authority(folder / "ca"), Authority(folder / "stranger", "stranger")
         server = authority.issue("server", hosts=("127.0.0.1",))
         for name in ("root", "nobody"):
             authority.issue(name, cn=name, hosts=())
@@ -158,7 +163,9 @@ def matrix():
                 *(f"--trusted-ca-file={authority.cert}", "--client-cert-auth", f"--client-crl-file={crl}"),
             ],
         }
-        attempts = {each.name: each for each in _attempts(authority, stranger, alice, revoked)}
+        attempts = {
+            attempt.name: attempt for attempt in _attempts(authority, other_authority, alice, revoked)
+        }
         members = []
         ports = {}
         for kind in SERVERS:
@@ -203,30 +210,33 @@ def test_etcdctl(matrix, release):
     older = None if release == "3.5" else require_program("etcdctl")
     program = older or program_path("etcdctl")
     names = (
-        ["a good one", "no certificate"] if older else ["a good one", "no certificate", "revoked", "plain"]
+        ["valid certificate", "no certificate"]
+        if older
+        else ["valid certificate", "no certificate", "revoked", "plain"]
     )
     assert matrix.outcomes(program, names) == matrix.expected(names)
 
 
 @pytest.mark.parametrize("server", SERVERS)
 def test_common_name_of_a_certificate_is_the_user(matrix, server):
-    """Over gRPC; through the gateway it is refused rather than overlooked."""
-    url, known = f"https://127.0.0.1:{matrix.ports[server, 'mutual']}", matrix.attempts["a good one"]
+    """The common name identifies the user over gRPC. The gateway rejects such a certificate instead of ignoring the
+    name."""
+    url, valid = f"https://127.0.0.1:{matrix.ports[server, 'mutual']}", matrix.attempts["valid certificate"]
 
-    def run(who, *words):
-        files = [f"--cert={known.ca.with_name(who)}.pem", f"--key={known.ca.with_name(who)}.key"]
-        command = [program_path("etcdctl"), f"--endpoints={url}", f"--cacert={known.ca}", *files, *words]
-        done = subprocess.run(command, capture_output=True, text=True, env=clean_environment(), timeout=20)
-        return done.returncode, done.stdout + done.stderr
+    def run(user, *words):
+        files = [f"--cert={valid.ca.with_name(user)}.pem", f"--key={valid.ca.with_name(user)}.key"]
+        command = [program_path("etcdctl"), f"--endpoints={url}", f"--cacert={valid.ca}", *files, *words]
+        result = subprocess.run(command, capture_output=True, text=True, env=clean_environment(), timeout=20)
+        return result.returncode, result.stdout + result.stderr
 
     assert run("root", "auth", "enable")[0] == 0
     try:
         assert run("alice", "put", "k", "v") == (0, "OK\n")
-        for who, key in (("alice", "other"), ("nobody", "k")):
-            status, said = run(who, "put", key, "v")
-            assert status == 1 and "etcdserver: permission denied" in said
-        said = _curl(known, "-w", "%{http_code}", "-d", "{}", f"{url}/v3/kv/range")
-        assert "CommonName of client sending a request against gateway" in said and said.endswith("400")
+        for user, key in (("alice", "other"), ("nobody", "k")):
+            status, output = run(user, "put", key, "v")
+            assert status == 1 and "etcdserver: permission denied" in output
+        output = _curl(valid, "-w", "%{http_code}", "-d", "{}", f"{url}/v3/kv/range")
+        assert "CommonName of client sending a request against gateway" in output and output.endswith("400")
     finally:
         run("root", "auth", "disable")
 
@@ -237,7 +247,7 @@ async def _has_keys(client, prefix):
 
 @pytest.mark.parametrize("server", SERVERS)
 async def test_no_client_gets_the_permissions_of_the_relay_certificate(matrix, tmp_path, server):
-    authority = matrix.attempts["a good one"].ca
+    authority = matrix.attempts["valid certificate"].ca
     ca, cert, key = (str(authority.with_name(name)) for name in ("ca.pem", "root.pem", "root.key"))
     endpoint = f"https://127.0.0.1:{matrix.ports[server, 'mutual']}"
     flags = [f"--cacert={ca}", f"--cert={cert}", f"--key={key}", "--resolver-prefix=relays"]
@@ -245,26 +255,26 @@ async def test_no_client_gets_the_permissions_of_the_relay_certificate(matrix, t
         await root.auth_enable()
         relay = Relay(tmp_path, [endpoint], *flags, "--resolver-ttl=10")
         try:
-            async with Client(relay.endpoint) as anybody:
+            async with Client(relay.endpoint) as anonymous:
                 lease = await root.lease_grant(60)
                 for call in (
-                    anybody.put("k", "v"),
-                    anybody.get("k"),
-                    anybody.get("k", serializable=True),
-                    anybody.get("k", serializable=True),  # which the relay would keep
-                    anybody.get("k", serializable=True),
-                    anybody.users(),
-                    anybody.save_snapshot(tmp_path / "snapshot"),
+                    anonymous.put("k", "v"),
+                    anonymous.get("k"),
+                    anonymous.get("k", serializable=True),
+                    anonymous.get("k", serializable=True),  # the relay could cache a repeated read
+                    anonymous.get("k", serializable=True),
+                    anonymous.users(),
+                    anonymous.save_snapshot(tmp_path / "snapshot"),
                 ):
                     with pytest.raises(ClientError, match="user name is empty"):
                         await call
                 with pytest.raises(ClientError):
-                    await anybody.watch("k").created()
-                if server == "kvstore":  # etcd lets anybody renew a lease
+                    await anonymous.watch("k").created()
+                if server == "kvstore":  # etcd lets any client renew a lease
                     with pytest.raises(ClientError, match="user name is empty"):
-                        await anybody.lease_keep_alive_once(lease.id)
-            async with Client(relay.endpoint, user="carol", password="secret") as known:
-                await known.put("k", "v")
+                        await anonymous.lease_keep_alive_once(lease.id)
+            async with Client(relay.endpoint, user="carol", password="secret") as carol:
+                await carol.put("k", "v")
             assert '"health":"true"' in await asyncio.to_thread(relay.page, "/health")
             await until(lambda: _has_keys(root, "relays/"), "the relay is registered")
         finally:
@@ -272,11 +282,11 @@ async def test_no_client_gets_the_permissions_of_the_relay_certificate(matrix, t
             relay.close()
 
 
-def test_without_alpn_too(matrix):
-    attempt = matrix.attempts["a good one"]
+def test_http2_works_without_alpn(matrix):
+    attempt = matrix.attempts["valid certificate"]
     for (server, kind), port in matrix.ports.items():
         if server != "kvstore":
-            continue  # Go's HTTP server speaks HTTP/2 to nobody who did not ask for it
+            continue  # Go's HTTP server speaks HTTP/2 only if ALPN negotiates it
         words = ["--no-alpn", "--http2-prior-knowledge", "-o", os.devnull, "-w", "%{http_version}"]
         words += ["-H", "content-type: application/grpc", "-d", ""]
         assert _curl(attempt, *words, f"https://127.0.0.1:{port}/etcdserverpb.KV/Put") == "2", kind

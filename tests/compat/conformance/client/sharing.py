@@ -28,7 +28,8 @@ TIMEOUT_S = 20
 SCENARIOS = {}
 
 
-async def done(result):
+async def resolve(result):
+    """Returns the result of a call to either client, and awaits it if the client is the asyncio one."""
     return await result if inspect.isawaitable(result) else result
 
 
@@ -40,7 +41,7 @@ def complete(coroutine):
 
 
 class Workers:
-    """Runs the scenarios in one of the four ways."""
+    """Runs work concurrently in one of the four modes, and hides the differences between the two clients."""
 
     def __init__(self, mode):
         self.mode = mode
@@ -69,6 +70,7 @@ class Workers:
 
     @contextlib.asynccontextmanager
     async def block(self, manager):
+        """Enters a context manager of either client."""
         async with contextlib.AsyncExitStack() as stack:
             yield await stack.enter_async_context(manager) if self.is_async else stack.enter_context(manager)
 
@@ -81,7 +83,7 @@ class Workers:
 
     async def until(self, condition):
         deadline = time.monotonic() + TIMEOUT_S
-        while not await done(condition()):
+        while not await resolve(condition()):
             assert time.monotonic() < deadline, "timed out"
             await asyncio.sleep(0.005) if self.is_async else time.sleep(0.005)  # noqa: ASYNC251
 
@@ -96,6 +98,8 @@ class Workers:
 
 
 def scenario(*kinds):
+    """Registers the decorated function as the scenario for these kinds of object."""
+
     def register(function):
         SCENARIOS.update(dict.fromkeys(kinds, function))
         return function
@@ -103,11 +107,11 @@ def scenario(*kinds):
     return register
 
 
-async def alone(client):
+async def assert_exclusive(client):
     """Asserts that no other worker is in this function, and counts the call."""
-    assert await done(client.create("inside"))
-    await done(client.counter("calls").add())
-    await done(client.delete("inside"))
+    assert await resolve(client.create("inside"))
+    await resolve(client.counter("calls").add())
+    await resolve(client.delete("inside"))
 
 
 @scenario("lock", "write_lock", "leadership")
@@ -118,23 +122,23 @@ async def take_turns(workers, client, kind):
         for _ in range(3):
             async with workers.block(lock):
                 assert lock.is_held
-                assert (await done(client.txn([lock.held]))).succeeded
-                await alone(client)
+                assert (await resolve(client.txn([lock.held]))).succeeded
+                await assert_exclusive(client)
             assert not lock.is_held or workers.mode != "fork"
 
     async def fail_to_acquire(number):
         with contextlib.suppress(TimeoutError):
-            await done(lock.acquire(0))
+            await resolve(lock.acquire(0))
         assert (lock.is_held, lock.token) == (False, 0)
-        await done(lock.release())
+        await resolve(lock.release())
 
     await workers.run(work)
-    assert await done(client.value("calls")) == b"12"
+    assert await resolve(client.value("calls")) == b"12"
     async with workers.block(lock):
         await workers.run(fail_to_acquire)
         await workers.exit_in_children(lock)
         assert lock.is_held
-        assert (await done(client.txn([lock.held]))).succeeded
+        assert (await resolve(client.txn([lock.held]))).succeeded
 
 
 @scenario("semaphore")
@@ -143,8 +147,8 @@ async def at_most_two(workers, client, kind):
 
     async def work(number):
         async with workers.block(semaphore):
-            assert await done(client.counter("inside").add()) <= 2
-            await done(client.counter("inside").add(-1))
+            assert await resolve(client.counter("inside").add()) <= 2
+            await resolve(client.counter("inside").add(-1))
 
     await workers.run(work)
 
@@ -154,11 +158,11 @@ async def all_inside_together(workers, client, kind):
     shared = client.read_lock("name") if kind == "read_lock" else client.double_barrier("name", WORKERS)
 
     async def have_all_arrived():
-        return len(await done(client.values("inside/"))) == WORKERS
+        return len(await resolve(client.values("inside/"))) == WORKERS
 
     async def work(number):
         async with workers.block(shared):
-            await done(client.put(f"inside/{number}"))
+            await resolve(client.put(f"inside/{number}"))
             await workers.until(have_all_arrived)
 
     await workers.run(work)
@@ -167,14 +171,14 @@ async def all_inside_together(workers, client, kind):
 @scenario("barrier")
 async def wait_until_opened(workers, client, kind):
     barrier = client.barrier("name")
-    await done(barrier.close())
+    await resolve(barrier.close())
 
     async def work(number):
         if number == WORKERS - 1:
-            await done(client.put("opened", "yes"))
-            await done(barrier.open())
-        await done(barrier.wait())
-        assert await done(client.value("opened")) == b"yes"
+            await resolve(client.put("opened", "yes"))
+            await resolve(barrier.open())
+        await resolve(barrier.wait())
+        assert await resolve(client.value("opened")) == b"yes"
 
     await workers.run(work)
 
@@ -185,10 +189,10 @@ async def count_every_addition(workers, client, kind):
 
     async def work(number):
         for _ in range(5):
-            await done(counter.add())
+            await resolve(counter.add())
 
     await workers.run(work)
-    assert await done(counter.value()) == 5 * WORKERS
+    assert await resolve(counter.value()) == 5 * WORKERS
 
 
 @scenario("queue", "priority_queue")
@@ -197,25 +201,27 @@ async def deliver_each_value_once(workers, client, kind):
 
     async def work(number):
         for index in range(3):
-            await done(queue.put(f"{number}-{index}"))
-            assert await done(client.create(b"received/" + await done(queue.get(TIMEOUT_S))))
+            await resolve(queue.put(f"{number}-{index}"))
+            assert await resolve(client.create(b"received/" + await resolve(queue.get(TIMEOUT_S))))
 
     await workers.run(work)
-    assert len(await done(client.values("received/"))) == 3 * WORKERS
+    assert len(await resolve(client.values("received/"))) == 3 * WORKERS
 
 
 @scenario("exclusive", "run_as_leader")
 async def run_one_at_a_time(workers, client, kind):
     async def job(*leadership):
-        await alone(client)
+        await assert_exclusive(client)
 
     guarded = client.exclusive("name", timeout_s=None)(workers.function(job))
 
     async def work(number):
-        await done(guarded() if kind == "exclusive" else client.run_as_leader("name", workers.function(job)))
+        await resolve(
+            guarded() if kind == "exclusive" else client.run_as_leader("name", workers.function(job))
+        )
 
     await workers.run(work)
-    assert await done(client.counter("calls").value()) == WORKERS
+    assert await resolve(client.counter("calls").value()) == WORKERS
 
 
 @scenario("lease", "group", "announce")
@@ -227,7 +233,7 @@ async def stay_open_until_the_last_block_exits(workers, client, kind):
     }[kind]()
 
     async def leased_keys():
-        return [kv for kv in (await done(client.get("", prefix=True))).kvs if kv.lease]
+        return [kv for kv in (await resolve(client.get("", prefix=True))).kvs if kv.lease]
 
     async def work(number):
         async with workers.block(shared):
@@ -235,7 +241,7 @@ async def stay_open_until_the_last_block_exits(workers, client, kind):
 
     async with workers.block(shared):
         if kind == "lease":
-            await done(client.put("key", lease=shared))
+            await resolve(client.put("key", lease=shared))
         before = await leased_keys()
         if workers.mode != "fork" or kind == "lease":  # A child's own block would compete for the same name.
             await workers.run(work)
@@ -251,9 +257,11 @@ async def follow_the_store(workers, client, kind):
     async def work(number):
         if kind == "Instances":
             async with workers.block(announce("web", address=f"127.0.0.1:{number + 1}", endpoints=client)):
-                await workers.until(lambda: f"127.0.0.1:{number + 1}" in [each.address for each in shared])
+                await workers.until(
+                    lambda: f"127.0.0.1:{number + 1}" in [instance.address for instance in shared]
+                )
         else:
-            await done(client.put(f"config/{number}"))
+            await resolve(client.put(f"config/{number}"))
             await workers.until(lambda: f"config/{number}" in (decoded.get() if decoded else shared))
 
     async with workers.block(shared):
@@ -263,7 +271,7 @@ async def follow_the_store(workers, client, kind):
 
 
 @scenario("watch", "changes", "observe_leader")
-async def deliver_to_whoever_reads(workers, client, kind):
+async def deliver_to_any_reader(workers, client, kind):
     async with (
         workers.block(client.view("")) as view,
         workers.block(client.leadership("name", "first")) as leader,
@@ -273,11 +281,11 @@ async def deliver_to_whoever_reads(workers, client, kind):
         else:
             items = view.changes() if kind == "changes" else client.observe_leader("name")
         await workers.next(items)
-        key, lease_id = leader.key, (await done(client.get(leader.key))).kvs[0].lease
+        key, lease_id = leader.key, (await resolve(client.get(leader.key))).kvs[0].lease
 
         async def work(number):
             async with workers.block(client.lock("turn")):
-                await done(client.put(key, f"worker-{number}", lease=lease_id))
+                await resolve(client.put(key, f"worker-{number}", lease=lease_id))
                 while f"worker-{number}" not in repr(await workers.next(items)):
                     pass
 
@@ -288,17 +296,17 @@ async def deliver_to_whoever_reads(workers, client, kind):
 async def main(workers, endpoint):
     async with workers.block((aio.Client if workers.is_async else sync.Client)(endpoint)) as client:
         for kind, function in SCENARIOS.items():
-            await done(client.delete("", prefix=True))
-            before = set(await done(client.leases()))
+            await resolve(client.delete("", prefix=True))
+            before = set(await resolve(client.leases()))
             await function(workers, client, kind)
 
             async def has_no_leases(before=before):
-                return set(await done(client.leases())) <= before
+                return set(await resolve(client.leases())) <= before
 
             await workers.until(has_no_leases)
             print(kind, flush=True)
 
 
 if __name__ == "__main__":
-    chosen = Workers(sys.argv[1])
-    (asyncio.run if chosen.is_async else complete)(main(chosen, sys.argv[2]))
+    workers_of_mode = Workers(sys.argv[1])
+    (asyncio.run if workers_of_mode.is_async else complete)(main(workers_of_mode, sys.argv[2]))

@@ -1,5 +1,5 @@
-"""The client when servers fail: it repeats reads at another endpoint, and writes only when that is safe. A watch moves
-on, and loses and repeats nothing."""
+"""When a server fails, the client retries reads at another endpoint, and retries writes only when that is safe. A watch
+resumes at another member without losing or repeating events."""
 
 import asyncio
 import time
@@ -14,28 +14,30 @@ from tools.launcher.waiting import until
 CLUSTER = {"size": 3, "flags": QUICK_ELECTIONS}
 pytestmark = pytest.mark.usefixtures("restored")
 
-LIMIT_S = 30.0
+TIMEOUT_S = 30.0
 
 
 async def test_leader_is_preferred(cluster):
-    dead = f"127.0.0.1:{free_ports(1)[0]}"
-    async with Client([dead, *cluster.endpoints], shuffle=False) as client:
-        await client.get("a")  # there is a leader
-        await client.prefer_leader(timeout_s=LIMIT_S)
-        found = await client.status()
-        assert found.leader == found.member_id
-    async with Client([dead, dead.replace("127.0.0.1", "localhost")], shuffle=False) as client:
+    unreachable = f"127.0.0.1:{free_ports(1)[0]}"
+    async with Client([unreachable, *cluster.endpoints], shuffle=False) as client:
+        await client.get("a")  # waits for a leader
+        await client.prefer_leader(timeout_s=TIMEOUT_S)
+        status = await client.status()
+        assert status.leader == status.member_id
+    async with Client([unreachable, unreachable.replace("127.0.0.1", "localhost")], shuffle=False) as client:
         await client.prefer_leader()
-        assert client.caller.choice.pinned.name == dead, "nothing was learned"
+        assert client.caller.choice.pinned.name == unreachable, (
+            "the endpoint changed although no member responded"
+        )
 
 
 @pytest.mark.parametrize(("fault", "timeout_s"), [("dies", 20.0), ("hangs", 2.0)])
 async def test_a_member_fails_during_calls(cluster, fault, timeout_s):
-    """The read is repeated at another one. The member has the bytes of the write: nobody can tell, so nobody repeats
-    it."""
+    """The read is retried at another member. The write has already been sent, so its outcome is unknown and it is not
+    retried."""
     async with Client(cluster.endpoints, shuffle=False, timeout_s=timeout_s) as client:
         await client.put("a", "1")
-        for endpoint in cluster.endpoints[1:]:  # they may lag
+        for endpoint in cluster.endpoints[1:]:  # waits for the other members to apply the write
             async with Client(endpoint) as other:
                 version = (await other.get("a")).kvs[0].version
         cluster.members[0].pause()
@@ -48,13 +50,13 @@ async def test_a_member_fails_during_calls(cluster, fault, timeout_s):
         with pytest.raises(errors.OutcomeUnknown) as unknown:
             await writing
         assert not unknown.value.definite
-        await client.get("a")  # nobody is at home there, so it goes elsewhere, where there is a leader
+        await client.get("a")  # This read fails over to another member, and waits for a leader.
         await client.put("a", "3")
         assert (await client.get("a")).kvs[0].version == version + 1
         assert client.caller.choice.pinned.name != cluster.endpoints[0]
 
 
-async def test_without_a_majority_writes_fail_and_serializable_reads_succeed(cluster):
+async def test_without_a_quorum_writes_fail_and_serializable_reads_succeed(cluster):
     async with Client(cluster.endpoints[0], timeout_s=1) as client:
         await client.put("a", "1")
         for member in cluster.members[1:]:
@@ -62,18 +64,19 @@ async def test_without_a_majority_writes_fail_and_serializable_reads_succeed(clu
         assert (await client.get("a", serializable=True)).count == 1
         with pytest.raises((errors.NoLeader, errors.OutcomeUnknown)):
             await client.put("a", "2")
-        # By now the member knows that it has no leader, so the refusal comes before the proposal.
+        # Once the member knows that it has no leader, it rejects the write before proposing it.
         deadline = time.monotonic() + 5
         while True:
-            with pytest.raises((errors.NoLeader, errors.OutcomeUnknown, errors.RequestTimeout)) as refused:
+            with pytest.raises((errors.NoLeader, errors.OutcomeUnknown, errors.RequestTimeout)) as raised:
                 await client.put("a", "3")
-            if refused.type is errors.NoLeader or time.monotonic() > deadline:
+            if raised.type is errors.NoLeader or time.monotonic() > deadline:
                 break
-        assert refused.value.definite
+        assert raised.value.definite
 
 
 async def test_a_watch_leaves_a_member_without_a_leader(cluster):
-    """The member that serves the watch loses its cluster, not its connection: require_leader moves it on."""
+    """The member that serves the watch loses its quorum while the connection stays open. Because of require_leader, the
+    watch moves to another member."""
     async with (
         asyncio.timeout(25),
         Client(cluster.endpoints, shuffle=False) as client,
@@ -92,7 +95,7 @@ async def test_a_watch_leaves_a_member_without_a_leader(cluster):
         assert (await waiting).events[0].kv.mod_revision == put.revision
 
 
-async def test_a_resume_point_compacted_meanwhile_is_an_error(cluster):
+async def test_a_watch_fails_if_its_resume_revision_was_compacted(cluster):
     async with Client(cluster.endpoints[0], timeout_s=20) as client, asyncio.timeout(25):
         watch = client.watch("a", progress_notify=False)
         await watch.created()
@@ -103,9 +106,9 @@ async def test_a_resume_point_compacted_meanwhile_is_an_error(cluster):
             for _ in range(3):
                 last = (await other.put("a", "x")).revision
             await other.compact(last, physical=True)
-        # Without a turn for the client, since a member that is behind still has the events.
+        # This call blocks the event loop, so the watch cannot resume while the member lags and still has the events.
         cluster.members[0].serve()
-        with pytest.raises(errors.Compacted) as gone:
+        with pytest.raises(errors.Compacted) as raised:
             while True:
                 await anext(watch)
-        assert gone.value.compact_revision == last
+        assert raised.value.compact_revision == last

@@ -33,11 +33,13 @@ BLOCKS = {
 READERS = ("queue", "priority_queue", "watch", "changes", "observe_leader")
 
 
-async def canceled_at(point, operation, chance):
-    """Runs the coroutine, and cancels it at its suspension point with this number. Returns whether it was canceled.
+async def canceled_at(point, operation, rng):
+    """Runs the coroutine, and cancels it at its suspension point with this number. Returns whether it was canceled, and
+    whether it reached that point.
 
     The cancellation arrives immediately, after a random delay, or just when the awaited result is ready. Sometimes a
-    second cancellation interrupts the cleanup."""
+    second cancellation interrupts the cleanup.
+    """
 
     @types.coroutine
     def counted():
@@ -47,12 +49,12 @@ async def canceled_at(point, operation, chance):
                 awaited = steps.send(None) if thrown is None else steps.throw(thrown)
             except StopIteration:
                 return
-            if number == point or (thrown is not None and chance.random() < 0.3):
-                moment = chance.choice(["immediately", "delayed", "ready"])
+            if number == point or (thrown is not None and rng.random() < 0.3):
+                moment = rng.choice(["immediately", "delayed", "ready"])
                 if moment == "ready" and awaited is not None:
                     awaited.add_done_callback(lambda _: task.cancel())
                 else:
-                    task.get_loop().call_later(chance.uniform(0, 0.001) * (moment == "delayed"), task.cancel)
+                    task.get_loop().call_later(rng.uniform(0, 0.001) * (moment == "delayed"), task.cancel)
             try:
                 yield awaited
                 thrown = None
@@ -73,12 +75,12 @@ async def canceled_at(point, operation, chance):
 
 async def cancel_everywhere(seed, attempt):
     """Calls attempt(run) for each suspension point, where `await run(coroutine)` returns whether it was canceled."""
-    chance, cancellations = random.Random(seed), 0
+    rng, cancellations = random.Random(seed), 0
     for point in itertools.count():
         outcomes = []
 
         async def run(operation, point=point, outcomes=outcomes):
-            outcomes.append(await canceled_at(point, operation, chance))
+            outcomes.append(await canceled_at(point, operation, rng))
             return outcomes[-1][0]
 
         for _ in range(3):
@@ -120,9 +122,10 @@ def interrupted_at(point, operation):
 
 @pytest.fixture
 def blocking(cluster):
-    with sync.Client(cluster.endpoints) as made:
-        made.delete("", prefix=True)
-        yield made
+    """Yields a synchronous client of an empty store."""
+    with sync.Client(cluster.endpoints) as client:
+        client.delete("", prefix=True)
+        yield client
 
 
 @pytest.mark.parametrize("kind", [*BLOCKS, "contended lock", "exclusive", "run_as_leader"])

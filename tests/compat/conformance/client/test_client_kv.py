@@ -1,4 +1,4 @@
-"""The client against a real server: every operation, and the errors a server answers with."""
+"""Tests every operation of the client against a real server, and the errors that the server returns."""
 
 import asyncio
 
@@ -13,13 +13,13 @@ async def test_put_get_delete(client):
     second = await client.put(b"a", b"\xff\0", prev_kv=True)
     assert second.revision == first.revision + 1
     assert second.prev_kv is not None and second.prev_kv.value == b"1"
-    found = await client.get("a")
-    (pair,) = found.kvs
-    assert (pair.key, pair.value, pair.version) == (b"a", b"\xff\0", 2)
-    assert (pair.create_revision, pair.mod_revision) == (first.revision, second.revision)
+    result = await client.get("a")
+    (kv,) = result.kvs
+    assert (kv.key, kv.value, kv.version) == (b"a", b"\xff\0", 2)
+    assert (kv.create_revision, kv.mod_revision) == (first.revision, second.revision)
     assert (await client.get("a", revision=first.revision)).kvs[0].value == b"1"
-    gone = await client.delete("a", prev_kv=True)
-    assert (gone.deleted, gone.prev_kvs) == (1, [pair])
+    deletion = await client.delete("a", prev_kv=True)
+    assert (deletion.deleted, deletion.prev_kvs) == (1, [kv])
     assert (await client.get("a")).count == 0
 
 
@@ -27,8 +27,8 @@ async def test_ranges(client):
     for number, key in enumerate("abcd"):
         await client.put("k/" + key, str(9 - number))
 
-    async def keys(key, **how):
-        return [kv.key.decode() for kv in (await client.get(key, **how)).kvs]
+    async def keys(key, **options):
+        return [kv.key.decode() for kv in (await client.get(key, **options)).kvs]
 
     assert await keys("k/", prefix=True) == ["k/a", "k/b", "k/c", "k/d"]
     assert await keys("k/b", from_key=True) == ["k/b", "k/c", "k/d"]
@@ -45,13 +45,13 @@ async def test_ranges(client):
 
 async def test_transactions(client):
     create = [Op.put("lock", "me"), Op.get("lock")]
-    done = await client.txn([Compare.version("lock") == 0], create, [Op.get("lock")])
-    assert done.succeeded
-    put, read = done.responses
+    first = await client.txn([Compare.version("lock") == 0], create, [Op.get("lock")])
+    assert first.succeeded
+    put, read = first.responses
     assert isinstance(put, PutResult) and isinstance(read, RangeResult)
     assert read.kvs[0].value == b"me"
-    again = await client.txn([Compare.version("lock") == 0], create, [Op.get("lock")])
-    assert not again.succeeded and again.revision == done.revision
+    second = await client.txn([Compare.version("lock") == 0], create, [Op.get("lock")])
+    assert not second.succeeded and second.revision == first.revision
     nested = await client.txn(success=[Op.txn([Compare.value("lock") == "me"], [Op.delete("lock")])])
     (inner,) = nested.responses
     assert isinstance(inner, TxnResult) and inner.succeeded
@@ -76,14 +76,14 @@ async def test_every_comparison(client, holds):
         assert (await client.txn([condition])).succeeded is holds, condition
 
 
-async def test_errors_of_the_request(client):
+async def test_invalid_requests_raise_specific_errors(client):
     with pytest.raises(errors.EmptyKey):
         await client.put("", "1")
     with pytest.raises(errors.KeyNotFound):
-        await client.put("nobody", ignore_value=True)
-    with pytest.raises(errors.LeaseNotFound) as lost:
+        await client.put("missing", ignore_value=True)
+    with pytest.raises(errors.LeaseNotFound) as raised:
         await client.put("a", "1", lease=12345)
-    assert lost.value.definite and lost.value.message == "etcdserver: requested lease not found"
+    assert raised.value.definite and raised.value.message == "etcdserver: requested lease not found"
     with pytest.raises(errors.DuplicateKey):
         await client.txn(success=[Op.put("a", "1"), Op.put("a", "2")])
     with pytest.raises(errors.TooManyOperations):
@@ -103,7 +103,7 @@ async def test_a_reply_above_the_limit_is_an_error(cluster):
             assert len((await client.get("big")).kvs[0].value) == 200_000
             with pytest.raises(errors.ClientError, match="larger than max"):
                 await small.get("big")
-            with pytest.raises(errors.OutcomeUnknown):  # it was deleted, but the answer did not fit
+            with pytest.raises(errors.OutcomeUnknown):  # the key is deleted, but the response is too large
                 await small.delete("big", prev_kv=True)
             assert (await client.get("big")).count == 0
         with pytest.raises(errors.RequestTooLarge):
@@ -132,7 +132,7 @@ async def test_leases(client):
 async def test_a_lease_session_lives_as_long_as_its_block(client):
     async with client.lease(2) as lease:
         await client.put("a", "1", lease=lease.id)
-        # Longer than the TTL and etcd's half second of grace: only renewals can have kept the key.
+        # The wait exceeds the TTL plus etcd's grace period of 0.5 s, so only renewals can keep the key alive.
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(lease.lost.wait(), 3)
         assert (await client.get("a")).count == 1
@@ -143,17 +143,17 @@ async def test_members_and_status(client, cluster):
     async def published():
         return [member for member in await client.members() if member.client_urls]
 
-    (member,) = await until(published, "its address is published")
+    (member,) = await until(published, "the member publishes its client URL")
     status = await client.status()
     assert status.member_id == member.id == status.leader
     assert member.client_urls == [f"http://{cluster.endpoints[0]}"]
     assert (await client.status(f"http://{cluster.endpoints[0]}")).member_id == member.id
 
 
-# Values without the protocol around them
+# Convenience methods that return plain values
 
 
-async def test_one_value_or_a_default(client):
+async def test_value_swap_and_pop_return_the_value_or_a_default(client):
     assert await client.value("color") is None
     assert await client.value("color", b"grey") == b"grey"
     assert await client.swap("color", "red") is None
@@ -163,12 +163,12 @@ async def test_one_value_or_a_default(client):
     assert await client.pop("color", b"none") == b"none"
 
 
-async def test_a_prefix_as_a_dict_with_keys_that_are_no_text(client):
+async def test_values_supports_keys_that_are_not_utf8(client):
     await client.put(b"d/\xff", "1")
     await client.put("d/ä", "2")
-    found = await client.values("d/")
-    assert list(found.values()) == [b"2", b"1"]
-    for key, value in found.items():
+    values = await client.values("d/")
+    assert list(values.values()) == [b"2", b"1"]
+    for key, value in values.items():
         assert await client.value(key) == value
 
 
@@ -214,8 +214,8 @@ async def test_concurrent_updates_from_several_clients_are_all_applied(client, c
         return (old or b"").decode() + "x"
 
     async def update_twice():
-        async with Client(cluster.endpoints) as own:
-            await asyncio.gather(own.update("u", change), own.update("u", change))
+        async with Client(cluster.endpoints) as updater:
+            await asyncio.gather(updater.update("u", change), updater.update("u", change))
 
     await asyncio.gather(*(update_twice() for _ in range(4)))
     assert await client.value("u") == b"x" * 9
@@ -224,7 +224,7 @@ async def test_concurrent_updates_from_several_clients_are_all_applied(client, c
     assert await client.value("u") is None
 
 
-async def test_looking_after_a_member(client, tmp_path):
+async def test_alarms_defragment_and_save_snapshot(client, tmp_path):
     await client.put("a", bytes(1000))
     assert await client.alarms() == []
     await client.defragment()

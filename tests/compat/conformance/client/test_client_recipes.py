@@ -1,5 +1,5 @@
-"""Locks, elections, queues and views, on kvstore and on etcd. What they promise while leaders change, and so at any
-time, is in test_client_recipes_failover.py."""
+"""Tests locks, elections, queues and views on kvstore and on etcd. test_client_recipes_failover.py tests their
+guarantees during leader changes."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ from tests.support.recipes import until_queued
 from tools.launcher.waiting import until
 
 
-async def test_a_lock_is_held_by_one_in_the_order_of_asking(client):
+async def test_a_lock_is_exclusive_and_granted_in_request_order(client):
     order, holders = [], 0
 
     async def work(number):
@@ -32,9 +32,11 @@ async def test_a_lock_is_held_by_one_in_the_order_of_asking(client):
             await until_queued(client, "job/", number + 2)
         assert (await client.txn([lock.held], [Op.get("any")])).succeeded
     await asyncio.gather(*tasks)
-    assert not (await client.txn([lock.held], [Op.get("any")])).succeeded, "held after its end"
+    assert not (await client.txn([lock.held], [Op.get("any")])).succeeded, (
+        "the lock is still held after its release"
+    )
     assert [number for _, number in order] == [0, 1, 2, 3]
-    assert order == sorted(order), "fencing tokens grow"
+    assert order == sorted(order), "fencing tokens must increase"
     assert await client.values("job/") == {}
 
 
@@ -50,7 +52,7 @@ async def test_a_lost_lease_is_reported_and_fenced(client):
     assert await client.value("state") == b"mine"
 
 
-async def test_a_lease_that_ends_in_the_queue_gets_no_lock(client):
+async def test_a_waiter_whose_lease_is_revoked_does_not_get_the_lock(client):
     async with client.lock("job"):
         waiter = asyncio.create_task(client.lock("job", ttl_s=60).acquire())
         await until_queued(client, "job/", 2)
@@ -60,18 +62,18 @@ async def test_a_lease_that_ends_in_the_queue_gets_no_lock(client):
         await waiter
 
 
-async def test_readers_share_and_a_writer_does_not(client):
+async def test_read_locks_are_shared_and_write_locks_are_exclusive(client):
     async with client.read_lock("rw"), client.read_lock("rw", timeout_s=0):
         with pytest.raises(TimeoutError):
             await client.write_lock("rw").acquire(0)
         writer = asyncio.create_task(client.write_lock("rw").acquire())
         await until_queued(client, "rw/write/", 1)
-        with pytest.raises(TimeoutError):  # a reader that asks after a writer waits for it
+        with pytest.raises(TimeoutError):  # a new reader queues behind the waiting writer
             await client.read_lock("rw").acquire(0)
     await writer
 
 
-async def test_an_election(client):
+async def test_an_observer_sees_proclamations_and_a_new_leader(client):
     seen = asyncio.Queue()
 
     async def follow():
@@ -93,11 +95,11 @@ async def test_an_election(client):
     follower.cancel()
 
 
-async def test_what_is_urgent_comes_first(client):
-    urgent = client.priority_queue("tasks")
+async def test_a_priority_queue_returns_the_lowest_priority_number_first(client):
+    queue = client.priority_queue("tasks")
     for priority, value in ((7, "late"), (1, "first"), (1, "second")):
-        await urgent.put(value, priority)
-    assert [await urgent.get() for _ in range(3)] == [b"first", b"second", b"late"]
+        await queue.put(value, priority)
+    assert [await queue.get() for _ in range(3)] == [b"first", b"second", b"late"]
 
 
 async def test_changes_of_a_view_begin_where_its_block_was_entered(client):
@@ -107,15 +109,15 @@ async def test_changes_of_a_view_begin_where_its_block_was_entered(client):
         await client.put("config/a", "2")
         deleted = await client.delete("config/b")
         await until(lambda: view.revision >= deleted.revision)
-        for _ in range(2):  # for each that follows
+        for _ in range(2):  # every iterator starts from the same revision
             changes = view.changes()
-            assert {(each.key, each.value) for each in await anext(changes)} == {
+            assert {(change.key, change.value) for change in await anext(changes)} == {
                 ("config/a", b"2"),
                 ("config/b", None),
             }
         await client.put("config/c", "3")
-        assert [each.key for each in await anext(changes)] == ["config/c"]
-    assert [len(each) async for each in view.changes()] == [3], "it has ended"
+        assert [change.key for change in await anext(changes)] == ["config/c"]
+    assert [len(batch) async for batch in view.changes()] == [3], "iteration ends once the view is closed"
 
 
 async def test_a_group_lists_its_members(client):
@@ -126,26 +128,27 @@ async def test_a_group_lists_its_members(client):
         assert await group.members() == {"w1": b"idle"}
         for lease in await client.leases():
             await client.lease_revoke(lease)
-        await until_queued(client, "workers/", 1)  # it comes back by itself
+        await until_queued(client, "workers/", 1)  # the member rejoins automatically
     assert await group.members() == {}
 
 
-SOMEBODY_ELSES = ("x/last", "x/5", "x/read/page", "x/write/1", "x/waiters/1", "x/00001/last")
+UNRELATED_KEYS = ("x/last", "x/5", "x/read/page", "x/write/1", "x/waiters/1", "x/00001/last")
 
 
 @pytest.fixture
-async def others(client):
-    """Keys of others below the prefix that the recipes use. One has a lease, as a lock's key has."""
+async def unrelated_keys(client):
+    """Writes unrelated keys under the prefix that the recipes use, and asserts afterward that they are unchanged. One
+    of the keys has a lease, like the key of a lock."""
     async with client.lease(60) as lease:
-        for key in SOMEBODY_ELSES:
+        for key in UNRELATED_KEYS:
             await client.put(key, "kept")
         await client.put("x/y/beef", "kept", lease=lease.id)
         yield
-        assert (await client.values("x/")) == dict.fromkeys((*SOMEBODY_ELSES, "x/y/beef"), b"kept")
+        assert (await client.values("x/")) == dict.fromkeys((*UNRELATED_KEYS, "x/y/beef"), b"kept")
 
 
 @pytest.mark.parametrize("kind", ["lock", "read_lock", "write_lock", "leadership"])
-async def test_keys_of_others_hold_no_lock(client, others, kind):
+async def test_unrelated_keys_do_not_hold_a_lock(client, unrelated_keys, kind):
     assert await client.leader("x") is None
     acquire = getattr(client, kind)
     async with acquire("x", timeout_s=0):
@@ -154,14 +157,14 @@ async def test_keys_of_others_hold_no_lock(client, others, kind):
         assert (await client.leader("x") is None) == (kind in ("read_lock", "write_lock"))
 
 
-async def test_keys_of_others_take_no_place_of_a_semaphore(client, others):
+async def test_unrelated_keys_do_not_occupy_a_semaphore(client, unrelated_keys):
     async with client.semaphore("x", 2, timeout_s=0), client.semaphore("x", 2, timeout_s=0):
         with pytest.raises(TimeoutError):
             await client.semaphore("x", 2).acquire(0)
 
 
 @pytest.mark.parametrize("kind", ["queue", "priority_queue"])
-async def test_keys_of_others_are_no_jobs(client, others, kind):
+async def test_unrelated_keys_are_not_queue_items(client, unrelated_keys, kind):
     queue = getattr(client, kind)("x")
     with pytest.raises(TimeoutError):
         await queue.get(0)
@@ -171,7 +174,7 @@ async def test_keys_of_others_are_no_jobs(client, others, kind):
     assert await queue.size() == 0
 
 
-async def test_keys_of_others_are_no_members_and_come_to_no_barrier(client, others):
+async def test_unrelated_keys_are_not_group_members_or_barrier_participants(client, unrelated_keys):
     async with client.double_barrier("x", 1):
         pass
     with pytest.raises(ClientError, match="is not a member"):
@@ -186,27 +189,28 @@ async def test_keys_of_others_are_no_members_and_come_to_no_barrier(client, othe
 
 
 class LateWrite:
-    """The write number `lost` of this client gets no answer, and takes effect when the test says so."""
+    """Holds back one write of a client. That write raises OutcomeUnknown, and reaches the server only when arrive() is
+    called. `position` selects the write, counting from 1."""
 
-    def __init__(self, client, lost=1):
+    def __init__(self, client, position=1):
         caller = client.caller
-        self._write, self._lost, self._kept = caller.write, lost, ()
-        caller.write = self._recorded
+        self._write, self._writes_left, self._delayed = caller.write, position, ()
+        caller.write = self._intercept
 
-    async def _recorded(self, method, request, **settings):
+    async def _intercept(self, method, request, **settings):
         if method in (PUT, TXN):
-            self._lost -= 1
-            if not self._lost:
-                self._kept = method, request
+            self._writes_left -= 1
+            if not self._writes_left:
+                self._delayed = method, request
                 raise OutcomeUnknown("no answer")
         return await self._write(method, request, **settings)
 
     async def arrive(self):
         with contextlib.suppress(ClientError):
-            await self._write(*self._kept)
+            await self._write(*self._delayed)
 
 
-async def test_a_proclamation_that_comes_late_does_not_replace_a_newer_one(client):
+async def test_a_delayed_proclamation_does_not_replace_a_newer_one(client):
     async with client.leadership("chief", "1") as leadership:
         late = LateWrite(client)
         await leadership.proclaim("2")
@@ -215,10 +219,10 @@ async def test_a_proclamation_that_comes_late_does_not_replace_a_newer_one(clien
         assert (await client.leader("chief")).value == b"3"
 
 
-@pytest.mark.parametrize("what", ["join", "show"])
-async def test_what_a_member_shows_late_does_not_replace_something_newer(client, what):
+@pytest.mark.parametrize("delayed_call", ["join", "show"])
+async def test_a_delayed_member_value_does_not_replace_a_newer_one(client, delayed_call):
     group = client.group("workers")
-    late = LateWrite(client, 1 if what == "join" else 2)
+    late = LateWrite(client, 1 if delayed_call == "join" else 2)
     async with group.join("w", "1") as member:
         await member.show("2")
         await member.show("3")
@@ -226,7 +230,7 @@ async def test_what_a_member_shows_late_does_not_replace_something_newer(client,
         assert await group.members() == {"w": b"3"}
 
 
-async def test_a_double_barrier_that_opened_late_is_closed_for_the_next(client):
+async def test_a_delayed_write_does_not_leave_a_double_barrier_open(client):
     late = LateWrite(client, 2)
     async with client.double_barrier("both", 1):
         pass

@@ -13,7 +13,7 @@ from kvstore.client.rpc.repeat import until_known
 CLUSTER = {"size": 3}
 
 KILLS = 2
-PAUSE_S = 0.02  # between requests, because this tests failover and not throughput
+PAUSE_S = 0.02  # pause between requests, because this tests failover and not throughput
 
 
 async def test_recipes_survive_leader_changes(cluster):
@@ -34,8 +34,8 @@ async def kill_leaders(cluster, done):
         for _ in range(KILLS):
             await client.get("alive")  # waits for a leader
             statuses = [await client.status(endpoint) for endpoint in cluster.endpoints]
-            leading = next(n for n, status in enumerate(statuses) if status.leader == status.member_id)
-            victim = cluster.members[leading]
+            leader_index = next(n for n, status in enumerate(statuses) if status.leader == status.member_id)
+            victim = cluster.members[leader_index]
             await asyncio.to_thread(victim.kill)
             await client.get("alive")
             await asyncio.to_thread(victim.revive)
@@ -43,7 +43,7 @@ async def kill_leaders(cluster, done):
     done.set()
 
 
-async def repeated(step, is_over):
+async def repeat_until(step, is_over):
     """Repeats a step until is_over(). Client errors are expected, and a failed request may still have taken effect."""
     while not is_over():
         with contextlib.suppress(ClientError):
@@ -52,8 +52,8 @@ async def repeated(step, is_over):
 
 
 class Holders:
-    """The clients between acquire() and release(). A transaction that compares their fencing tokens shows which of them
-    really hold the lock."""
+    """Tracks the locks that are between acquire() and release(), and asserts that at most `limit` of them are valid. A
+    transaction that compares their fencing tokens shows which of them are really held."""
 
     def __init__(self, client, limit):
         self.client = client
@@ -61,21 +61,21 @@ class Holders:
         self.inside = []
         self.tokens = []
 
-    async def hold(self, one, *writes):
-        """Acquires the lock once, and writes."""
-        async with one:
-            self.inside.append(one)
+    async def hold(self, lock, *writes):
+        """Acquires the lock, checks the limit, and applies the writes in a transaction that the lock guards."""
+        async with lock:
+            self.inside.append(lock)
             try:
                 await self.check()
-                if (await self.client.txn([one.held], writes)).succeeded:
-                    self.tokens.append(one.token)
+                if (await self.client.txn([lock.held], writes)).succeeded:
+                    self.tokens.append(lock.token)
             finally:
-                self.inside.remove(one)
+                self.inside.remove(lock)
 
     async def check(self):
-        for some in combinations(self.inside, self.limit + 1):
-            valid = await self.client.txn([one.held for one in some], [Op.get("any")])
-            assert not valid.succeeded, f"{len(some)} clients hold the lock concurrently"
+        for subset in combinations(self.inside, self.limit + 1):
+            result = await self.client.txn([lock.held for lock in subset], [Op.get("any")])
+            assert not result.succeeded, f"{len(subset)} clients hold the lock concurrently"
 
 
 async def locks(client, done):
@@ -91,11 +91,11 @@ async def locks(client, done):
                 written.add(entry)
                 tokens.append(lock.token)
 
-    await asyncio.gather(*(repeated(add, done.is_set) for _ in range(3)))
+    await asyncio.gather(*(repeat_until(add, done.is_set) for _ in range(3)))
     entries = await client.values("entries/")
     assert written <= entries.keys(), "an acknowledged write is lost"
     assert int(await client.value("count") or 0) == len(entries), "two clients held the lock concurrently"
-    assert tokens == sorted(tokens), "a later holder has a greater token"
+    assert tokens == sorted(tokens), "a later holder had a lower token"
 
 
 async def read_write_locks(client, done):
@@ -111,19 +111,21 @@ async def read_write_locks(client, done):
             await asyncio.sleep(0)
             second = await client.txn([lock.held], [Op.get("page")])
             if second.succeeded:
-                found = second.responses[0].kvs
-                assert first == (found[0].value if found else None), "written while it was read"
+                kvs = second.responses[0].kvs
+                assert first == (kvs[0].value if kvs else None), "the value changed under a read lock"
 
-    await asyncio.gather(*(repeated(step, done.is_set) for step in (write, write, read, read)))
+    await asyncio.gather(*(repeat_until(step, done.is_set) for step in (write, write, read, read)))
 
 
 async def semaphores(client, done):
     holders = Holders(client, 2)
 
-    async def sit():
+    async def hold_semaphore():
         await holders.hold(client.semaphore("seats", 2, ttl_s=5), Op.put("seated"))
 
-    await asyncio.gather(*(repeated(sit, lambda: done.is_set() and holders.tokens) for _ in range(4)))
+    await asyncio.gather(
+        *(repeat_until(hold_semaphore, lambda: done.is_set() and holders.tokens) for _ in range(4))
+    )
 
 
 async def elections(client, done):
@@ -138,7 +140,7 @@ async def elections(client, done):
             seen.append(leader.token)
 
     observer = asyncio.create_task(observe())
-    await asyncio.gather(*(repeated(lead, lambda: done.is_set() and seen) for _ in range(2)))
+    await asyncio.gather(*(repeat_until(lead, lambda: done.is_set() and seen) for _ in range(2)))
     assert not observer.done(), "the observer stopped"
     observer.cancel()
     assert seen == sorted(seen), "terms were seen out of order"
@@ -148,7 +150,7 @@ async def barriers(client, done):
     """Two processes advance through the rounds in lockstep."""
     rounds = {"a": 0, "b": 0}
 
-    async def go(name):
+    async def run_rounds(name):
         for _ in range(1 << 20):
             async with client.double_barrier("rounds", 2, ttl_s=20):
                 rounds[name] += 1
@@ -162,7 +164,7 @@ async def barriers(client, done):
     gate = client.barrier("gate")
     await until_known(gate.close)
     waiting = asyncio.create_task(gate.wait())
-    await asyncio.gather(go("a"), go("b"))
+    await asyncio.gather(run_rounds("a"), run_rounds("b"))
     assert not waiting.done(), "a closed barrier let a client through"
     await until_known(gate.open)
     await waiting
@@ -170,7 +172,7 @@ async def barriers(client, done):
 
 async def queues(client, done):
     """Every value is delivered once, unless a call reports that its outcome is unknown."""
-    taken, put, unknown = [], 0, 0
+    received, put_count, unknown = [], 0, 0
     all_put = asyncio.Event()
 
     async def read():
@@ -179,7 +181,7 @@ async def queues(client, done):
         while True:
             is_last_round = all_put.is_set()
             try:
-                taken.append(await client.queue("jobs").get(timeout_s=0.5))
+                received.append(await client.queue("jobs").get(timeout_s=0.5))
             except OutcomeUnknown:
                 unknown += 1
             except TimeoutError:
@@ -189,30 +191,30 @@ async def queues(client, done):
     readers = [asyncio.create_task(read()) for _ in range(2)]
     while not done.is_set():
         try:
-            await client.queue("jobs").put(str(put))
+            await client.queue("jobs").put(str(put_count))
         except OutcomeUnknown:
             unknown += 1
-        put += 1
+        put_count += 1
         await asyncio.sleep(PAUSE_S)
     all_put.set()
     await asyncio.gather(*readers)
-    assert len(taken) == len(set(taken)), "a value was delivered twice"
-    assert put - unknown <= len(taken) <= put, "a value is lost"
+    assert len(received) == len(set(received)), "a value was delivered twice"
+    assert put_count - unknown <= len(received) <= put_count, "a value is lost"
 
 
 async def counters(client, done):
-    sure, unknown = 0, 0
+    acknowledged, unknown = 0, 0
 
     async def add():
-        nonlocal sure, unknown
+        nonlocal acknowledged, unknown
         try:
             await client.counter("hits").add()
-            sure += 1
+            acknowledged += 1
         except OutcomeUnknown:
             unknown += 1
 
-    await asyncio.gather(repeated(add, done.is_set), repeated(add, done.is_set))
-    assert sure <= await client.counter("hits").value() <= sure + unknown
+    await asyncio.gather(repeat_until(add, done.is_set), repeat_until(add, done.is_set))
+    assert acknowledged <= await client.counter("hits").value() <= acknowledged + unknown
 
 
 async def groups(client, done):
@@ -242,7 +244,7 @@ async def views(client, done):
             number = next(numbers)
             await client.txn(success=[Op.put("pair/a", number), Op.put("pair/b", number)])
 
-        await repeated(write, done.is_set)
+        await repeat_until(write, done.is_set)
         stored = await client.get("pair/", prefix=True)
         while view.revision < max(kv.mod_revision for kv in stored.kvs):  # noqa: ASYNC110
             await asyncio.sleep(PAUSE_S)

@@ -1,4 +1,4 @@
-"""Holders learn of a loss, readers notice a replaced store, and contention does not multiply requests."""
+"""Lock holders notice a lost lock, readers notice a replaced store, and contention does not multiply requests."""
 
 import asyncio
 import contextlib
@@ -15,13 +15,14 @@ from tools.launcher.waiting import until, wait_for
 
 @pytest.fixture
 def blocking(cluster):
-    with sync.Client(cluster.endpoints) as made:
-        made.delete("", prefix=True)
-        yield made
+    """Yields a synchronous client of an empty store."""
+    with sync.Client(cluster.endpoints) as client:
+        client.delete("", prefix=True)
+        yield client
 
 
 @pytest.mark.parametrize("cause", ["deleted key", "revoked lease"])
-async def test_holder_learns_of_its_loss_without_waiting_for_a_renewal(client, cause):
+async def test_holder_notices_a_lost_lock_without_waiting_for_a_renewal(client, cause):
     with pytest.raises(LeaseLost):
         async with client.lock("job", ttl_s=600) as lock:
             lease_id = (await client.get(lock.key)).kvs[0].lease
@@ -30,7 +31,7 @@ async def test_holder_learns_of_its_loss_without_waiting_for_a_renewal(client, c
             assert (lock.is_held, lock.is_lost) == (False, True)
 
 
-async def test_short_hold_learns_of_its_loss_on_exit(client):
+async def test_short_block_reports_a_lost_lock_on_exit(client):
     with pytest.raises(LeaseLost):
         async with client.lock("job") as lock:
             await client.delete(lock.key)
@@ -87,7 +88,7 @@ def test_synchronous_leader_is_stopped_in_its_sleep_and_campaigns_again(blocking
     assert blocking.leader("job") is None
 
 
-def test_exclusive_skips_an_overlapping_call_but_not_a_timeout_of_the_function(blocking):
+def test_exclusive_skips_an_overlapping_call_and_propagates_the_functions_timeout(blocking):
     @blocking.exclusive("job")
     def job(error=None):
         if error:

@@ -42,13 +42,13 @@ else:
 @pytest.mark.parametrize("mode", ["threads", "tasks", "fork", "gevent"])
 def test_every_kind_of_object_can_be_shared(endpoint, mode):
     command = [sys.executable, "-P", sharing.__file__, mode, endpoint]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
-    assert (done.stdout.split(), done.returncode) == (list(sharing.SCENARIOS), 0), done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    assert (result.stdout.split(), result.returncode) == (list(sharing.SCENARIOS), 0), result.stderr
 
 
 @pytest.mark.parametrize("api", ["asyncio", "synchronous"])
 async def test_child_that_exits_normally_leaves_the_keys_of_its_parent(client, endpoint, api):
     command = [sys.executable, "-c", EXIT_IN_CHILD, endpoint, api]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)  # noqa: ASYNC221
-    assert (done.stdout, done.returncode) == ("3\n", 0), done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)  # noqa: ASYNC221
+    assert (result.stdout, result.returncode) == ("3\n", 0), result.stderr
     assert await client.values("") == {}

@@ -1,4 +1,4 @@
-"""The synchronous client where Python programs really run: scripts, threads, forks, beside event loops."""
+"""Tests the synchronous client in scripts, in forked processes and inside a running event loop."""
 
 import subprocess
 import sys
@@ -10,12 +10,12 @@ from kvstore.client.sync import Client
 
 @pytest.fixture
 def client(cluster):
-    with Client(cluster.endpoints) as made:
-        made.delete("", prefix=True)
-        yield made
+    with Client(cluster.endpoints) as client:
+        client.delete("", prefix=True)
+        yield client
 
 
-def test_waiting_for_one_change_for_a_while(client):
+def test_watch_next_times_out_and_later_returns_a_change(client):
     watch = client.watch("a")
     watch.created()
     with pytest.raises(TimeoutError):
@@ -40,7 +40,7 @@ def child(number, sent, sent_async):
     asyncio.run(sent_async.get("parent"))
 
 async def both():
-    # Within a running loop the synchronous client works too: a notebook has one.
+    # The synchronous client also works inside a running event loop, such as a notebook's.
     client.put("loop", "1")
     await shared.put("async/parent", "1")
 
@@ -48,7 +48,7 @@ if __name__ == "__main__":
     asyncio.run(both())
     asyncio.run(both())
     context = multiprocessing.get_context("fork")
-    sent = pickle.loads(pickle.dumps((client, shared)))  # as to a process that is not forked
+    sent = pickle.loads(pickle.dumps((client, shared)))  # as if sent to a spawned process
     children = [context.Process(target=child, args=(number, *sent)) for number in range(3)]
     [each.start() for each in children]
     [each.join() for each in children]
@@ -57,7 +57,7 @@ if __name__ == "__main__":
 
 
 def test_a_client_made_before_a_fork_works_in_every_process(cluster, client):
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", PROGRAM, cluster.endpoints[0]],
         capture_output=True,
         text=True,
@@ -74,4 +74,4 @@ def test_a_client_made_before_a_fork_works_in_every_process(cluster, client):
         "loop",
         "parent",
     ]
-    assert (done.stdout.strip(), done.stderr) == (f"[0, 0, 0] {keys}", "")
+    assert (result.stdout.strip(), result.stderr) == (f"[0, 0, 0] {keys}", "")

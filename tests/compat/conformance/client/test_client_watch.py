@@ -1,4 +1,4 @@
-"""Watches against real servers: nothing lost, nothing twice, whatever happens to the connection."""
+"""Tests watches against real servers. No event may be lost or repeated."""
 
 import asyncio
 import gc
@@ -12,14 +12,14 @@ CLUSTER = {
 }
 
 
-async def events(watch, count):
-    """The next count events; more in the same batch would be an error."""
-    found = []
+async def next_events(watch, count):
+    """Returns the next `count` events. Fails if the last batch contains more."""
+    received = []
     async with asyncio.timeout(10):
-        while len(found) < count:
-            found += (await anext(watch)).events
-    assert len(found) == count
-    return found
+        while len(received) < count:
+            received += (await anext(watch)).events
+    assert len(received) == count
+    return received
 
 
 async def test_changes_in_order(client):
@@ -29,14 +29,14 @@ async def test_changes_in_order(client):
         await client.put("other", "1")
         await client.put("k/a", "2")
         await client.delete("k/a")
-        put, change, delete = await events(watch, 3)
+        put, change, delete = await next_events(watch, 3)
         assert put.kv.mod_revision == revision + 1
         assert (put.type, put.kv.value, put.prev_kv) == ("PUT", b"1", None)
         assert change.prev_kv is not None and change.prev_kv.value == b"1"
         assert (delete.type, delete.kv.key) == ("DELETE", b"k/a")
 
 
-async def test_a_revision_in_fragments_is_made_whole(client):
+async def test_a_fragmented_revision_is_reassembled(client):
     """The revision is larger than the server's message limit, so it comes in several responses."""
     async with client.watch("big", prefix=True, progress_notify=False) as watch:
         await watch.created()
@@ -46,11 +46,11 @@ async def test_a_revision_in_fragments_is_made_whole(client):
         async with client.watch(
             "big", prefix=True, start_revision=first.revision, prev_kv=True, progress_notify=False
         ) as late:
-            found = await events(late, 5)
-        assert [len(e.kv.value) for e in found] == [900_000] * 5
-        gone = await client.delete("big", prefix=True)
+            received = await next_events(late, 5)
+        assert [len(e.kv.value) for e in received] == [900_000] * 5
+        deletion = await client.delete("big", prefix=True)
         async with client.watch(
-            "big", prefix=True, start_revision=gone.revision, prev_kv=True, progress_notify=False
+            "big", prefix=True, start_revision=deletion.revision, prev_kv=True, progress_notify=False
         ) as late:
             batch = await anext(late)
         assert [e.type for e in batch.events] == ["DELETE"] * 5
@@ -62,33 +62,33 @@ async def test_history_filters_and_cancel(client):
     await client.delete("a")
     await client.put("a", "2")
     deletes = client.watch("a", start_revision=first.revision, no_put=True)
-    assert [e.type for e in await events(deletes, 1)] == ["DELETE"]
+    assert [e.type for e in await next_events(deletes, 1)] == ["DELETE"]
     puts = client.watch("a", start_revision=first.revision, no_delete=True)
-    assert [e.kv.value for e in await events(puts, 2)] == [b"1", b"2"]
+    assert [e.kv.value for e in await next_events(puts, 2)] == [b"1", b"2"]
     await puts.cancel()
     assert [batch async for batch in puts] == []
     waiting = asyncio.ensure_future(anext(deletes, None))
     await asyncio.sleep(0.02)
     await deletes.cancel()
-    while (batch := await waiting) is not None:  # progress may have come first
+    while (batch := await waiting) is not None:  # a progress notification may arrive first
         assert batch.is_progress
         waiting = asyncio.ensure_future(anext(deletes, None))
 
 
-async def test_giving_up_waiting_loses_nothing(client):
+async def test_a_read_that_times_out_loses_no_events(client):
     async with client.watch("a", progress_notify=False) as watch:
         await watch.created()
-        found = []
+        received = []
         timeout_count = 0
         for number in range(20):
             try:
                 while True:
-                    found += (await asyncio.wait_for(anext(watch), 0.005)).events
+                    received += (await asyncio.wait_for(anext(watch), 0.005)).events
             except TimeoutError:
                 timeout_count += 1
             await client.put("a", str(number))
-        found += await events(watch, 20 - len(found))
-        assert [int(e.kv.value) for e in found] == list(range(20))
+        received += await next_events(watch, 20 - len(received))
+        assert [int(e.kv.value) for e in received] == list(range(20))
         assert timeout_count == 20
 
 
@@ -107,33 +107,34 @@ async def test_progress_moves_an_idle_watch_past_a_compaction(client):
 
 
 async def test_progress_on_request(client):
-    await client.put("idle", "x")  # etcd before 3.5.13 answers nothing on a watch without an event
+    # etcd before 3.5.13 ignores progress requests until the watch has had an event.
+    await client.put("idle", "x")
     async with client.watch("idle", progress_notify=False) as watch:
         await watch.created()
         put = await client.put("idle", "y")
-        await events(watch, 1)
+        await next_events(watch, 1)
         await watch.request_progress()
         async with asyncio.timeout(5):
             batch = await anext(watch)
         assert batch.is_progress and batch.revision == put.revision
 
 
-async def test_a_compacted_start_is_an_error(client):
+async def test_a_compacted_start_revision_is_an_error(client):
     first = await client.put("compacted", "1")
     last = await client.put("compacted", "2")
     await client.compact(last.revision, physical=True)
     watch = client.watch("compacted", start_revision=first.revision)
-    with pytest.raises(errors.Compacted) as gone:
+    with pytest.raises(errors.Compacted) as raised:
         await anext(watch)
-    assert gone.value.compact_revision == last.revision
+    assert raised.value.compact_revision == last.revision
     with pytest.raises(errors.Compacted):
         await anext(watch)
 
 
-async def test_a_refused_watch_is_an_error(client):
-    with pytest.raises(errors.WatchCanceled, match="range is empty") as refused:
+async def test_a_rejected_watch_is_an_error(client):
+    with pytest.raises(errors.WatchCanceled, match="range is empty") as raised:
         await client.watch("b", range_end="a").created()
-    assert "watcher range is empty" in refused.value.reason
+    assert "watcher range is empty" in raised.value.reason
 
 
 async def test_closing_the_client_ends_its_watches(cluster):
@@ -148,20 +149,21 @@ async def test_closing_the_client_ends_its_watches(cluster):
     assert [batch async for batch in idle] == []
 
 
-async def test_a_forgotten_watch_is_cancelled(client):
-    async def forget():
+async def test_an_abandoned_watch_is_canceled(client):
+    async def abandon_watch():
         await client.put("a", "1")
         async for _ in client.watch("a", start_revision=1):
             break
 
     await client.compact((await client.put("a", "0")).revision)
     with pytest.raises(errors.Compacted):
-        await forget()
+        await abandon_watch()
     watch = client.watch("a", progress_notify=False)
     await watch.created()
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(anext(watch), 0.01)
     del watch
-    await asyncio.sleep(0)  # from Python 3.12 on, this task holds the cancelled frames until it waits again
+    # From Python 3.12 on, this task references the canceled frames until it suspends again.
+    await asyncio.sleep(0)
     gc.collect()
     assert client.caller.streams == set()

@@ -44,13 +44,15 @@ def measure(megabytes, value_bytes, size):
                 member.kill()
             for member in group:
                 wait_for(
-                    lambda one=member: successors[one].has_logged(TOOK_OVER), TOOK_OVER, CATCH_UP_TIMEOUT_S
+                    lambda member=member: successors[member].has_logged(TOOK_OVER),
+                    TOOK_OVER,
+                    CATCH_UP_TIMEOUT_S,
                 )
             load.wait_for_writes()
         load.check()
         logs = "".join(member.log_path.read_text() for member in ours.members)
-        compared = max(map(float, re.findall(r"the copy equals etcd's database.*took\W+([\d.]+)s", logs)))
-        return load.take_longest_pause(), compared, "copying etcd's database again" in logs
+        comparison_s = max(map(float, re.findall(r"the copy equals etcd's database.*took\W+([\d.]+)s", logs)))
+        return load.take_longest_pause(), comparison_s, "copying etcd's database again" in logs
 
 
 def main():
@@ -63,10 +65,10 @@ def main():
     print("| Data | Pause: median, maximum | Comparison: median | Runs that copied again |")
     for megabytes in options.megabytes:
         runs = [measure(megabytes, options.value_bytes, options.members) for _ in range(options.runs)]
-        pauses, compared, again = zip(*runs, strict=True)
+        pauses, comparison_s, copied_again = zip(*runs, strict=True)
         print(
             f"| {megabytes} MB | {statistics.median(pauses):.2f} s, {max(pauses):.2f} s "
-            f"| {statistics.median(compared):.2f} s | {sum(again)} of {len(runs)} |",
+            f"| {statistics.median(comparison_s):.2f} s | {sum(copied_again)} of {len(runs)} |",
             flush=True,
         )
 

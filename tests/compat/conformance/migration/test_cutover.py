@@ -1,4 +1,5 @@
-"""`kvctl migrate --cutover` from kvstore to etcd: the successor is verified, and every state can be left safely."""
+"""Tests `kvctl migrate --cutover` from kvstore to etcd. The successor is verified, and the command can be interrupted
+safely in every state."""
 
 import contextlib
 import signal
@@ -44,7 +45,8 @@ sys.exit(main())
 """Runs kvctl, and sends it a signal before or after the first call of a method."""
 STORE = "migration_stores:MigrationStore"
 STATES = {
-    # State: where kvctl stops, and what the source does after SIGINT and after SIGKILL.
+    # Each state has the method at which kvctl is stopped, whether that happens before or after the call, and the
+    # behavior of the source after SIGINT and after SIGKILL.
     "copying": (f"{STORE}.write_revision", "after", "writable", "writable"),
     "verifying": ("live_successor:_Check.run", "after", "writable", "writable"),
     "catching up": (f"{STORE}.set_read_only", "before", "writable", "writable"),
@@ -56,15 +58,15 @@ STATES = {
 
 def transitions():
     for state, (_, _, *outcomes) in STATES.items():
-        for number, outcome in zip((signal.SIGINT, signal.SIGKILL), outcomes):
+        for signal_number, outcome in zip((signal.SIGINT, signal.SIGKILL), outcomes):
             for disarm in (False, True) if outcome == "read-only" else (False,):
-                is_default = (state, number, disarm) == ("read-only", signal.SIGKILL, False)
+                is_default = (state, signal_number, disarm) == ("read-only", signal.SIGKILL, False)
                 marks = () if is_default else pytest.mark.deep
-                name = f"{state}-{number.name}{'-disarm' * disarm}"
-                yield pytest.param(state, number, outcome, disarm, marks=marks, id=name)
+                name = f"{state}-{signal_number.name}{'-disarm' * disarm}"
+                yield pytest.param(state, signal_number, outcome, disarm, marks=marks, id=name)
 
 
-def behavior(pair, key):
+def write_outcome(pair, key):
     """Writes the key through the source, and returns what became of the write. The connection is new, because a member
     closes the existing ones when it starts to forward."""
     with contextlib.closing(Calls(pair.members[0].endpoint, ("grpc.use_local_subchannel_pool", 1))) as calls:
@@ -75,32 +77,34 @@ def behavior(pair, key):
     return "forwarding" if pair.target.range(key).kvs else "writable"
 
 
-@pytest.mark.parametrize(("state", "number", "outcome", "disarm"), list(transitions()))
-def test_abort_and_retry(tmp_path, state, number, outcome, disarm):
+@pytest.mark.parametrize(("state", "signal_number", "outcome", "disarm"), list(transitions()))
+def test_abort_and_retry(tmp_path, state, signal_number, outcome, disarm):
     with migration_pair("kvstore", "etcd", tmp_path, short_ttl_s=500) as pair:
         ours, etcd = pair.members
         (ours.data_dir / "successor").write_text(etcd.endpoint)
-        words = [f"--from=http://{ours.endpoint}", f"--endpoints={etcd.endpoint}", f"--state={pair.state}"]
+        flags = [f"--from=http://{ours.endpoint}", f"--endpoints={etcd.endpoint}", f"--state={pair.state}"]
         stopped = subprocess.run(
             [
                 sys.executable,
                 "-c",
                 STOPPED_KVCTL,
-                str(int(number)),
+                str(int(signal_number)),
                 *STATES[state][:2],
                 "migrate",
                 "--cutover",
-                *words,
+                *flags,
             ],
             capture_output=True,
             env=clean_environment(),
             timeout=TIMEOUT_S,
         )
-        assert stopped.returncode == (130 if number == signal.SIGINT else -number), stopped.stderr
-        assert behavior(pair, b"after the abort") == outcome
+        assert stopped.returncode == (130 if signal_number == signal.SIGINT else -signal_number), (
+            stopped.stderr
+        )
+        assert write_outcome(pair, b"after the abort") == outcome
         if disarm:
             assert run_kvctl([f"--endpoints={ours.endpoint}", "alarm", "disarm"])[0] == 0
-            assert behavior(pair, b"after the rollback") == "writable"
+            assert write_outcome(pair, b"after the rollback") == "writable"
         before = pair.source.range_all()
         status, out, errors = pair.run("--cutover")
         if outcome == "forwarding":
@@ -111,7 +115,7 @@ def test_abort_and_retry(tmp_path, state, number, outcome, disarm):
             assert "no password" not in out, "the snapshot had all users"
         after = pair.target.range_all()
         assert (after.header.revision, after.kvs) == (before.header.revision, before.kvs)
-        assert behavior(pair, b"after the retry") == "forwarding"
+        assert write_outcome(pair, b"after the retry") == "forwarding"
         assert_same_revisions(pair)
 
 
@@ -144,7 +148,7 @@ def test_changed_access_prevents_a_cutover(tmp_path, method, fields, reason):
         pair.source(f"Auth/{method}", getattr(pb, f"Auth{method}Request")(**fields))
         status, out, errors = pair.run("--cutover")
         assert status and reason in errors and "Equal" not in out
-        assert behavior(pair, b"after the refusal") == "writable"
+        assert write_outcome(pair, b"after the refusal") == "writable"
 
 
 def test_etcd_rejects_an_old_token_without_waiting(tmp_path):
@@ -174,8 +178,9 @@ def clusters():
         yield source, target
 
 
-async def verified(source, target, addresses, **settings):
-    """Writes one address or None for each member of the source, and verifies them through its first member."""
+async def verify_addresses(source, target, addresses, **settings):
+    """Writes each address to the `successor` file of one source member (None removes the file), and verifies the
+    successor through the first member."""
     for member, address in zip(source.members, addresses, strict=True):
         (member.data_dir / "successor").unlink(missing_ok=True)
         if address is not None:
@@ -188,8 +193,8 @@ async def test_every_address_of_every_member_must_lead_to_the_target(clusters, m
     monkeypatch.setattr(live_successor, "WAIT_S", 0.0)
     source, target = clusters
     good, closed = target.endpoints[0], f"127.0.0.1:{free_ports(1)[0]}"
-    assert not await verified(source, good, [None] * 3)
-    assert await verified(source, good, [good, f"http://{good}\n", f"{closed},{good}"])
+    assert not await verify_addresses(source, good, [None] * 3)
+    assert await verify_addresses(source, good, [good, f"http://{good}\n", f"{closed},{good}"])
     assert f"m3, {closed}, does not accept connections" in caplog.text
     for address, reason in (
         (source.endpoints[2], "m3, .* is not the target cluster"),
@@ -201,7 +206,7 @@ async def test_every_address_of_every_member_must_lead_to_the_target(clusters, m
         ("unix:///run/etcd", "m3: .*Unix socket"),
     ):
         with pytest.raises(MigrationFailed, match=reason):
-            await verified(source, good, [good, good, address])
+            await verify_addresses(source, good, [good, good, address])
     assert not target.members[0].calls("Lease/LeaseLeases", pb.LeaseLeasesRequest()).leases
 
 
@@ -214,7 +219,7 @@ def test_a_member_relays_only_to_its_successor(clusters):
         list(relay(iter([BytesValue(value=source.endpoints[1].encode())]), timeout=TIMEOUT_S))
 
 
-def test_only_a_cutover_raises_its_alarm(clusters):
+def test_only_a_cutover_can_raise_the_cutover_alarm(clusters):
     source, target = clusters
     member = source.members[0]
     (member.data_dir / "successor").write_text(target.endpoints[0])
@@ -231,7 +236,7 @@ async def test_a_member_that_is_down_is_reported(clusters, caplog):
     source.members[2].kill()
     try:
         source.wait_ready()
-        assert await verified(source, target.endpoints[0], target.endpoints * 3)
+        assert await verify_addresses(source, target.endpoints[0], target.endpoints * 3)
         assert "member m3 does not respond" in caplog.text
     finally:
         source.revive()
@@ -240,11 +245,15 @@ async def test_a_member_that_is_down_is_reported(clusters, caplog):
 async def test_a_successor_with_tls_is_verified_with_the_certificate_of_kvctl(clusters, tmp_path):
     source, _ = clusters
     authority = Authority(tmp_path)
-    own = authority.issue("kvctl", cn="root")
-    tls = Tls(str(authority.cert), str(own.cert), str(own.key))
+    key_pair = authority.issue("kvctl", cn="root")
+    tls = Tls(str(authority.cert), str(key_pair.cert), str(key_pair.key))
     flags = [*authority.issue("etcd").flags(), f"--trusted-ca-file={authority.cert}", "--client-cert-auth"]
     with running_cluster("etcd", flags=flags, prepare=lambda member: member.add_tls_port()) as target:
         address = f"127.0.0.1:{target.members[0].tls_port}"
-        assert await verified(source, f"https://{address}", [address, *[f"https://{address}"] * 2], tls=tls)
+        assert await verify_addresses(
+            source, f"https://{address}", [address, *[f"https://{address}"] * 2], tls=tls
+        )
         with pytest.raises(MigrationFailed, match="does it speak TLS"):
-            await verified(source, f"https://{address}", [f"https://{source.endpoints[0]}"] * 3, tls=tls)
+            await verify_addresses(
+                source, f"https://{address}", [f"https://{source.endpoints[0]}"] * 3, tls=tls
+            )

@@ -43,17 +43,20 @@ def observe(calls, compacted):
             m.ID: (m.name, list(m.peerURLs), list(m.clientURLs), m.isLearner) for m in listed.members
         },
         "auth": (auth.enabled, auth.authRevision),
-        "logins": [(user, word) for user in USERS for word in PASSWORDS if accepts(calls, user, word)],
+        "logins": [
+            (user, password) for user in USERS for password in PASSWORDS if accepts(calls, user, password)
+        ],
     }
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_kvstore_ends_up_with_what_etcd_had(seed, tmp_path):
+def test_kvstore_has_the_same_state_as_etcd(seed, tmp_path):
     history = History(seed, tmp_path, ETCD)
     try:
         history.start()
         history.run(history.random.randint(3, 7))
-        for _ in range(seed % 3):  # 0: etcd is stopped before kvstore starts; 2: aborted attempts are retried
+        # With 0 rounds, etcd stops before kvstore starts. With 2, an aborted attempt is retried.
+        for _ in range(seed % 3):
             history.follow()
             history.run(history.random.randint(1, 3))
         history.store_log()

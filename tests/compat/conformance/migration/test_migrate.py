@@ -1,4 +1,4 @@
-"""kvctl migrate from a running etcd into a running cluster of ours, while the source goes on changing."""
+"""Tests `kvctl migrate` between running clusters while the source keeps changing."""
 
 import json
 import random
@@ -26,7 +26,8 @@ def pair(tmp_path_factory):
 
 
 def test_migration_copies_and_follows_until_stopped(pair):
-    """Puts, deletes, transactions, leases granted, revoked and expired at the source all the while."""
+    """During the migration, the source receives puts, deletes and transactions, and its leases are granted, revoked and
+    expire."""
     random_ = random.Random(5)
     process = pair.start("--follow")
     assert process.stdout.readline().startswith("Migrating from ")
@@ -45,8 +46,8 @@ def test_migration_copies_and_follows_until_stopped(pair):
     pair.source("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=78))
     puts = [pb.RequestOp(request_put=pb.PutRequest(key=b"many%d" % i)) for i in range(128)]
     pair.source("KV/Txn", pb.TxnRequest(success=puts))
-    wait_for(lambda: b"short" not in [kv.key for kv in pair.source.range_all().kvs], "etcd ends the lease")
-    wait_for(lambda: json.loads(pair.state.read_text())["copied"], "what was there is copied")
+    wait_for(lambda: b"short" not in [kv.key for kv in pair.source.range_all().kvs], "the lease expires")
+    wait_for(lambda: json.loads(pair.state.read_text())["copied"], "the initial copy is complete")
     process.send_signal(signal.SIGTERM)
     out, errors = process.communicate(timeout=TIMEOUT_S)
     assert (process.returncode, errors) == (0, ""), out
@@ -59,7 +60,8 @@ def test_migration_copies_and_follows_until_stopped(pair):
 
 
 def test_migration_to_a_non_empty_target_needs_force(pair):
-    """Forced, it is made equal: what was changed, what is missing, and what the source never had."""
+    """With --force, the target becomes equal to the source: changed keys are overwritten, missing keys are added, and
+    extra keys are deleted."""
     pair.source.put(b"k0", b"of the source", 7)
     pair.target.put(b"k0", b"of the target")
     pair.target.put(b"foreign", b"goes")
@@ -84,9 +86,10 @@ def test_migration_to_a_non_empty_target_needs_force(pair):
     ],
 )
 def test_source_and_target_are_one_cluster_each(pair, sources, targets, reason):
-    """Whichever endpoint comes first, and is asked."""
+    """The order of the endpoints does not matter. In the parameters, "s" is a member of the source and "t" of the
+    target."""
     endpoints = {"s": pair.members[0].endpoint, "t": pair.members[1].endpoint}
-    source, target = (",".join(endpoints[one] for one in side) for side in (sources, targets))
+    source, target = (",".join(endpoints[letter] for letter in side) for side in (sources, targets))
     for command in (
         ["migrate", "--force", f"--from=http://{source}", f"--endpoints={target}"],
         ["make-mirror", target, f"--endpoints={source}"],
@@ -96,7 +99,7 @@ def test_source_and_target_are_one_cluster_each(pair, sources, targets, reason):
 
 
 def test_migration_resumes_or_restarts_after_a_compaction(pair):
-    """A state file says what was done; one of other clusters is refused."""
+    """The state file records the progress. A state file that belongs to other clusters is rejected."""
     pair.run("--force")
     ids = [f"{calls.range_all().header.cluster_id:x}" for calls in (pair.source, pair.target)]
     revision = pair.source.range_all().header.revision
@@ -120,32 +123,35 @@ def test_migration_resumes_or_restarts_after_a_compaction(pair):
     pair.state.unlink()
 
 
-async def test_a_revision_is_written_once_and_in_its_place(tmp_path):
-    """Whatever order its requests arrive in, and however often."""
+async def test_a_revision_is_written_exactly_once_and_in_order(tmp_path):
+    """Requests may be reordered or repeated. write_revision() returns 0 if the preceding revision is missing."""
     with running_cluster("etcd") as cluster:
         async with Client(cluster.endpoints) as client:
-            store, one, two = MigrationStore(client), Change(b"a", b"1"), Change(b"b", b"2")
-            gone = Change(b"a", None)
-            assert await store.write_revision(3, [two], b"a") == 0
+            store, put_a, put_b = MigrationStore(client), Change(b"a", b"1"), Change(b"b", b"2")
+            delete_a = Change(b"a", None)
+            assert await store.write_revision(3, [put_b], b"a") == 0
             for _ in range(2):
-                assert await store.write_revision(2, [one]) == 2
-                assert await store.write_revision(3, [two], b"a") == 3
+                assert await store.write_revision(2, [put_a]) == 2
+                assert await store.write_revision(3, [put_b], b"a") == 3
             for _ in range(2):
-                assert await store.write_revision(4, [gone]) == 4
-            assert await store.write_revision(5, [one]) == 5
+                assert await store.write_revision(4, [delete_a]) == 4
+            assert await store.write_revision(5, [put_a]) == 5
             for _ in range(2):
-                assert await store.write_revision(6, [gone, two]) == 6
-                assert await store.write_revision(4, [gone]) == 4
-            assert await store.write_revision(7, [one]) == 7
-            assert await store.write_revision(4, [gone]) == 4
+                assert await store.write_revision(6, [delete_a, put_b]) == 6
+                assert await store.write_revision(4, [delete_a]) == 4
+            assert await store.write_revision(7, [put_a]) == 7
+            assert await store.write_revision(4, [delete_a]) == 4
             assert (await client.get("a")).kvs[0].mod_revision == 7
-            assert await store.write_revision(7, [Change(b"b", None)]) == 8, "somebody else has written"
+            assert await store.write_revision(7, [Change(b"b", None)]) == 8, (
+                "another write has taken revision 7"
+            )
 
 
 @pytest.mark.parametrize(("old", "new"), [("kvstore", "etcd"), ("etcd", "kvstore")])
 def test_revisions_continue_in_a_target_restored_from_a_snapshot(old, new, tmp_path):
-    """The way back to etcd, with everything that was written since: watches and versions stay valid."""
-    with migration_pair(old, new, tmp_path) as pair:  # whose lease ends meanwhile
+    """The target receives every write since the snapshot at its original revision, so watches and versions stay valid,
+    for example after a return to etcd."""
+    with migration_pair(old, new, tmp_path) as pair:  # the pair's short lease expires during the test
         process = pair.start("--follow")
         wait_for(
             lambda: "revision numbers are preserved" in process.stdout.readline(), "the target is recognised"
@@ -153,10 +159,10 @@ def test_revisions_continue_in_a_target_restored_from_a_snapshot(old, new, tmp_p
         pair.source("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=78, TTL=500))
         for number in range(5):
             pair.source.put(b"late%d" % number, b"lease", 78)
-        pair.source("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=78))  # five deletions of one revision
-        wait_for(lambda: not pair.source.range(b"brief").kvs, "a lease ends")
+        pair.source("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=78))  # five deletions in one revision
+        wait_for(lambda: not pair.source.range(b"brief").kvs, "the short lease expires")
         pair.source.put(b"last")
-        wait_for(lambda: pair.target.range(b"last").kvs, "what came last")
+        wait_for(lambda: pair.target.range(b"last").kvs, "the last write is copied")
         process.send_signal(signal.SIGTERM)
         out, errors = process.communicate(timeout=TIMEOUT_S)
         assert (process.returncode, errors) == (0, ""), out
@@ -167,21 +173,21 @@ def test_revisions_continue_in_a_target_restored_from_a_snapshot(old, new, tmp_p
         assert status and "--force" in errors
 
 
-def test_a_cutover_has_every_write_that_the_source_took(tmp_path):
-    """Programs go on writing until the source refuses them."""
+def test_a_cutover_keeps_every_acknowledged_write(tmp_path):
+    """A client keeps writing until the source rejects its writes."""
     with migration_pair("kvstore", "etcd", tmp_path, short_ttl_s=500) as pair:
-        process, taken = pair.start("--cutover"), 0
+        process, acknowledged = pair.start("--cutover"), 0
         with pytest.raises(grpc.RpcError, match="read-only"):
             while True:
-                pair.source.put(b"counter", b"%d" % (taken + 1))
-                taken += 1
+                pair.source.put(b"counter", b"%d" % (acknowledged + 1))
+                acknowledged += 1
         out, errors = process.communicate(timeout=TIMEOUT_S)
         assert (process.returncode, errors) == (0, ""), out
-        assert pair.target.range(b"counter").kvs[0].value == b"%d" % taken
+        assert pair.target.range(b"counter").kvs[0].value == b"%d" % acknowledged
         assert_same_revisions(pair)
         output_of((program_path("etcdctl"),), f"--endpoints={pair.members[0].endpoint}", "alarm", "disarm")
         pair.source.put(b"counter", b"again")
-        # With a successor, its members lead their clients there, also after a restart.
+        # If a successor is configured, the source forwards its clients to it, even after a restart.
         ours, etcd = pair.members
         successor = ours.data_dir / "successor"
         successor.write_text(ours.endpoint)
@@ -198,7 +204,7 @@ def test_a_cutover_has_every_write_that_the_source_took(tmp_path):
         assert pair.target.range(b"counter").kvs[0].value == b"served there"
 
 
-def test_an_etcd_is_not_cut_over(pair):
+def test_a_cutover_from_etcd_is_rejected(pair):
     status, _, errors = pair.run("--cutover")
     assert status and "start kvstore in etcd's data directory" in errors
 

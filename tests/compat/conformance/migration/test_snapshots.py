@@ -1,4 +1,4 @@
-"""Snapshots carried over both ways: what one side saves, the other checks, restores and serves."""
+"""Snapshots are portable in both directions: etcd and kvstore each verify, restore and serve the other's."""
 
 import hashlib
 import json
@@ -22,16 +22,16 @@ CHUNK_BYTES = 32 << 10
 
 @dataclass(frozen=True)
 class Saved:
-    """A populated store, what it held, and its snapshot by its own side's program."""
+    """The snapshot of a populated store, and the contents that the store had."""
 
     server: str
     contents: Contents
     compact_revision: int
-    hash: int  # the server's own, Maintenance.Hash
+    hash: int  # as reported by Maintenance.Hash
     path: Path
 
 
-def hash_by(calls):
+def server_hash(calls):
     return calls("Maintenance/Hash", pb.HashRequest()).hash
 
 
@@ -41,16 +41,16 @@ def saved(request, tmp_path_factory):
     with running_cluster(request.param) as cluster:
         endpoint, calls = cluster.endpoints[0], cluster.members[0].calls
         populate(calls)
-        if request.param == "kvstore":  # which is a bucket that etcd passes over
+        if request.param == "kvstore":  # quotas add a bucket that etcd must ignore
             output_of(KVCTL, f"--endpoints={endpoint}", "quota", "set", "k", "--keys", "1000")
         compacted = 44
         before = contents(calls, compacted)
-        hash_ = hash_by(calls)
+        hash_ = server_hash(calls)
         chunks = list(calls.method("unary_stream", "Maintenance/Snapshot")(pb.SnapshotRequest(), timeout=30))
-        # Each side's program saves the other's server too.
+        # kvctl saves etcd's snapshot, and etcdctl saves kvstore's.
         program = KVCTL if request.param == "etcd" else (program_path("etcdctl"),)
-        shown = output_of(program, f"--endpoints={endpoint}", "snapshot", "save", str(path))
-        assert shown == f"Snapshot saved at {path}\n"
+        output = output_of(program, f"--endpoints={endpoint}", "snapshot", "save", str(path))
+        assert output == f"Snapshot saved at {path}\n"
     data = b"".join(chunk.blob for chunk in chunks[:-1])
     assert chunks[-1].blob == hashlib.sha256(data).digest()
     assert [chunk.remaining_bytes for chunk in chunks[:-1]] == [
@@ -73,7 +73,7 @@ def test_snapshot_status_equals_etcdutls(saved, form, capfdbinary):
 
 
 def test_hash_equals_that_of_the_snapshot(saved):
-    """Maintenance.Hash, of both servers, from the file alone."""
+    """For both servers, the result of Maintenance.Hash can be computed from the snapshot file alone."""
     with Database(str(saved.path)) as database:
         buckets = [
             (name, [(key, value) for key, value in content if isinstance(value, bytes)])
@@ -85,16 +85,17 @@ def test_hash_equals_that_of_the_snapshot(saved):
 
 @pytest.mark.parametrize(
     ("saved", "server"),
-    [("kvstore", "etcd"), ("kvstore", "kvstore"), ("etcd", "kvstore")],  # the fourth is etcd's own affair
+    # etcd to etcd does not involve kvstore
+    [("kvstore", "etcd"), ("kvstore", "kvstore"), ("etcd", "kvstore")],
     indirect=["saved"],
 )
 def test_restored_snapshot_serves_the_same_data(saved, server, tmp_path):
-    """Keys, values, revisions, versions, leases, and all of history that is not compacted."""
+    """The comparison covers keys, values, revisions, versions, leases and all uncompacted history."""
     program = (program_path("etcdutl"),) if server == "etcd" else KVCTL
-    more = [] if server == "etcd" else ["--bump-revision=0", f"--wal-dir={tmp_path}/log"]
+    flags = [] if server == "etcd" else ["--bump-revision=0", f"--wal-dir={tmp_path}/log"]
     with running_cluster(
         server,
-        prepare=lambda member: restore(program, saved.path, member, *more),
+        prepare=lambda member: restore(program, saved.path, member, *flags),
     ) as cluster:
         calls = cluster.members[0].calls
         assert contents(calls, saved.compact_revision) == saved.contents
@@ -103,16 +104,19 @@ def test_restored_snapshot_serves_the_same_data(saved, server, tmp_path):
         assert_passwords(calls)
 
 
-# Its origin makes no difference to what is looked at.
+# The origin of the snapshot does not matter for this test.
 @pytest.mark.parametrize("saved", ["etcd"], indirect=True)
 def test_restored_cluster_accepts_a_new_member(saved, tmp_path):
     """With the default options, a watch from an old revision gets an error, and a fourth member can join, although no
     log contains the restored state."""
-    with running_cluster("kvstore", size=3, prepare=lambda each: restore(KVCTL, saved.path, each)) as cluster:
+    with running_cluster(
+        "kvstore", size=3, prepare=lambda member: restore(KVCTL, saved.path, member)
+    ) as cluster:
         fourth = new_member("m4", tmp_path)
 
         def add():
-            """None while the cluster does not take it yet: its members have hardly met."""
+            """Adds the learner, and returns the response header. Returns None while the new cluster still rejects
+            membership changes."""
             try:
                 request = pb.MemberAddRequest(peerURLs=[fourth.peer_url], isLearner=True)
                 return cluster.members[0].calls("Cluster/MemberAdd", request).header
@@ -128,16 +132,17 @@ def test_restored_cluster_accepts_a_new_member(saved, tmp_path):
         revision = saved.contents.revision + 1_000_000_000
         expected = [kv[:2] for kv in saved.contents.newest]
         for calls in members:
-            found = calls.range_all()
-            assert [(kv.key, kv.value) for kv in found.kvs] == expected
-            assert (found.header.revision, found.header.cluster_id) == (revision, joined.cluster_id)
-        # It covers who the members are: once all have heard that the fourth is there, they agree.
-        wait_for(lambda: len({hash_by(calls) for calls in members}) == 1, "equal members hash equally")
+            result = calls.range_all()
+            assert [(kv.key, kv.value) for kv in result.kvs] == expected
+            assert (result.header.revision, result.header.cluster_id) == (revision, joined.cluster_id)
+        # The hash covers the membership, so the hashes agree only after all members have applied the fourth member's
+        # changes.
+        wait_for(lambda: len({server_hash(calls) for calls in members}) == 1, "equal members hash equally")
         with pytest.raises(grpc.RpcError, match="compacted"):
             members[1].range_all(saved.contents.revision)
         create = pb.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=saved.contents.revision)
         watch = members[2].stream("Watch/Watch", pb.WatchRequest(create_request=create))
         assert next(watch.responses).created
-        ended = next(watch.responses)
-        assert (ended.canceled, ended.compact_revision) == (True, revision)
+        cancellation = next(watch.responses)
+        assert (cancellation.canceled, cancellation.compact_revision) == (True, revision)
         watch.close()

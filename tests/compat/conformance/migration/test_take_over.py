@@ -1,4 +1,5 @@
-"""kvstore started where an etcd ran, with the same flags: it serves everything, and etcd's files stay as they are."""
+"""kvstore starts in etcd's data directory with the same flags. It serves all the data, and leaves etcd's files
+unchanged."""
 
 import contextlib
 import fcntl
@@ -16,17 +17,17 @@ from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import program_path
 from tools.launcher.waiting import wait_for
 
-COMPACTED = 44  # by populate()
+COMPACTED = 44  # the revision at which populate() compacts
 
 
-def files(folder):
-    """Digest of every file."""
+def file_digests(folder):
+    """Maps the path of every file in the directory to its SHA-256 digest."""
     paths = sorted(path for path in Path(folder).rglob("*") if path.is_file())
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in paths}
 
 
 def write_without_storing(calls):
-    """Writes that are only in etcd's log, because etcd is killed before it stores them (within 100 ms)."""
+    """Makes writes that exist only in etcd's log if etcd is killed before its next backend commit (within 100 ms)."""
     for number in range(20):
         calls.put(b"last%d" % (number % 5), b"%d" % number, 7)
     calls("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=99, TTL=500))
@@ -38,8 +39,8 @@ def write_without_storing(calls):
 
 
 @pytest.fixture
-def killed():
-    """An etcd that holds a bit of everything."""
+def killed_etcd():
+    """Yields a killed etcd member that has every kind of data."""
     with running_cluster("etcd") as cluster:
         (member,) = cluster.members
         populate(member.calls)
@@ -48,29 +49,29 @@ def killed():
         yield member
 
 
-def test_member_takes_over_etcds_data_and_etcd_can_return(killed):
-    etcd, kvstore = killed, with_server("kvstore", killed)
+def test_member_takes_over_etcds_data_and_etcd_can_return(killed_etcd):
+    etcd, kvstore = killed_etcd, with_server("kvstore", killed_etcd)
     folder = etcd.flag("data-dir")
-    before, calls = files(folder), etcd.calls
+    before, calls = file_digests(folder), etcd.calls
     kvstore.start()
     try:
         kvstore.wait_ready()
-        taken = contents(calls, COMPACTED)
-        assert before.items() <= files(folder).items()
+        taken_over = contents(calls, COMPACTED)
+        assert before.items() <= file_digests(folder).items()
         with open(f"{folder}/member/snap/db", "rb") as database, pytest.raises(BlockingIOError):
             fcntl.flock(database, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as etcd does when it starts
         kvstore.kill()
         kvstore.serve()
-        assert contents(calls, COMPACTED) == taken
+        assert contents(calls, COMPACTED) == taken_over
         calls.put(b"new", b"in kvstore")
         assert_passwords(calls)
     finally:
         kvstore.close()
     etcd.serve()
-    assert contents(calls, COMPACTED) == taken, "etcd does not serve what kvstore took over"
+    assert contents(calls, COMPACTED) == taken_over, "etcd does not serve what kvstore took over"
     etcd.kill()
 
-    kvstore.start()  # etcd has only run meanwhile
+    kvstore.start()  # etcd has run in between, but has received no writes
     kvstore.wait_ready()
     kvstore.close()
     etcd.serve()
@@ -79,10 +80,10 @@ def test_member_takes_over_etcds_data_and_etcd_can_return(killed):
     etcd.kill()
     kvstore.start()
     assert kvstore.wait_exit() == 1
-    said = kvstore.log_tail()
-    assert "cannot be merged" in said
-    aside = next(line for line in said.splitlines() if line.startswith("mv "))
-    subprocess.run(aside, shell=True, check=True)
+    log = kvstore.log_tail()
+    assert "cannot be merged" in log
+    move_command = next(line for line in log.splitlines() if line.startswith("mv "))
+    subprocess.run(move_command, shell=True, check=True)
     kvstore.start()
     try:
         kvstore.wait_ready()
@@ -98,7 +99,7 @@ def test_a_rehearsal_changes_nothing():
         populate(etcd.calls)
         save = [program_path("etcdctl"), "--endpoints", etcd.endpoint, "snapshot", "save"]
         subprocess.run([*save, f"{etcd.data_dir}/snapshot.db"], check=True, capture_output=True)
-        for _ in range(2):  # the second goes on with the copy of the first
+        for _ in range(2):  # the second run resumes from the first run's copy
             etcd.calls.put(b"since", b"then")
             kvstore.start("--dry-run")
             assert kvstore.wait_exit() == 0
@@ -114,26 +115,28 @@ def test_a_rehearsal_changes_nothing():
         kvstore.close()
 
 
-def test_a_cluster_moves_while_it_serves():
-    """Nothing that a client was told is lost or done twice, and revisions go on."""
+def test_a_cluster_is_taken_over_while_it_serves():
+    """No acknowledged write is lost or repeated, and the revisions continue."""
     with running_cluster("etcd", size=3) as cluster:
         populate(cluster.members[0].calls)
         write_without_storing(cluster.members[0].calls)
-        with running_successors(cluster) as moved:
+        with running_successors(cluster) as successors:
             with contextlib.ExitStack() as stack:
                 load = CounterLoad(cluster.endpoints, stack)
-                first, last = moved.members[0], moved.members[2]
-                last.kill()  # it goes on where it was
+                first, last = successors.members[0], successors.members[2]
+                last.kill()  # after the restart, it resumes following etcd
                 last.start()
                 cluster.members[0].kill()
-                wait_for(lambda: first.has_logged("took over the data of etcd"), "a member in etcd's place")
-                first.kill()  # the operator has changed their mind: etcd goes on, and kvstore follows again
+                wait_for(
+                    lambda: first.has_logged("took over the data of etcd"), "the first member takes over"
+                )
+                first.kill()  # The operator aborts the takeover: etcd resumes, and kvstore follows it again.
                 cluster.members[0].start()
                 cluster.members[0].wait_ready()
                 load.wait_for_writes()
                 first.start()
                 kill_etcd(cluster, load.wait_for_writes)
                 load.check()
-            moved.wait_ready()
-            assert len(moved.hashes()) == 1
-            assert_passwords(moved.members[0].calls)
+            successors.wait_ready()
+            assert len(successors.hashes()) == 1
+            assert_passwords(successors.members[0].calls)

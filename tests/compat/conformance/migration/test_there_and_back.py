@@ -1,8 +1,8 @@
-"""A cluster of etcd becomes kvstore, and etcd again, while programs write and watch, and something dies at any moment:
-docs/how-to/from-etcd.md both ways.
+"""Migrates a cluster from etcd to kvstore and back, as in docs/how-to/from-etcd.md, while clients write and watch and
+processes are killed at random moments.
 
-DEPTH=100 tries a hundred. The number of each is in its name, and decides what dies, and when. MEGABYTES=1000 has them
-carry so much data, in values of 10 kB. Each prints how long writes paused, in s (pytest -s).
+DEPTH=100 runs 100 cases. The number in a case's name seeds the choice of what is killed, and when. MEGABYTES=1000 adds
+that much data, in values of 10 kB. Each case prints how many seconds writes paused (pytest -s).
 """
 
 import contextlib
@@ -22,75 +22,76 @@ from tools.launcher.cluster import running_cluster
 from tools.launcher.process import Process
 
 MEGABYTES = int(os.environ.get("MEGABYTES") or 0)
-MIGRATE_S = 2.0 + 0.09 * MEGABYTES  # about as long as it takes
+MIGRATE_S = 2.0 + 0.09 * MEGABYTES  # the approximate duration of `kvctl migrate`
 MIGRATE_LIMIT_S = 60.0 + 3 * MIGRATE_S
 TRIES = 5
-CHECK_S = 10 + 0.2 * MEGABYTES  # about as long as both ways take
+CHECK_S = 10 + 0.2 * MEGABYTES  # the approximate duration of both migrations
 
 
-def succeed(cluster, ours, load, random):
-    """Has the members of kvstore take the places of etcd's. Returns what has died."""
-    dies, place = random.choice(("nothing", "etcd", "kvstore", "machine")), random.randrange(3)
-    moment = random.randrange(3)
-    etcd, kvstore = cluster.members[place], ours.members[place]
+def take_over(cluster, ours, load, random):
+    """Replaces etcd's members with kvstore's, and kills a random victim on the way. Returns the kind of victim."""
+    victim, index = random.choice(("nothing", "etcd", "kvstore", "machine")), random.randrange(3)
+    steps_until_kill = random.randrange(3)
+    etcd, kvstore = cluster.members[index], ours.members[index]
 
-    def next_moment():
-        nonlocal moment
-        if not moment and dies in ("etcd", "machine"):
+    def after_step():
+        nonlocal steps_until_kill
+        if not steps_until_kill and victim in ("etcd", "machine"):
             etcd.kill()
-        if not moment and dies in ("kvstore", "machine"):
+        if not steps_until_kill and victim in ("kvstore", "machine"):
             kvstore.kill()
-        if not moment and dies == "kvstore":
+        if not steps_until_kill and victim == "kvstore":
             kvstore.start()
-        moment -= 1
-        if len(cluster.running) != 1:  # it serves nobody
+        steps_until_kill -= 1
+        if len(cluster.running) != 1:  # a single etcd member has no quorum
             load.wait_for_writes()
 
-    next_moment()
-    kill_etcd(cluster, next_moment)
-    if dies == "machine":
+    after_step()
+    kill_etcd(cluster, after_step)
+    if victim == "machine":
         kvstore.start()
     ours.wait_ready()
-    return dies
+    return victim
 
 
-def migrated(cluster, folder, stack, random):
-    """Returns members of etcd to which kvstore's lead, and what has died."""
-    back = restore_into_etcd(cluster, folder / "0", stack)
-    kvctl = Process("kvctl", "", cutover_command(cluster, back, folder), folder / "migrate.log")
+def migrate_to_etcd(cluster, folder, stack, random):
+    """Cuts over to a new etcd cluster, and kills a random victim on the way. Returns that cluster, to which kvstore
+    then forwards its clients, and the kind of victim."""
+    new_etcd = restore_into_etcd(cluster, folder / "0", stack)
+    kvctl = Process("kvctl", "", cutover_command(cluster, new_etcd, folder), folder / "migrate.log")
     stack.callback(kvctl.close)
     kvctl.start()
     with contextlib.suppress(subprocess.TimeoutExpired):
         kvctl.wait_exit(random.uniform(0, MIGRATE_S))
-    dies, place = random.choice(("nothing", "kvctl", "kvstore", "etcd", "machine")), random.randrange(3)
-    own = {"kvctl": kvctl, "kvstore": cluster.members[place], "etcd": back.members[place]}
-    for name in {"nothing": (), "machine": ("kvstore", "etcd")}.get(dies, (dies,)):
-        own[name].kill()
-    if dies in own:
-        own[dies].start()
+    victim, index = random.choice(("nothing", "kvctl", "kvstore", "etcd", "machine")), random.randrange(3)
+    processes = {"kvctl": kvctl, "kvstore": cluster.members[index], "etcd": new_etcd.members[index]}
+    for name in {"nothing": (), "machine": ("kvstore", "etcd")}.get(victim, (victim,)):
+        processes[name].kill()
+    if victim in processes:
+        processes[victim].start()
     for number in range(1, TRIES):
         if not kvctl.wait_exit(MIGRATE_LIMIT_S):
-            return back, dies
+            return new_etcd, victim
         if "the cutover is complete" in kvctl.log_tail(300):
-            return back, dies
-        if "new snapshot" in kvctl.log_tail(300):  # a lease of two seconds does not outlive kvctl by much
-            back = restore_into_etcd(cluster, folder / f"{number}", stack)
-            kvctl.command = cutover_command(cluster, back, folder)
+            return new_etcd, victim
+        if "new snapshot" in kvctl.log_tail(300):  # a lease with a TTL of 2 s can expire while kvctl is down
+            new_etcd = restore_into_etcd(cluster, folder / f"{number}", stack)
+            kvctl.command = cutover_command(cluster, new_etcd, folder)
         kvctl.start()
-    raise AssertionError(f"{dies} has died: {kvctl.log_tail()}")
+    raise AssertionError(f"the cutover failed after killing {victim}: {kvctl.log_tail()}")
 
 
-def settle(cluster, ours):
-    """One after another, etcd's members take the places of kvstore's, which lead to them."""
-    places = dict(zip([member.name for member in cluster.members], ours.members, strict=True))
+def move_to_original_addresses(cluster, ours):
+    """Restarts etcd's members one at a time at the client addresses of the kvstore members that forward to them."""
+    kvstore_members = dict(zip([member.name for member in cluster.members], ours.members, strict=True))
     for member in leader_last(cluster):
         if member is cluster.leader():
-            successor = next(one for one in cluster.members if one is not member)
-            at = f"--endpoints={member.endpoint}"
-            output_of(ETCDCTL, at, "move-leader", f"{successor.status().header.member_id:x}")
+            successor = next(other for other in cluster.members if other is not member)
+            endpoint_flag = f"--endpoints={member.endpoint}"
+            output_of(ETCDCTL, endpoint_flag, "move-leader", f"{successor.status().header.member_id:x}")
         member.close()
-        places[member.name].close()
-        member.endpoint = places[member.name].endpoint
+        kvstore_members[member.name].close()
+        member.endpoint = kvstore_members[member.name].endpoint
         for flag in ("listen-client-urls", "advertise-client-urls"):
             member.set_flag(flag, f"http://{member.endpoint}")
         member.serve()
@@ -99,7 +100,7 @@ def settle(cluster, ours):
 @pytest.mark.deep
 @pytest.mark.parametrize("number", range(scaled(1)))
 def test_there_and_back(number, tmp_path):
-    random, told = Random(number), {"number": number}
+    random, report = Random(number), {"number": number}
     with running_cluster(ETCD, size=3) as cluster, contextlib.ExitStack() as stack:
         cluster.leader().calls.put_all(
             (b"ballast/%d" % n, random.randbytes(10_000)) for n in range(MEGABYTES * 100)
@@ -109,21 +110,21 @@ def test_there_and_back(number, tmp_path):
         load = CounterLoad(cluster.endpoints, stack)
         flags = f"--for={CHECK_S:.0f}s", "--rate=100"
         # The default etcd, 3.5.1, answers progress requests incorrectly (tests/system/chaos/known_bugs.py).
-        with checking_guarantees(cluster.endpoints, *flags, requests_progress=ETCD != "etcd") as found:
+        with checking_guarantees(cluster.endpoints, *flags, requests_progress=ETCD != "etcd") as checker:
             load.take_longest_pause()
-            told["to kvstore"] = succeed(cluster, ours, load, random)
-            told["pause to kvstore"] = load.take_longest_pause()
-            back, told["to etcd"] = migrated(ours, tmp_path, stack, random)
+            report["to kvstore"] = take_over(cluster, ours, load, random)
+            report["pause to kvstore"] = load.take_longest_pause()
+            new_etcd, report["to etcd"] = migrate_to_etcd(ours, tmp_path, stack, random)
             load.wait_for_writes()
-            for member in (*back.members, *ours.members):
+            for member in (*new_etcd.members, *ours.members):
                 if not member.is_running:
                     member.start()
-            back.wait_ready()
-            told["pause to etcd"] = load.take_longest_pause()
-            settle(back, ours)
+            new_etcd.wait_ready()
+            report["pause to etcd"] = load.take_longest_pause()
+            move_to_original_addresses(new_etcd, ours)
             load.wait_for_writes()
-            told["pause to the usual addresses"] = load.take_longest_pause()
-        assert found.status == 0, found.output
+            report["pause to the usual addresses"] = load.take_longest_pause()
+        assert checker.status == 0, checker.output
         load.check()
-        assert len(back.hashes()) == 1
-    print(json.dumps(told))
+        assert len(new_etcd.hashes()) == 1
+    print(json.dumps(report))

@@ -1,5 +1,5 @@
-"""The commands of docs/how-to/from-etcd.md for three machines with TLS and users, pasted as they stand there, while a
-program writes."""
+"""Runs the commands that docs/how-to/from-etcd.md gives for three hosts with TLS and users, exactly as written, while a
+client writes."""
 
 import contextlib
 import shutil
@@ -26,7 +26,7 @@ PASTED = "=== pasted ==="
 READY = "ready to serve client requests"
 SYSTEMCTL = """\
 #!/bin/sh
-# Knows one unit and one command.
+# A fake systemctl that supports only the command that kills etcd.
 case "$*" in "kill -s KILL etcd") kill -KILL "$(cat ~/pid)" ;; esac
 """
 USERS = """\
@@ -38,7 +38,7 @@ NAMES = ("m1", "m2", "m3")
 
 
 class Machine:
-    """One with an etcd that has run since it was booted, and an open shell."""
+    """A host in its own network namespace, with a running etcd and an open shell."""
 
     def __init__(self, number, folder, authority, stack):
         self.name, self.home = NAMES[number], folder / NAMES[number]
@@ -87,32 +87,32 @@ class Machine:
         return {f"ETCD_{name}": value for name, value in settings.items()}
 
     def paste(self, block):
-        """Returns what it printed."""
+        """Runs a code block in the shell, asserts that it succeeds, and returns its output."""
         self._shell.stdin.write(f"{block.text}\necho {PASTED} $?\n")
         self._shell.stdin.flush()
         printed = []
         for line in self._shell.stdout:
             if line.startswith(PASTED):
-                assert line == f"{PASTED} 0\n", f"{self.name}: {block.text}{printed}{self.said()[-3000:]}"
+                assert line == f"{PASTED} 0\n", f"{self.name}: {block.text}{printed}{self.stderr()[-3000:]}"
                 return "".join(printed)
             printed.append(line)
-        raise AssertionError(f"{self.name}: the shell has ended: {self.said()}")
+        raise AssertionError(f"{self.name}: the shell has ended: {self.stderr()}")
 
-    def said(self):
+    def stderr(self):
         return (self.home / "shell.log").read_text()
 
-    def wait_said(self, text, times=1):
+    def wait_for_stderr(self, text, times=1):
         wait_for(
-            lambda: self.said().count(text) >= times,
-            lambda: f"{self.name}: {text}: {self.said()[-3000:]}",
+            lambda: self.stderr().count(text) >= times,
+            lambda: f"{self.name}: {text}: {self.stderr()[-3000:]}",
             60,
         )
 
 
-def change(folder):
-    """To kvstore and back."""
+def migrate_there_and_back(folder):
+    """Migrates from etcd to kvstore and back."""
     text = (ROOT / "docs/how-to/from-etcd.md").read_text().partition(HEADING)[2]
-    settings, follow, status, end, save, restore, cut_over, settle = blocks(text)
+    settings, follow, status, stop_etcd, save, restore, cut_over, settle = blocks(text)
     authority = Authority(folder / "ca")
     client = authority.issue("client")
     make_bridge()
@@ -122,43 +122,46 @@ def change(folder):
         for machine in machines:
             machine.paste(settings)
         machines[0].paste(replace(settings, text=USERS))
-        for machine in machines:  # while nobody writes: this etcd may save a snapshot that lacks a write
+        # No client writes yet, because this etcd release can omit a concurrent write from a snapshot.
+        for machine in machines:
             machine.paste(replace(settings, text="export ETCDCTL_USER=root:secret"))
             machine.paste(follow)
         for machine in machines:
-            machine.wait_said("level with etcd")
+            machine.wait_for_stderr("level with etcd")
         load = CounterLoad(
             [machine.url for machine in machines], stack, tls=tls, user="program", password="word"
         )
         first = next(machine for machine in machines if machine.paste(status).split(", ")[4] == "false")
         load.wait_for_writes()
         load.take_longest_pause()
-        first.paste(end)
+        first.paste(stop_etcd)
         load.wait_for_writes()
-        at_once([lambda one=machine: one.paste(end) for machine in machines if machine is not first])
+        run_concurrently(
+            [lambda machine=machine: machine.paste(stop_etcd) for machine in machines if machine is not first]
+        )
         load.wait_for_writes()
         print("to kvstore:", load.take_longest_pause(), "s")
         machines[0].paste(save)
         for machine in machines[1:]:
             shutil.copy(machines[0].home / "back.db", machine.home)
         load.take_longest_pause()
-        (told, *_) = at_once(
+        (cutover_output, *_) = run_concurrently(
             [lambda: machines[0].paste(restore) + machines[0].paste(cut_over)]
-            + [lambda one=machine: one.paste(restore) for machine in machines[1:]]
+            + [lambda machine=machine: machine.paste(restore) for machine in machines[1:]]
         )
-        assert "Equal" in told
+        assert "Equal" in cutover_output
         load.wait_for_writes()
         print("to etcd:", load.take_longest_pause(), "s")
         for machine in machines:
             machine.paste(settle)
-            machine.wait_said(READY, 3)
+            machine.wait_for_stderr(READY, 3)
             load.wait_for_writes()
         print("etcd at the usual addresses:", load.take_longest_pause(), "s")
         load.check()
 
 
-def at_once(steps):
-    """Returns what each returns."""
+def run_concurrently(steps):
+    """Calls the functions concurrently, and returns their results."""
     with ThreadPoolExecutor(len(steps)) as pool:
         return list(pool.map(lambda step: step(), steps))
 
@@ -168,11 +171,11 @@ def at_once(steps):
 def test_commands_for_three_machines(tmp_path):
     require_namespaces()
     command = [sys.executable, "-m", "tests.compat.conformance.migration.test_three_machines", str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
-    print(done.stdout)
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout[-3000:] + result.stderr[-3000:]
+    print(result.stdout)
 
 
 if __name__ == "__main__":
     isolate("tests.compat.conformance.migration.test_three_machines")
-    change(Path(sys.argv[1]))
+    migrate_there_and_back(Path(sys.argv[1]))

@@ -35,6 +35,7 @@ from kvstore.backup import import_etcd
 import_etcd._Loading._users = lambda self: None
 sys.exit(main())
 """
+"""Runs kvstore with an importer that skips users and roles."""
 COPIED_AGAIN = "copying etcd's database again"
 
 
@@ -98,8 +99,9 @@ def test_a_correct_copy_is_not_made_again(stop):
 
 
 @pytest.mark.deep
-def test_a_write_that_the_database_claims_but_lacks_is_kept():
-    """etcd 3.5.0 to 3.5.2 leave such a database if they are killed at the wrong moment."""
+def test_a_write_missing_from_etcds_database_is_recovered_from_its_log():
+    """The database's applied index covers a write that the database lacks. etcd 3.5.0 to 3.5.2 leave such a database if
+    they are killed at the wrong moment."""
     with etcd_and_successor() as (etcd, kvstore):
         follow(etcd, kvstore)
         etcd.calls.put(b"acknowledged", b"yes")
