@@ -1,4 +1,4 @@
-"""kvctl announce folder --validate: the words of its files are the flags of kvctl announce."""
+"""kvctl announce folder --validate: the fields of a service file correspond to the flags of kvctl announce."""
 
 import pytest
 
@@ -22,19 +22,19 @@ command: [server, --port, "80"]
 """
 
 
-def test_words_of_a_service_file_are_flags():
-    (read,) = read_services(SERVICE, is_json=False)
-    found = plan_of(read, Settings(), {"interval": 1.0, "timeout": 3.0, "show_unready": True})
-    instance = found.instance
+def test_fields_of_a_service_file_act_as_flags():
+    (service,) = read_services(SERVICE, is_json=False)
+    plan = plan_of(service, Settings(), {"interval": 1.0, "timeout": 3.0, "show_unready": True})
+    instance = plan.instance
     assert (instance.service, instance.id, instance.address) == ("web", "one", "10.0.0.1:80")
     assert (instance.weight, instance.tags) == (7, ("blue", "new"))
-    assert (found.check, found.policy.interval_s, found.check_timeout_s) == ("/healthz", 2.0, 3.0)
-    assert (found.take_over, found.show_unready) == (True, False)
-    assert (found.command, found.stop_signal) == (("server", "--port", "80"), 3)
+    assert (plan.check, plan.policy.interval_s, plan.check_timeout_s) == ("/healthz", 2.0, 3.0)
+    assert (plan.take_over, plan.show_unready) == (True, False)
+    assert (plan.command, plan.stop_signal) == (("server", "--port", "80"), 3)
 
 
 @pytest.mark.parametrize(
-    ("words", "mistake"),
+    ("line", "mistake"),
     [
         ("weight: 300", "3: weight: 300 is not in the range 0<=x<=256."),
         ("interval: soon", "3: interval: "),
@@ -47,12 +47,12 @@ def test_words_of_a_service_file_are_flags():
         ("hold: 0s", "flip window and hold must be greater than 0"),
     ],
 )
-def test_mistakes(words, mistake, tmp_path, capsys):
-    (tmp_path / "web.yaml").write_text(f"service: web\naddress: h:80\n{words}\n")
+def test_mistakes(line, mistake, tmp_path, capsys):
+    (tmp_path / "web.yaml").write_text(f"service: web\naddress: h:80\n{line}\n")
     assert main(["announce", "folder", str(tmp_path), "--validate"]) == 1
-    said = capsys.readouterr().err
-    assert f"error: {tmp_path}/web.yaml:" in said
-    assert mistake in said
+    stderr = capsys.readouterr().err
+    assert f"error: {tmp_path}/web.yaml:" in stderr
+    assert mistake in stderr
 
 
 def test_a_service_needs_an_address(tmp_path, capsys):

@@ -37,6 +37,7 @@ def world(tmp_path, monkeypatch):
 
 
 def fill(cluster, count=3):
+    """Writes `count` keys, one per simulated second, and uploads each to the archive. Returns the cluster."""
     cluster.settle()
     for _ in range(count):
         cluster.world.now_ms += 1000
@@ -85,7 +86,7 @@ def test_restore_asks_which_history_is_meant(world):
     assert "has no history xyz" in restore(world, "--history", "xyz")[2]
 
 
-def test_verify_names_a_corrupt_file_and_what_it_costs(world, tmp_path):
+def test_verify_names_a_corrupt_file_and_the_resulting_gap(world, tmp_path):
     cluster = fill(world.start())
     status, _, err = kvctl("archive", "verify", world.url, "--restore")
     assert (status, err) == (0, f"Restored history {cluster.history} as a test: revision 4, 3 keys\n")
@@ -141,23 +142,25 @@ def decrypting_commands(world, volume):
     ]
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 @pytest.mark.parametrize("step", ["_record_parent", "create_log"])
-def test_stopped_restore_leaves_nothing(world, volume, monkeypatch, request, number, step):
+def test_stopped_restore_leaves_nothing(world, volume, monkeypatch, request, signal_number, step):
     def stop(*_, **__):
         assert list(volume.rglob(".kvctl-restore-*")) and os.listdir(volume.parent) == ["volume"]
         try:
-            signal.raise_signal(number)
+            signal.raise_signal(signal_number)
         finally:
-            signal.raise_signal(number)
+            signal.raise_signal(signal_number)
             finished.append(step)
 
-    previous, finished = signal.signal(number, signal.SIG_DFL), []
-    request.addfinalizer(lambda: signal.signal(number, previous))
+    previous, finished = signal.signal(signal_number, signal.SIG_DFL), []
+    request.addfinalizer(lambda: signal.signal(signal_number, previous))
     fill(world.start())
     monkeypatch.setattr(restoring, step, stop)
     for count, command in enumerate(decrypting_commands(world, volume), 1):
-        assert (kvctl(*command)[0], os.listdir(volume), len(finished)) == (128 + number, [], count), command
+        assert (kvctl(*command)[0], os.listdir(volume), len(finished)) == (128 + signal_number, [], count), (
+            command
+        )
 
 
 def test_restore_under_nohup_survives_sighup(world, monkeypatch, request):
@@ -221,7 +224,7 @@ def test_keys_can_be_rotated(world):
     old, new = (("--archive-key-file", *world.archive([key]).key_file) for key in (KEY, NEW_KEY))
     assert kvctl("archive", "verify", world.url, *old, *new)[0] == 0
     assert " 6 keys in" in restore(world, *new)[1], (
-        "a base snapshot under the new key makes the old one dispensable"
+        "the base snapshot under the new key makes the old key unnecessary"
     )
     assert " 1 keys in" in restore(world, *old, *new, "--revision", 2)[1]
     for (status, _, err), reason in (

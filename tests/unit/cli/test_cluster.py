@@ -1,4 +1,4 @@
-"""kvctl endpoint …: who answers is shown while others are silent, and without a leader."""
+"""kvctl endpoint prints each endpoint's result as it arrives, without waiting for silent endpoints."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from tools.launcher.programs import program_path
 
 
 @pytest.mark.parametrize("command", ["status", "health", "hashkv"])
-async def test_a_silent_server_delays_no_line_of_others(command):
+async def test_a_silent_server_does_not_delay_the_output_for_others(command):
     async with serving(Peer.until_gone) as silent, serving(answers) as running:
         process = await asyncio.create_subprocess_exec(
             *(program_path("kvctl"), "endpoint", command, "--command-timeout=60s", "--dial-timeout=60s"),

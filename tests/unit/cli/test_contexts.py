@@ -186,8 +186,8 @@ PIECES = st.text(" a1:#'\"/.~-,[{&*!|>\t\\é\u2028", max_size=5)
 
 
 @given(PIECES, PIECES, st.sampled_from(["", "a", "'"]))
-def test_the_simple_reader_agrees_with_yaml_or_declines(value, line, edge):
-    for text in f"{FILE}    user: {edge}{value}{edge}\n", f"{FILE}{line}\n":
+def test_the_simple_reader_agrees_with_yaml_or_declines(value, line, quote):
+    for text in f"{FILE}    user: {quote}{value}{quote}\n", f"{FILE}{line}\n":
         try:
             simple = read_simple(text.encode())
         except ValueError:

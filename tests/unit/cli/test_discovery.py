@@ -52,6 +52,6 @@ def test_discovered_endpoints_override_the_given_ones(capsys):
 def test_given_endpoints_are_used_if_all_discovered_ones_are_excluded(capsys):
     flags = ["-d", "example.test", "--insecure-discovery=false", "--endpoints=127.0.0.1:1"]
     assert main([*flags, "--command-timeout=50ms", "get", "a"]) == 1
-    *ignored, told = capsys.readouterr().err.splitlines()
+    *ignored, error = capsys.readouterr().err.splitlines()
     assert len(ignored) == 2
-    assert told.startswith("Error: cannot reach 127.0.0.1:1 ")
+    assert error.startswith("Error: cannot reach 127.0.0.1:1 ")

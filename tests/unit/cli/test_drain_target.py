@@ -12,7 +12,7 @@ SECOND = Instance("web", "a:web-2", "10.0.0.1:81", name="web-2")
 
 
 def stored(*instances):
-    return {one.key: encode(one) for one in instances}
+    return {instance.key: encode(instance) for instance in instances}
 
 
 @pytest.mark.parametrize("wanted", ["a:web-2", "web-2", "web/web-2", "10.0.0.1:81", "web/10.0.0.1:81"])

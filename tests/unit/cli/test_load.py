@@ -12,7 +12,7 @@ from kvstore.cli.commands.check.load import Load, Outcome, Schedule
     ("load", "now", "sent_at"),
     [
         (Load(clients=1, puts_per_second=10, duration_s=0.35), 0.0, [0.0, 0.1, 0.2, 0.3, None]),
-        # Late ones keep the average rate.
+        # Puts that are late are sent immediately, to keep the average rate.
         (Load(clients=1, puts_per_second=10), 0.25, [0.25, 0.25, 0.25, 0.3]),
         (Load(clients=1, puts=3), 5.0, [5.0, 5.0, 5.0, None]),
     ],
@@ -23,7 +23,7 @@ def test_schedule(load, now, sent_at):
 
 
 def outcome(*, rate=150, slowest_s=0.01, spread_s=0.0, errors=0):
-    """The result of 60 s at this rate. Half of the puts take slowest_s, the others 2 * spread_s less."""
+    """Returns the result of 60 s at this rate. Half of the puts take slowest_s, and the rest 2 * spread_s less."""
     count = int(rate * 60)
     latencies_s = [slowest_s, slowest_s - 2 * spread_s] * (count // 2)
     return Outcome(60.0, latencies_s, Counter({"etcdserver: request timed out": errors} if errors else {}))
@@ -36,7 +36,7 @@ GOOD = (
 
 
 @pytest.mark.parametrize(
-    ("seen", "printed"),
+    ("result", "printed"),
     [
         (outcome(), GOOD),
         (outcome(rate=135), GOOD.replace("PASS: Throughput is 151", "FAIL: Throughput too low: 136")),
@@ -54,8 +54,8 @@ GOOD = (
         ),
     ],
 )
-def test_check_perf_passes_or_fails_like_etcdctl(capsys, seen, printed):
-    fit = printed == GOOD
-    assert judge(seen, PERF["s"]) is fit
-    expected = printed if fit else printed.removesuffix("PASS\n") + "FAIL\n"
+def test_check_perf_passes_or_fails_like_etcdctl(capsys, result, printed):
+    passes = printed == GOOD
+    assert judge(result, PERF["s"]) is passes
+    expected = printed if passes else printed.removesuffix("PASS\n") + "FAIL\n"
     assert capsys.readouterr().out == expected

@@ -24,7 +24,7 @@ MISTAKES = {
     },
     "announce": {
         "a/b --address h:80": "service: 'a/b' is not a name",
-        "--address h:80 docker --check nope": "check 'nope'",  # a service of that name
+        "--address h:80 docker --check nope": "check 'nope'",  # here, "docker" is the name of a service
         "docker --host 0.0.0.0": "clients cannot connect to 0.0.0.0",
         "docker --engine /run/docker.sock": "'/run/docker.sock' is neither unix:///PATH nor tcp://HOST:PORT",
         "docker --address h:80": "unknown flag: --address",
@@ -76,12 +76,16 @@ MISTAKES = {
         "--archive file:///x/y --archive-key-file /none": "/none: No such file",
     },
 }
-"""Command -> {what follows it: what is said}."""
+"""Maps each command to {further arguments: expected error text}."""
 
 
 @pytest.mark.parametrize(
     ("words", "reason"),
-    [(f"{command} {more}", reason) for command, rows in MISTAKES.items() for more, reason in rows.items()],
+    [
+        (f"{command} {arguments}", reason)
+        for command, rows in MISTAKES.items()
+        for arguments, reason in rows.items()
+    ],
 )
 def test_mistakes(words, reason, capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -20,10 +20,10 @@ from tests.support.fixtures.cli_options import COMMANDS, parse
 @pytest.mark.parametrize(("name", "command"), COMMANDS, ids=[name for name, _ in COMMANDS])
 def test_every_verb_has_help_with_an_example(name, command):
     context = click.Context(command, info_name=name)
-    shown = command.get_help(context)
+    help_text = command.get_help(context)
     assert command.help, f"{name} does not say what it does"
-    assert "Example" in shown
-    assert f"kvctl {name.split()[0]}" in shown
+    assert "Example" in help_text
+    assert f"kvctl {name.split()[0]}" in help_text
     assert all(option.help or option.hidden for option in command.params if isinstance(option, click.Option))
 
 
@@ -54,16 +54,16 @@ def test_every_flag_has_its_variables():
 
 
 def test_debug_prints_every_setting_like_etcdctl():
-    told = variables(replace(Settings(), endpoints=("a:1", "b:2"), command_timeout_s=90.5, debug=True))
-    assert [line.partition("=")[0] for line in told] == sorted(f"ETCDCTL_{name.upper()}" for name in NAMES)
+    lines = variables(replace(Settings(), endpoints=("a:1", "b:2"), command_timeout_s=90.5, debug=True))
+    assert [line.partition("=")[0] for line in lines] == sorted(f"ETCDCTL_{name.upper()}" for name in NAMES)
     assert {"ETCDCTL_ENDPOINTS=[a:1,b:2]", "ETCDCTL_COMMAND_TIMEOUT=1m30.5s", "ETCDCTL_HEX=false"} <= set(
-        told
+        lines
     )
-    assert {"ETCDCTL_DEBUG=true", "ETCDCTL_KEEPALIVE_TIME=2s", "ETCDCTL_WRITE_OUT=simple"} <= set(told)
+    assert {"ETCDCTL_DEBUG=true", "ETCDCTL_KEEPALIVE_TIME=2s", "ETCDCTL_WRITE_OUT=simple"} <= set(lines)
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "expected"),
     [
         (["gett", "a"], 'unknown command "gett" for "kvctl"; did you mean get?|kvctl'),
         (["ls", "/"], 'unknown command "ls" for "kvctl"; did you mean get --prefix --keys-only?|kvctl'),
@@ -84,16 +84,20 @@ def test_debug_prints_every_setting_like_etcdctl():
         (["help", "lease", "nosuch"], "unknown help topic 'lease nosuch'|kvctl help"),
     ],
 )
-def test_usage_errors_suggest_a_correction(capsys, words, said):
-    message, _, path = said.partition("|")
+def test_usage_errors_suggest_a_correction(capsys, words, expected):
+    """`expected` is the error message and the command named in the hint, separated by "|"."""
+    message, _, command = expected.partition("|")
     assert main(words) == 1
-    assert capsys.readouterr().err == f"Error: {message}\nRun '{path} --help' for usage.\n"
+    assert capsys.readouterr().err == f"Error: {message}\nRun '{command} --help' for usage.\n"
 
 
-def test_numbers_fit_in_what_is_sent():
-    """Otherwise protobuf refuses them with a traceback."""
+def test_integer_flags_are_bounded():
+    """Otherwise protobuf would reject a large value with a traceback."""
     unbounded = [
-        (name, each.name) for name, verb in COMMANDS for each in verb.params if each.type is click.INT
+        (name, parameter.name)
+        for name, verb in COMMANDS
+        for parameter in verb.params
+        if parameter.type is click.INT
     ]
     assert not unbounded
 
@@ -121,7 +125,7 @@ def test_values_are_written_as_in_go():
         ("--cacert ca", Tls("ca")),
         ("--cert c --key k", Tls("", "c", "k")),
         ("--cacert ca --insecure-skip-tls-verify", Tls("ca", insecure_skip_verify=True)),
-        ("--insecure-skip-tls-verify", None),  # as etcdctl: by itself it makes TLS of nothing
+        ("--insecure-skip-tls-verify", None),  # as in etcdctl, this alone does not enable TLS
         ("--insecure-skip-tls-verify --endpoints=https://h:1", Tls(insecure_skip_verify=True)),
     ],
 )
@@ -151,10 +155,10 @@ def test_docker_right_after_announce_is_a_command(words, capsys):
 
 
 def test_unambiguous_prefix_of_a_command(capsys):
-    """etcdctl allows it too, and its guide says `compact`."""
+    """etcdctl accepts prefixes too, and its documentation uses `compact`."""
     assert main(["compact", "--help"]) == 0
     assert capsys.readouterr().out.startswith("Usage: kvctl compaction ")
-    assert main(["m", "list"]) == 1, "member, move-leader and more begin with it"
+    assert main(["m", "list"]) == 1, "the prefix is ambiguous: member, move-leader and others"
 
 
 def test_command_group_alone_prints_its_help(capsys):
@@ -165,9 +169,9 @@ def test_command_group_alone_prints_its_help(capsys):
 
 def test_options_prints_the_common_flags(capsys):
     assert main(["options"]) == 0
-    shown = capsys.readouterr().out
-    assert all(f"--{name.replace('_', '-')}" in shown for name in NAMES)
-    assert "Commands:" not in shown
+    output = capsys.readouterr().out
+    assert all(f"--{name.replace('_', '-')}" in output for name in NAMES)
+    assert "Commands:" not in output
 
 
 @pytest.mark.parametrize(
@@ -187,15 +191,15 @@ def test_unsupported_format_is_refused_before_the_request(capsys, words, reason)
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_completion_scripts(capsys, monkeypatch, shell):
-    """The script calls kvctl with a variable, and kvctl answers it."""
+    """The script runs kvctl with _KVCTL_COMPLETE set, and kvctl prints the completions."""
     assert main(["completion", shell]) == 0
     assert f"_KVCTL_COMPLETE={shell}_complete" in capsys.readouterr().out
-    for begun, expected in (
+    for typed, expected in (
         ("lease gr", "grant"),
         ("get --min-m", "--min-mod-rev"),
         ("get a -w prot", "protobuf"),
     ):
-        words = f"kvctl {begun}".split(" ")
+        words = f"kvctl {typed}".split(" ")
         monkeypatch.setenv("_KVCTL_COMPLETE", f"{shell}_complete")
         monkeypatch.setenv("COMP_WORDS", " ".join(words))
         monkeypatch.setenv("COMP_CWORD", str(len(words) - 1) if shell != "fish" else words[-1])

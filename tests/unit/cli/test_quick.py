@@ -1,5 +1,6 @@
-"""kvctl's short way for usual calls, without click and an event loop. What is not answered at once is left to the long
-one, unless it may have an effect. tests/compat/conformance/test_etcdctl.py has what it prints."""
+"""kvctl's fast path, which makes common calls without click or an event loop. A call that does not succeed
+immediately falls back to the full client, unless it may have taken effect. tests/compat/conformance/test_etcdctl.py
+tests the output."""
 
 import asyncio
 
@@ -23,12 +24,12 @@ async def ask(endpoint, write, timeout_s=5.0):
     return await asyncio.to_thread(run._one_call, settings, parsed, method, request, write=write, leader=True)
 
 
-async def test_an_answer():
+async def test_a_response_is_returned():
     async def answers(peer):
         await peer.greet()
         stream, fields, _ = await peer.request()
         assert fields[":path"] == "/etcdserverpb.KV/Range" and fields["hasleader"] == "true"
-        assert fields["grpc-timeout"] == "99999999m", "it has eight digits at most"
+        assert fields["grpc-timeout"] == "99999999m", "gRPC allows at most eight digits"
         peer.answer(stream, pb.RangeResponse(count=3).SerializeToString())
 
     async with serving(answers) as running:
@@ -36,8 +37,8 @@ async def test_an_answer():
 
 
 @pytest.mark.parametrize(("data", "text"), [(b"\xff", "cannot be read"), (None, "no message")])
-async def test_an_answer_without_a_readable_message(data, text):
-    async def mumbles(peer):
+async def test_a_write_without_a_readable_response_has_an_unknown_outcome(data, text):
+    async def responds_badly(peer):
         await peer.greet()
         stream, _, _ = await peer.request()
         peer.head(stream)
@@ -45,16 +46,16 @@ async def test_an_answer_without_a_readable_message(data, text):
             peer.message(stream, data)
         peer.end(stream)
 
-    async with serving(mumbles) as running:
+    async with serving(responds_badly) as running:
         with pytest.raises(OutcomeUnknown, match=text):
             await ask(running.endpoint, write=True)
 
 
-async def test_a_silent_endpoint_is_passed_over():
+async def test_a_silent_endpoint_is_skipped():
     async with serving(Peer.until_gone) as silent, serving(answers) as running:
         settings = Settings(endpoints=(silent.endpoint, running.endpoint))
         await asyncio.to_thread(run.ask, settings, PUT, pb.PutRequest(key=b"k"))
-        assert (silent.connections, running.connections) == (1, 1), "there was no need for a client"
+        assert (silent.connections, running.connections) == (1, 1), "no fallback to the full client"
 
 
 def run_quick(running, words):
@@ -74,12 +75,12 @@ def test_unusual_command_lines_are_left_to_click(words):
 
 
 @pytest.mark.parametrize("name", ["KVCTL_USER", "ETCDCTL_CACERT", "KVCTL_WRITE_OUT"])
-def test_so_is_what_the_environment_sets(name):
+def test_settings_in_the_environment_are_left_to_click(name):
     assert quick.run(["get", "a"], {name: "x"}) is None
 
 
-def ending(*frame):
-    """A server that answers a call with this frame, and closes the connection."""
+def server_ending_with(*frame):
+    """Returns a server that responds to a call with this frame, if any, and then closes the connection."""
 
     async def script(peer):
         await peer.greet()
@@ -92,19 +93,21 @@ def ending(*frame):
 
 @pytest.mark.parametrize(
     "frame",
-    [(), (h2.RST_STREAM, 0, 1, b"\0\0\0\2"), (h2.DATA, h2.END_STREAM, 1)],
+    [(), (h2.RST_STREAM, 0, 1, h2.U32.pack(h2.INTERNAL_ERROR)), (h2.DATA, h2.END_STREAM, 1)],
     ids=["closed", "reset", "without headers"],
 )
 async def test_a_write_that_may_have_taken_effect_is_not_repeated(frame, capfd):
-    async with ending(*frame) as running:
+    async with server_ending_with(*frame) as running:
         assert await run_quick(running, "put a b") == 1
         assert "it is unknown whether this took effect" in capfd.readouterr().err
         assert await run_quick(running, "get a") is None
 
 
 @pytest.mark.parametrize(
-    "frame", [(h2.RST_STREAM, 0, 1, b"\0\0\0\7"), (h2.GOAWAY, 0, 0, bytes(8))], ids=["refused", "not seen"]
+    "frame",
+    [(h2.RST_STREAM, 0, 1, h2.U32.pack(h2.REFUSED_STREAM)), (h2.GOAWAY, 0, 0, bytes(8))],
+    ids=["refused", "not seen"],
 )
 async def test_a_write_that_had_no_effect_is_repeated(frame):
-    async with ending(*frame) as running:
+    async with server_ending_with(*frame) as running:
         assert await run_quick(running, "put a b") is None

@@ -1,4 +1,5 @@
-"""Whatever the fast path accepts, the full parser reads in the same way, and both print the same result."""
+"""The full parser reads every command line that the fast path accepts in the same way, and both print the same
+result."""
 
 import contextlib
 import os
@@ -182,9 +183,9 @@ def test_both_paths_print_the_same():
             client.put("k", "v")
             client.put("k2", b"\xff\n")
             status, out, err = run_kvctl(words, variables={"KVCTL_ENDPOINTS": member.endpoint})
-            left = [(kv.key, kv.value) for kv in client.get("", prefix=True).kvs]
+            remaining = [(kv.key, kv.value) for kv in client.get("", prefix=True).kvs]
         # Revisions, lease IDs and durations differ between two runs.
-        return status, re.sub(rb'(revision":|lease |took = )[\w.\xc2\xb5]+', rb"\1", out), err, left
+        return status, re.sub(rb'(revision":|lease |took = )[\w.\xc2\xb5]+', rb"\1", out), err, remaining
 
     rng, compared = random.Random(2), 0
     with running_member() as member:

@@ -36,11 +36,13 @@ def test_every_format():
     response = QuotaListResponse(quotas=QUOTAS)
     response.header.revision = 4
 
-    def shown(name):
+    def formatted(name):
         return printer(name, hex_strings=False).quotas(response, QUOTAS)
 
-    assert shown("simple") == (b"/a/, bytes 7/1048576, keys 1/10, qps 5\n/b/, bytes 0/-, keys 0/3, qps -\n")
-    assert shown("protobuf") == response.SerializeToString()
-    assert json.loads(shown("json"))["quotas"][1] == {"prefix": "L2Iv", "keys_max": 3}
-    assert b'"Prefix" : "/a/"\n"BytesMax" : 1048576\n"KeysMax" : 10\n"QPSMax" : 5\n' in shown("fields")
-    assert b"| PREFIX | BYTES | MAX BYTES | KEYS | MAX KEYS | MAX QPS |" in shown("table")
+    assert formatted("simple") == (
+        b"/a/, bytes 7/1048576, keys 1/10, qps 5\n/b/, bytes 0/-, keys 0/3, qps -\n"
+    )
+    assert formatted("protobuf") == response.SerializeToString()
+    assert json.loads(formatted("json"))["quotas"][1] == {"prefix": "L2Iv", "keys_max": 3}
+    assert b'"Prefix" : "/a/"\n"BytesMax" : 1048576\n"KeysMax" : 10\n"QPSMax" : 5\n' in formatted("fields")
+    assert b"| PREFIX | BYTES | MAX BYTES | KEYS | MAX KEYS | MAX QPS |" in formatted("table")

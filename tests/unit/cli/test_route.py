@@ -13,7 +13,7 @@ from kvstore.services.routing.proxy_updater import ProxyUpdater
 
 XDS = ["route", "xds", "--service=web", "--listen=127.0.0.1:0"]
 BOOTSTRAP = ["route", "xds-bootstrap"]
-HERE = "--server=127.0.0.1:18000"
+SERVER_FLAG = "--server=127.0.0.1:18000"
 
 
 @pytest.mark.parametrize(
@@ -37,20 +37,23 @@ def test_missing_xds_library_is_reported(monkeypatch, capsys):
 
 
 def test_bootstrap_for_envoy(capsys):
-    assert main([*BOOTSTRAP, "envoy", HERE, "--server=[::1]:2", "--node-id=e1", "--zone=a", "--delta"]) == 0
-    made = json.loads(capsys.readouterr().out)
-    assert made["node"] == {"id": "e1", "cluster": "envoy", "locality": {"zone": "a"}}
-    assert made["dynamic_resources"]["ads_config"]["api_type"] == "DELTA_GRPC"
-    assert "admin" not in made
-    (cluster,) = made["static_resources"]["clusters"]
-    (places,) = cluster["load_assignment"]["endpoints"]
-    addresses = [each["endpoint"]["address"]["socket_address"] for each in places["lb_endpoints"]]
+    assert (
+        main([*BOOTSTRAP, "envoy", SERVER_FLAG, "--server=[::1]:2", "--node-id=e1", "--zone=a", "--delta"])
+        == 0
+    )
+    bootstrap = json.loads(capsys.readouterr().out)
+    assert bootstrap["node"] == {"id": "e1", "cluster": "envoy", "locality": {"zone": "a"}}
+    assert bootstrap["dynamic_resources"]["ads_config"]["api_type"] == "DELTA_GRPC"
+    assert "admin" not in bootstrap
+    (cluster,) = bootstrap["static_resources"]["clusters"]
+    (locality,) = cluster["load_assignment"]["endpoints"]
+    addresses = [endpoint["endpoint"]["address"]["socket_address"] for endpoint in locality["lb_endpoints"]]
     assert addresses == [{"address": "127.0.0.1", "port_value": 18000}, {"address": "::1", "port_value": 2}]
 
 
 def test_bootstrap_for_grpc_clients(capsys):
     words = ["--ca-file=ca", "--cert-file=c", "--key-file=k", "--node-id=g1"]
-    assert main([*BOOTSTRAP, "grpc", HERE, *words]) == 0
+    assert main([*BOOTSTRAP, "grpc", SERVER_FLAG, *words]) == 0
     files = {"ca_certificate_file": "ca", "certificate_file": "c", "private_key_file": "k"}
     assert json.loads(capsys.readouterr().out) == {
         "xds_servers": [
@@ -65,6 +68,8 @@ def test_bootstrap_for_grpc_clients(capsys):
 
 
 class Updater(ProxyUpdater):
+    """An updater whose first run fails, and whose second run signals a change."""
+
     runs = 0
 
     async def run(self):

@@ -16,14 +16,14 @@ from kvstore.shared.instance_table import InstanceTable, Item
 
 def table_with(*instances):
     table = InstanceTable()
-    table.replace([Item(one.key, encode(one)) for one in instances])
+    table.replace([Item(instance.key, encode(instance)) for instance in instances])
     return table
 
 
 def test_long_cells_are_not_cut_without_a_terminal(capsys):
     address = "web-7f9c4d5b8-x2x9p.web.production.svc.cluster.internal:8080"
-    one = Instance("web", "a", address, tags=("canary", "release-" * 20))
-    print_table(table_of(table_with(one)))
+    instance = Instance("web", "a", address, tags=("canary", "release-" * 20))
+    print_table(table_of(table_with(instance)))
     (line,) = [line for line in capsys.readouterr().out.splitlines() if "canary" in line]
     assert address in line
     assert "release-" * 20 in line
@@ -36,11 +36,11 @@ def test_each_instance_fits_on_one_line_of_80_columns():
     console = Console(width=80, file=io.StringIO(), record=True)
     console.print(table_of(table_with(*instances), on_terminal=True))
     lines = console.export_text().splitlines()
-    assert all(any(line.count(one.address) == 2 for line in lines) for one in instances)
+    assert all(any(line.count(instance.address) == 2 for line in lines) for instance in instances)
 
 
 def test_addresses_are_not_split_when_names_are_long(capsys, monkeypatch):
-    """On a terminal, and why an instance is not ready is below the table."""
+    """On a terminal, the reason why an instance is not ready appears below the table."""
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     pod = Instance(
@@ -48,9 +48,9 @@ def test_addresses_are_not_split_when_names_are_long(capsys, monkeypatch):
     )
     failed = replace(pod, id="b", address="10.244.1.18:8080", state=State.FAILED, answer="HTTP status 500")
     print_table(table_of(table_with(pod, failed), on_terminal=True))
-    said = capsys.readouterr().out
-    assert pod.address in said and failed.address in said and pod.id in said
-    assert "checkout-api b failed: HTTP status 500" in said
+    output = capsys.readouterr().out
+    assert pod.address in output and failed.address in output and pod.id in output
+    assert "checkout-api b failed: HTTP status 500" in output
 
 
 def status(revision, applied):
@@ -76,14 +76,15 @@ def sample(at_s, revision):
 
 
 def page(count):
-    found = [
+    """Returns a page with `count` instances, one of which is starting, and two samples taken 2 s apart."""
+    instances = [
         Instance("web", f"10.0.1.{number}:8080", f"10.0.1.{number}:8080", since_ms=10**12)
         for number in range(1, count)
     ]
-    found.append(
+    instances.append(
         Instance("api", "slow", "api-7f9c4d5b8.production.svc.cluster.internal:80", state=State.STARTING)
     )
-    page = Page(instances=table_with(*found))
+    page = Page(instances=table_with(*instances))
     page.add(sample(10.0, 1000))
     page.add(sample(12.0, 1500))
     return page
@@ -106,32 +107,38 @@ def test_page_shows_leader_lag_and_write_rate():
 def test_page_names_the_busiest_clients():
     """Usage is summed over all members. A client of a member that has restarted and reset its counters is omitted."""
 
-    def used(at_s, *cpu_s):
-        told = [
-            [ClientUsage(address=address, cpu_s=each, calls=100 * each) for address, each in one.items()]
-            for one in cpu_s
+    def usage_sample(at_s, *cpu_s):
+        """Returns a sample. Each of `cpu_s` holds one member's CPU seconds by client address."""
+        usages = [
+            [
+                ClientUsage(address=address, cpu_s=seconds, calls=100 * seconds)
+                for address, seconds in entry.items()
+            ]
+            for entry in cpu_s
         ]
-        return Sample(at_s, [Member(number, f"m{number}", "", None, one) for number, one in enumerate(told)])
+        return Sample(
+            at_s, [Member(number, f"m{number}", "", None, entry) for number, entry in enumerate(usages)]
+        )
 
-    made = Page()
-    made.add(used(1.0, {"10.0.0.7": 5, "10.0.0.8": 1, "10.0.0.9": 9}, {"10.0.0.7": 0}))
-    made.add(used(3.0, {"10.0.0.7": 5, "10.0.0.8": 2, "10.0.0.9": 1}, {"10.0.0.7": 1.5}))
-    assert [(one["address"], one["cpu"], one["calls"]) for one in made.clients()] == [
+    top = Page()
+    top.add(usage_sample(1.0, {"10.0.0.7": 5, "10.0.0.8": 1, "10.0.0.9": 9}, {"10.0.0.7": 0}))
+    top.add(usage_sample(3.0, {"10.0.0.7": 5, "10.0.0.8": 2, "10.0.0.9": 1}, {"10.0.0.7": 1.5}))
+    assert [(entry["address"], entry["cpu"], entry["calls"]) for entry in top.clients()] == [
         ("10.0.0.7", 0.75, 75),
         ("10.0.0.8", 0.5, 50),
     ]
-    (first,) = [line.split() for line in lines(made) if line.startswith("10.0.0.7")]
+    (first,) = [line.split() for line in lines(top) if line.startswith("10.0.0.7")]
     assert first[:3] == ["10.0.0.7", "75", "75.0%"]
 
 
 def test_page_fits_the_terminal_and_scrolls():
     many = page(200)
-    shown = lines(many)
-    assert len(shown) <= 24
-    assert max(map(len, shown)) <= 80
-    (first,) = [at for at, line in enumerate(shown) if "starting" in line]
-    assert "ready" in shown[first + 1], "what is not ready comes first"
-    assert "1 to 12 of 200" in shown[-1]
+    screen = lines(many)
+    assert len(screen) <= 24
+    assert max(map(len, screen)) <= 80
+    (first,) = [index for index, line in enumerate(screen) if "starting" in line]
+    assert "ready" in screen[first + 1], "instances that are not ready come first"
+    assert "1 to 12 of 200" in screen[-1]
     many.first = 10**6
     assert "189 to 200 of 200" in lines(many)[-1]
-    assert "10.0.1.9:8080" in lines(many)[-3], "the last by name"
+    assert "10.0.1.9:8080" in lines(many)[-3], "the last instance by name ends the list"

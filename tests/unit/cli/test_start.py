@@ -1,4 +1,4 @@
-"""Signals and a lack of memory while kvctl still loads its modules, or waits for its server."""
+"""Signals and memory exhaustion while kvctl is still importing modules or waiting for its server."""
 
 import asyncio
 import gc
@@ -92,7 +92,7 @@ def test_process_1_of_a_container_ends_by_sigterm():
 
 
 def test_interrupt_within_a_class_statement(monkeypatch):
-    """Python before 3.12 makes a RuntimeError of it."""
+    """Python before 3.12 wraps the KeyboardInterrupt in a RuntimeError."""
 
     def load(*_, **__):
         raise RuntimeError("Error calling __set_name__") from KeyboardInterrupt()
@@ -102,8 +102,8 @@ def test_interrupt_within_a_class_statement(monkeypatch):
 
 
 async def test_interrupt_while_the_server_starts_leaves_no_error():
-    told = []
-    asyncio.get_running_loop().set_exception_handler(lambda loop, context: told.append(context))
+    loop_errors = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: loop_errors.append(context))
     async with serving(Peer.until_gone) as running:
         settings = Settings(endpoints=(running.endpoint,))
         async with settings.client() as client:
@@ -114,6 +114,6 @@ async def test_interrupt_while_the_server_starts_leaves_no_error():
         await until(
             lambda: not any("reach" in str(task) for task in asyncio.all_tasks() - {asyncio.current_task()})
         )
-        del reaching  # with what its frames hold
+        del reaching  # also frees the objects that its frames refer to
         gc.collect()
-    assert told == []
+    assert loop_errors == []

@@ -25,13 +25,13 @@ from tools.launcher.programs import KVCTL
 
 
 def listener(folder: Path, first: bytes = b"", context: ssl.SSLContext | None = None) -> str:
-    """The address of a server that takes connections, says what is given, and then nothing more."""
+    """Starts a server that sends `first` on each connection and then stays silent. Returns its --endpoints flag."""
     server = socket.create_server(("127.0.0.1", 0))
 
     def serve() -> None:
         kept = []
         while True:
-            with contextlib.suppress(OSError):  # the client does not like the certificate
+            with contextlib.suppress(OSError):  # the client rejects the certificate
                 connection = server.accept()[0]
                 kept.append(context.wrap_socket(connection, server_side=True) if context else connection)
                 kept[-1].sendall(first)
@@ -41,26 +41,29 @@ def listener(folder: Path, first: bytes = b"", context: ssl.SSLContext | None = 
 
 
 @pytest.fixture(scope="module")
-def troubles(tmp_path_factory):
-    """Flags that lead to each, by what has to be said of it."""
+def faults(tmp_path_factory):
+    """Maps the pattern of each expected error message to the flags that provoke it."""
     folder = tmp_path_factory.mktemp("troubles")
     ours, other = Authority(folder / "a"), Authority(folder / "b")
     pair, expired = ours.issue("server"), ours.issue("expired", expired=True)
     contexts = []
-    for each in (pair, expired):
+    for key_pair in (pair, expired):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(each.cert, each.key)
+        context.load_cert_chain(key_pair.cert, key_pair.key)
         contexts.append(context)
     (folder / "text").write_text("no certificate")
-    soon = "--command-timeout=100ms"
+    short_timeout = "--command-timeout=100ms"
     with running_cluster(flags=("--bcrypt-cost", "4")) as cluster:
         store = f"--endpoints={cluster.endpoints[0]}"
         for words in ("user add root:p", "user grant-role root root", "auth enable"):
             assert run_kvctl([store, *words.split()])[0] == 0
         yield {
-            "Connection refused": ["--endpoints=127.0.0.1:1", soon],
-            "no (connection|answer|snapshot)": [listener(folder), soon],
-            "the server speaks HTTP/1": [listener(folder, b"HTTP/1.1 400 Bad Request\r\n\r\n"), soon],
+            "Connection refused": ["--endpoints=127.0.0.1:1", short_timeout],
+            "no (connection|answer|snapshot)": [listener(folder), short_timeout],
+            "the server speaks HTTP/1": [
+                listener(folder, b"HTTP/1.1 400 Bad Request\r\n\r\n"),
+                short_timeout,
+            ],
             "certificate has expired": [listener(folder, context=contexts[1]), f"--cacert={ours.cert}"],
             "certificate is not accepted: .*--cacert": [
                 listener(folder, context=contexts[0]),
@@ -75,21 +78,21 @@ def troubles(tmp_path_factory):
         }
 
 
-def test_every_command_under_every_fault(troubles, tmp_path, monkeypatch):
+def test_every_command_under_every_fault(faults, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    wrong = []
-    for name, cause in sample(list(itertools.product(EXAMPLES, troubles)), 120):
+    failures = []
+    for name, cause in sample(list(itertools.product(EXAMPLES, faults)), 120):
         status, _, err = run_kvctl(
-            [*troubles[cause], *EXAMPLES[name]], b"\n\n\n" if name == "txn" else b"p\np\n"
+            [*faults[cause], *EXAMPLES[name]], b"\n\n\n" if name == "txn" else b"p\np\n"
         )
-        said = [line for line in err.decode().splitlines() if not line.endswith("; retrying")]
-        if not status or len(said) != 1 or not re.match(f"(Error: |Failed to ).*{cause}", said[0]):
-            wrong.append(f"{name}, {cause}: {status}, {said}")
-    assert not wrong, "\n".join(wrong)
+        lines = [line for line in err.decode().splitlines() if not line.endswith("; retrying")]
+        if not status or len(lines) != 1 or not re.match(f"(Error: |Failed to ).*{cause}", lines[0]):
+            failures.append(f"{name}, {cause}: {status}, {lines}")
+    assert not failures, "\n".join(failures)
 
 
 @pytest.mark.parametrize("name", sample(list(LONG_RUNNING), 2))
-def test_what_goes_on_says_why_and_ends_quietly(name, tmp_path):
+def test_long_running_command_warns_and_exits_cleanly(name, tmp_path):
     (tmp_path / "template").touch()
     flags = LONG_RUNNING[name].replace("=out template", f"={tmp_path}/out {tmp_path}/template")
     command = [*KVCTL, *name.split(), *flags.split(), "--endpoints=127.0.0.1:1"]
@@ -105,7 +108,7 @@ def test_what_goes_on_says_why_and_ends_quietly(name, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("flag", "stdin", "said"),
+    ("flag", "stdin", "message"),
     [
         ("--interactive=false", "p\r\n".encode("utf-16"), "the password on stdin is not UTF-8"),
         ("--interactive=false", b"\xef\xbb\xbf\r\n", "empty password"),
@@ -113,13 +116,13 @@ def test_what_goes_on_says_why_and_ends_quietly(name, tmp_path):
         ("--interactive", b"one\nother\n", "given passwords are different"),
     ],
 )
-def test_passwords_that_are_refused(flag, stdin, said):
+def test_passwords_that_are_refused(flag, stdin, message):
     status, _, err = run_kvctl(["user", "add", "a", flag], stdin)
-    assert (status, err.decode()) == (128, f"Error: {said}\n")
+    assert (status, err.decode()) == (128, f"Error: {message}\n")
 
 
 def kvctl(*words, output="/dev/null"):
-    """The exit status, and the lines on stderr."""
+    """Runs kvctl in a subprocess. Returns the exit status and the lines on stderr."""
     with open(output, "wb") as out:
         command = [sys.executable, "-m", "kvstore.cli.main", *words]
         ended = subprocess.run(command, stdout=out, stderr=subprocess.PIPE, text=True, timeout=30)
@@ -136,10 +139,10 @@ def test_a_port_that_is_taken():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         words = ("route", "builtin", "--service", "web", "--listen", address, "--endpoints", "127.0.0.1:1")
-        status, said = kvctl(*words)
+        status, lines = kvctl(*words)
     assert status == 1
-    assert said[-1].startswith(f"Error: cannot listen on {address}: ")
-    assert not any("Traceback" in line for line in said)
+    assert lines[-1].startswith(f"Error: cannot listen on {address}: ")
+    assert not any("Traceback" in line for line in lines)
 
 
 def test_a_transaction_may_be_indented():

@@ -52,7 +52,7 @@ def test_printed_durations_round_trip():
 
 
 @pytest.mark.parametrize(
-    ("text", "meant"),
+    ("text", "expected"),
     [
         ("2026-12-20 15:03:10", "2026-12-20T14:03:10.000Z"),
         ("2026-07-01", "2026-06-30T22:00:00.000Z"),
@@ -65,9 +65,9 @@ def test_printed_durations_round_trip():
         ("9" * 30 + "d", "1970-01-01T00:00:00.001Z"),
     ],
 )
-def test_typed_times(set_zone, text, meant):
+def test_typed_times(set_zone, text, expected):
     set_zone(BERLIN)
-    assert instance.format_time(parse_time_ms(text, NOW_MS)) == meant
+    assert instance.format_time(parse_time_ms(text, NOW_MS)) == expected
 
 
 @pytest.mark.parametrize(
@@ -81,9 +81,9 @@ def test_invalid_and_ambiguous_times_are_rejected(set_zone, text):
 
 
 def test_member_flags_with_a_duration_accept_days():
-    flags = [each for each in FLAGS.values() if each.default[:1].isdigit() and each.default[-1] in "smhd"]
+    flags = [flag for flag in FLAGS.values() if flag.default[:1].isdigit() and flag.default[-1] in "smhd"]
     assert len(flags) > 10
-    assert {each.parse("1d12h") for each in flags} == {36 * 3600}
+    assert {flag.parse("1d12h") for flag in flags} == {36 * 3600}
 
 
 def test_flags_that_count_seconds_or_milliseconds_also_take_durations():

@@ -11,7 +11,7 @@ def test_delays_double_up_to_the_limit():
 
 def test_jitter_shortens_each_delay_and_reset_starts_over():
     backoff = Backoff(1.0, 4.0, Random(1).uniform)
-    shares = [backoff.next_s() / exact for exact in (1, 2, 4, 4)]
+    ratios = [backoff.next_s() / exact for exact in (1, 2, 4, 4)]
     backoff.reset()
-    shares.append(backoff.next_s())
-    assert len(set(shares)) == 5 and all(0.7 <= share <= 1 for share in shares)
+    ratios.append(backoff.next_s())
+    assert len(set(ratios)) == 5 and all(0.7 <= ratio <= 1 for ratio in ratios)

@@ -1,4 +1,4 @@
-"""Bucket counters."""
+"""Histograms, health check counters and usage by client."""
 
 from kvstore.shared.meters import DISK_SECONDS, USAGES_MAX, HealthMeter, Histogram, Usages, doubling
 
@@ -11,7 +11,7 @@ def test_a_value_on_a_bound_belongs_below_it():
         histogram.observe(value)
     assert histogram.counts == [2, 2, 1]
     assert (histogram.sum, histogram.count) == (14.0, 5)
-    histogram.observe(0.5, 16)  # one of so many
+    histogram.observe(0.5, 16)  # one sample that represents 16 values
     assert (histogram.counts, histogram.sum) == ([18, 2, 1], 22.0)
 
 
@@ -24,7 +24,7 @@ def test_probes_are_remembered_by_check():
     assert (meter.successes, meter.failures) == (1, 0)
 
 
-def test_those_who_used_least_are_forgotten_first():
+def test_clients_with_the_least_usage_are_evicted_first():
     usages = Usages()
     usages.of("10.0.0.1").seconds = 5
     assert usages.of("10.0.0.1").of_user("ann") is usages.of("10.0.0.1", "ann")

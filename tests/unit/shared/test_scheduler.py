@@ -12,60 +12,62 @@ from tests.support.fixtures.scheduler import SchedulerHarness, finished_jobs
 
 
 def test_short_jobs_run_immediately_until_the_slice_is_used_up():
-    bench = SchedulerHarness()
+    harness = SchedulerHarness()
     for number in range(10):
-        bench.start("a", str(number), 1, SLICE_S / 4)
-    assert finished_jobs(bench.done) == list("0123")
-    assert finished_jobs(bench.next_slice()) == list("4567")
-    assert finished_jobs(bench.next_slice()) == list("89")
-    assert not bench.next_slice() and not bench.due
+        harness.start("a", str(number), 1, SLICE_S / 4)
+    assert finished_jobs(harness.done) == list("0123")
+    assert finished_jobs(harness.next_slice()) == list("4567")
+    assert finished_jobs(harness.next_slice()) == list("89")
+    assert not harness.next_slice() and not harness.due
 
 
 def test_a_slice_ends_by_its_time_and_not_by_a_number_of_steps():
-    bench = SchedulerHarness()
-    bench.start("a", "one", 12, SLICE_S / 4)
-    assert bench.next_slice() == [("one", number) for number in range(5, 9)]
+    harness = SchedulerHarness()
+    harness.start("a", "one", 12, SLICE_S / 4)
+    assert harness.next_slice() == [("one", number) for number in range(5, 9)]
 
 
 def test_a_few_iterations_pass_between_slices_unless_they_are_long():
-    bench = SchedulerHarness()
-    bench.start("a", "one", 9)
-    assert bench.iterate() == [("one", 2)]
-    assert [bench.iterate() for _ in range(PAUSE_ITERATIONS + 1)] == [[]] * PAUSE_ITERATIONS + [[("one", 3)]]
-    bench.now += 2 * SLICE_S
-    assert bench.iterate() == [("one", 4)]
+    harness = SchedulerHarness()
+    harness.start("a", "one", 9)
+    assert harness.iterate() == [("one", 2)]
+    assert [harness.iterate() for _ in range(PAUSE_ITERATIONS + 1)] == [[]] * PAUSE_ITERATIONS + [
+        [("one", 3)]
+    ]
+    harness.now += 2 * SLICE_S
+    assert harness.iterate() == [("one", 4)]
 
 
 def test_clients_take_turns_however_many_jobs_they_have():
-    bench = SchedulerHarness()
+    harness = SchedulerHarness()
     for number in range(20):
-        bench.start("greedy", f"greedy {number}", 4)
-    bench.start("modest", "modest", 4)
-    order = [name for name, what in bench.finish() if what != "end"]
+        harness.start("greedy", f"greedy {number}", 4)
+    harness.start("modest", "modest", 4)
+    order = [name for name, step in harness.finish() if step != "end"]
     assert order[:8].count("modest") == 4
 
 
 def test_a_new_client_does_not_wait_for_long_jobs():
-    bench = SchedulerHarness()
+    harness = SchedulerHarness()
     for client in "abcdef":
-        bench.start(client, client, 50)
-    bench.start("new", "short", 1)
-    assert bench.next_slice() == [("short", 1), ("short", "end")]
+        harness.start(client, client, 50)
+    harness.start("new", "short", 1)
+    assert harness.next_slice() == [("short", 1), ("short", "end")]
 
 
 def test_a_cancelled_job_is_closed_and_ends_once():
-    bench, is_cancelled, closed = SchedulerHarness(), False, []
+    harness, is_cancelled, closed = SchedulerHarness(), False, []
 
     def job():
         try:
-            yield from bench.job("one", 9)
+            yield from harness.job("one", 9)
         finally:
             closed.append(True)
 
-    bench.scheduler.start(job(), is_cancelled=lambda: is_cancelled, on_end=lambda: closed.append("end"))
-    bench.start("a", "not begun", 9, is_cancelled=lambda: is_cancelled)
+    harness.scheduler.start(job(), is_cancelled=lambda: is_cancelled, on_end=lambda: closed.append("end"))
+    harness.start("a", "not begun", 9, is_cancelled=lambda: is_cancelled)
     is_cancelled = True
-    assert bench.finish() == [("not begun", "end")]
+    assert harness.finish() == [("not begun", "end")]
     assert closed == [True, "end"]
 
 
@@ -73,24 +75,24 @@ def test_a_cancelled_job_is_closed_and_ends_once():
     ("raised", "reported"), [(errors.NoLeader, errors.NoLeader), (KeyError, errors.Internal)]
 )
 def test_an_exception_ends_only_its_own_job(raised, reported):
-    bench, reports = SchedulerHarness(), []
+    harness, reports = SchedulerHarness(), []
 
     def job():
-        yield from bench.job("failing", 2)
+        yield from harness.job("failing", 2)
         raise raised
 
-    bench.scheduler.start(job(), on_error=reports.append)
-    bench.start(None, "behind it", 3)
-    assert bench.finish()[-1] == ("behind it", "end")
+    harness.scheduler.start(job(), on_error=reports.append)
+    harness.start(None, "behind it", 3)
+    assert harness.finish()[-1] == ("behind it", "end")
     assert [type(error) for error in reports] == [reported]
 
 
 def test_for_each_handles_one_step_immediately_and_keeps_the_order():
-    bench, seen = SchedulerHarness(Budget(items=3)), []
-    bench.start("a", "uses up the slice", 1)
-    bench.scheduler.for_each(list(range(10)), seen.append)
+    harness, seen = SchedulerHarness(Budget(items=3)), []
+    harness.start("a", "uses up the slice", 1)
+    harness.scheduler.for_each(list(range(10)), seen.append)
     assert seen == [0, 1, 2]
-    bench.finish()
+    harness.finish()
     assert seen == list(range(10))
 
 
@@ -106,9 +108,9 @@ def test_free_empties_containers_one_step_at_a_time():
 
 
 def test_a_blocking_scheduler_finishes_each_job():
-    bench = SchedulerHarness()
-    blocking_scheduler().start(bench.job("one", 3))
-    assert len(bench.done) == 3
+    harness = SchedulerHarness()
+    blocking_scheduler().start(harness.job("one", 3))
+    assert len(harness.done) == 3
 
 
 async def test_a_coroutine_gets_the_result_or_the_exception_and_can_cancel():

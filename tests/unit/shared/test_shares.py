@@ -1,4 +1,4 @@
-"""kvstore/shared/shares.py: the weights that all routers make of a share."""
+"""kvstore/shared/shares.py: the instance weights that all routers derive from a traffic split."""
 
 from dataclasses import replace
 
@@ -13,6 +13,7 @@ from kvstore.shared.shares import Share, encode_share, parts, share_key, weighte
 
 
 def version(tag, *weights, zone=""):
+    """Returns one instance with this tag for each weight."""
     names = [f"{tag}-{zone}{number}" for number in range(len(weights))]
     return [
         Instance("web", name, "10.0.0.1:80", tags=(tag,), weight=weight, zone=zone)
@@ -21,8 +22,11 @@ def version(tag, *weights, zone=""):
 
 
 def share_of(instances, tag, zone=None):
-    there = [one for one in instances if zone in (None, one.zone)]
-    return sum(one.weight for one in there if tag in one.tags) / sum(one.weight for one in there)
+    """Returns the fraction of the total weight that the tag has, in one zone or overall."""
+    in_zone = [instance for instance in instances if zone in (None, instance.zone)]
+    return sum(instance.weight for instance in in_zone if tag in instance.tags) / sum(
+        instance.weight for instance in in_zone
+    )
 
 
 @given(
@@ -32,41 +36,41 @@ def share_of(instances, tag, zone=None):
 )
 def test_the_weights_give_a_version_its_share(old, new, percent):
     instances = version("v1", *old) + version("v2", *new)
-    found = weighted(instances, Share("v2", percent))
-    assert all(0 <= one.weight <= MAX_WEIGHT for one in found)
+    reweighted = weighted(instances, Share("v2", percent))
+    assert all(0 <= instance.weight <= MAX_WEIGHT for instance in reweighted)
     assert sum(parts(instances, Share("v2", percent)).values()) == pytest.approx(1)
-    assert share_of(found, "v2") == pytest.approx(percent / 100, abs=0.01)
-    assert (share_of(found, "v2") == 0) is (percent == 0)
-    assert (share_of(found, "v2") == 1) is (percent == 100)
+    assert share_of(reweighted, "v2") == pytest.approx(percent / 100, abs=0.01)
+    assert (share_of(reweighted, "v2") == 0) is (percent == 0)
+    assert (share_of(reweighted, "v2") == 1) is (percent == 100)
 
 
 def test_the_share_holds_in_each_zone_that_has_both_versions():
     instances = version("v1", 100, zone="a") + version("v2", 100, 100, 100, zone="a")
     instances += version("v1", 100, 100, 100, zone="b") + version("v2", 100, zone="b")
-    found = weighted(instances, Share("v2", 10))
-    assert [share_of(found, "v2", zone) for zone in ("a", "b")] == pytest.approx([0.1, 0.1], abs=0.01)
-    assert sum(one.weight for one in found if one.zone == "a") / sum(one.weight for one in found) == (
-        pytest.approx(0.5, abs=0.01)
-    )
+    reweighted = weighted(instances, Share("v2", 10))
+    assert [share_of(reweighted, "v2", zone) for zone in ("a", "b")] == pytest.approx([0.1, 0.1], abs=0.01)
+    assert sum(instance.weight for instance in reweighted if instance.zone == "a") / sum(
+        instance.weight for instance in reweighted
+    ) == (pytest.approx(0.5, abs=0.01))
 
 
-def test_the_side_that_is_ready_gets_everything():
+def test_the_only_ready_version_gets_all_traffic():
     old, new = version("v1", 100, 100), version("v2", 100)
-    failed = [replace(one, state=State.FAILED) for one in old]
+    failed = [replace(instance, state=State.FAILED) for instance in old]
     assert parts([*failed, *new], Share("v2", 0)) == {new[0].key: 1}
-    assert parts(old, Share("v2", 100)) == {one.key: 0.5 for one in old}
-    assert all(one.weight for one in weighted(old, Share("v2", 100)))
+    assert parts(old, Share("v2", 100)) == {instance.key: 0.5 for instance in old}
+    assert all(instance.weight for instance in weighted(old, Share("v2", 100)))
 
 
 def test_a_router_follows_the_stored_share():
     view, (old,), (new,) = View(), version("v1", 100), version("v2", 100)
-    view.load([Item(one.key, encode(one)) for one in (old, new)], 1, 0.0)
+    view.load([Item(instance.key, encode(instance)) for instance in (old, new)], 1, 0.0)
     for revision, percent, expected in ((2, 0.0, [256, 0]), (3, 50.0, [256, 256]), (4, 100.0, [0, 256])):
         view.apply([Item(share_key("web"), encode_share(Share("v2", percent), 0))], revision, 0.0)
-        assert [one.weight for one in view.serving()] == expected
+        assert [instance.weight for instance in view.serving()] == expected
     view.apply([Item(share_key("web"), b'{"version":1,"tag":"v2","percent":101}')], 5, 0.0)
     assert view.invalid == {share_key("web"): "101.0 is not a percentage"}
-    assert [one.weight for one in view.serving()] == [100, 100]
+    assert [instance.weight for instance in view.serving()] == [100, 100]
     view.apply([Item(share_key("web"), None)], 6, 0.0)
     assert view.invalid == {}
 

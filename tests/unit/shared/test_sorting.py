@@ -19,6 +19,6 @@ def test_equals_sorted(runs, limit, descending, run_size):
         items += added
         ordered.add(added[:])
         assert not 0 < limit < run_size or sum(map(len, ordered.runs)) <= limit
-        assert all(len(each) >= run_size for each in ordered.runs[:-1])
-    expected = [item for _, item in sorted(items, key=lambda each: each[0], reverse=descending)]
+        assert all(len(stored) >= run_size for stored in ordered.runs[:-1])
+    expected = [item for _, item in sorted(items, key=lambda pair: pair[0], reverse=descending)]
     assert list(ordered.items()) == (expected[:limit] if limit else expected)

@@ -34,8 +34,8 @@ def test_every_reader_accepts_byte_order_marks_and_windows_line_endings(tmp_path
     assert read_file(str(saved("conf", "name:\t\tzürich\t# here\n"))) == ({"name": "zürich"}, [])
     assert read_file(str(saved("json", '{\n\t"name":\t"n1"\n}\n'))) == ({"name": "n1"}, [])
     assert read_keys([str(saved("key", "ab" * 32 + "\n"))]) == (b"\xab" * 32,)
-    (found,) = read_services(saved("web", "service:\tweb\nzone:\tzürich\n").read_bytes())
-    assert (found.service, found.settings["zone"].values, found.settings["zone"].line) == (
+    (service,) = read_services(saved("web", "service:\tweb\nzone:\tzürich\n").read_bytes())
+    assert (service.service, service.settings["zone"].values, service.settings["zone"].line) == (
         "web",
         ("zürich",),
         2,
@@ -54,6 +54,7 @@ def test_an_encoding_that_would_have_to_be_guessed_is_rejected(tmp_path, encodin
 
 
 def test_tabs_separate_yaml_tokens_and_are_kept_inside_values():
+    # In this template, "_" stands for required whitespace and "~" for optional whitespace.
     document = (
         "~\n~# comment\nplain~:_a\tb~\nsingle:_'a\t b'_# comment\ndouble:_\"a\tb\\\tc\"~\n~\n"
         "flow:_[~x,~{k:_v}~,\n~y]~\nlist:~\n  -_x~\n  -_y\nblock:_|~\n  a\tb\t\n  \tc\nlast:_z~"
@@ -70,7 +71,7 @@ def test_tabs_separate_yaml_tokens_and_are_kept_inside_values():
     gaps = {"_": [" ", "\t", "\t\t", " \t "], "~": ["", " ", "\t", " \t"]}
     for seed in range(scaled(100)):
         random = Random(seed)
-        text = "".join(random.choice(gaps.get(each, each)) for each in document)
+        text = "".join(random.choice(gaps.get(character, character)) for character in document)
         assert yaml.load(text, TextLoader) == expected, text
 
 

@@ -1,4 +1,4 @@
-"""kvstore/shared/token_bucket.py: the token bucket, with literal times."""
+"""kvstore/shared/token_bucket.py: the token bucket, with explicit times instead of a clock."""
 
 import pytest
 from hypothesis import given
@@ -16,10 +16,10 @@ def test_tokens_by_cost():
 
 @given(per_s=st.floats(0.1, 1000), burst=st.floats(1, 100), gaps=st.lists(st.floats(0, 3), max_size=30))
 def test_bucket_allows_at_most_rate_and_burst_in_any_period(per_s, burst, gaps):
-    """In any period, one burst and the rate times the period may pass: never more, and never less."""
+    """In any period, the bucket allows exactly one burst plus the rate times the length of the period."""
     now, taken = 0.0, 0
     bucket = TokenBucket(per_s=per_s, burst=burst, now=now)
-    windows = []  # (when it begins, what was taken before)
+    windows = []  # (start time, tokens taken before the start)
     for gap in gaps:
         now += gap
         windows.append((now, taken))
@@ -33,6 +33,6 @@ def test_rate_can_be_changed():
     bucket = TokenBucket(per_s=10, burst=10, now=0.0)
     assert bucket.take(0.0, 10)
     bucket.set_rate(per_s=2, burst=3, now=0.5)
-    assert bucket.refill(0.5) == 3, "of the five that came at the old rate"
+    assert bucket.refill(0.5) == 3, "the five tokens earned at the old rate are capped at the new burst"
     assert bucket.take(0.5, 3)
     assert (bucket.refill(1.0), bucket.wait_s(2)) == (1, 0.5)

@@ -1,4 +1,4 @@
-"""One CA for all of these tests, because creating keys takes most of their time."""
+"""Certificates that all TLS tests share, because generating keys would otherwise take most of their time."""
 
 import asyncio
 from dataclasses import replace
@@ -11,7 +11,7 @@ from tools.launcher.certificates import Authority, KeyPair
 
 
 def pytest_asyncio_loop_factories(config, item):
-    """Members run on uvloop. asyncio's own transports differ in small ways."""
+    """Runs each test on both event loops: members use uvloop, whose transports differ slightly from asyncio's."""
     return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
 
 
@@ -22,6 +22,7 @@ def authority(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def stranger(tmp_path_factory):
+    """A CA that the servers do not trust."""
     return Authority(tmp_path_factory.mktemp("stranger"), "stranger")
 
 
@@ -43,11 +44,12 @@ def one_way(server):
 
 @pytest.fixture
 def mutual(one_way, authority):
+    """Settings of a server that requires client certificates."""
     return replace(one_way, trusted_ca_file=str(authority.cert), client_cert_auth=True)
 
 
 @pytest.fixture
-def own(tmp_path, server):
+def writable_pair(tmp_path, server):
     """A copy of the server's certificate that a test may change."""
     cert, key = tmp_path / "own.pem", tmp_path / "own.key"
     cert.write_bytes(server.cert.read_bytes())

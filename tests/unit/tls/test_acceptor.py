@@ -22,7 +22,7 @@ BIG = bytes(range(256)) * 4096 * 16  # 16 MiB
 
 @pytest.fixture
 def logged(caplog):
-    """Returns the reasons of refusals that were logged, a line for each."""
+    """Returns a function that returns the logged reasons for rejected connections, one per line."""
     with caplog.at_level(logging.WARNING, logger="kvstore"):
         yield lambda: "\n".join(
             record.fields["error"] for record in caplog.records if "rejected" in record.message
@@ -32,12 +32,12 @@ def logged(caplog):
 class Echo(asyncio.Protocol):
     """Sends the client's common name, then everything it receives."""
 
-    def __init__(self, name, made):
+    def __init__(self, name, protocols):
         self.name = name
         self.transport = None
         self.ended = asyncio.get_running_loop().create_future()
         self.pauses = 0
-        made.append(self)
+        protocols.append(self)
 
     def connection_made(self, transport):
         self.transport = transport
@@ -57,18 +57,18 @@ class Echo(asyncio.Protocol):
         self.ended.set_result(exc)
 
 
-class Serving:
-    def __init__(self, port, acceptor, made):
+class Listener:
+    def __init__(self, port, acceptor, protocols):
         self.port = port
         self.acceptor = acceptor
-        self.made = made
+        self.protocols = protocols
 
     async def connect(self, context=None):
         name = "127.0.0.1" if context is not None else None
         return await asyncio.open_connection("127.0.0.1", self.port, ssl=context, server_hostname=name)
 
     async def greeting(self, context):
-        """Returns the server's first line. Raises an error if the connection is refused."""
+        """Returns the server's greeting, "<COMMON NAME>". Raises an error if the connection is rejected."""
         async with asyncio.timeout(10):
             reader, writer = await self.connect(context)
             try:
@@ -76,35 +76,35 @@ class Serving:
             finally:
                 writer.transport.abort()
 
-    async def refuses(self, context):
-        """The client's error when the connection is refused."""
+    async def rejection(self, context):
+        """Asserts that the connection is rejected, and returns the client's error."""
         with pytest.raises((OSError, asyncio.IncompleteReadError)) as failed:
             await self.greeting(context)
         return str(getattr(failed.value, "reason", failed.value))
 
-    async def send_plain(self, words):
-        """Sends bytes that are no handshake, and waits until the server closes the connection."""
+    async def send_plain(self, payload):
+        """Sends bytes without TLS, and waits until the server closes the connection."""
         reader, writer = await self.connect()
-        writer.write(words)
+        writer.write(payload)
         with contextlib.suppress(ConnectionError):
             await reader.read()
         writer.transport.abort()
 
 
 @contextlib.asynccontextmanager
-async def serving(settings, *, optional=False, **bounds):
-    acceptor, made = TlsAcceptor(CertificateReloader(settings), **bounds), list[Echo]()
-    factory = acceptor.add_tls(lambda name: Echo(name, made), optional=optional)
+async def serving(settings, *, optional=False, **limits):
+    acceptor, protocols = TlsAcceptor(CertificateReloader(settings), **limits), list[Echo]()
+    factory = acceptor.add_tls(lambda name: Echo(name, protocols), optional=optional)
     server = await asyncio.get_running_loop().create_server(factory, "127.0.0.1", 0)
     try:
-        yield Serving(server.sockets[0].getsockname()[1], acceptor, made)
+        yield Listener(server.sockets[0].getsockname()[1], acceptor, protocols)
     finally:
         server.close()
         await acceptor.close()
-        for each in made:
-            if each.transport is not None:
-                each.transport.abort()
-        await asyncio.gather(*(each.ended for each in made))
+        for echo in protocols:
+            if echo.transport is not None:
+                echo.transport.abort()
+        await asyncio.gather(*(echo.ended for echo in protocols))
 
 
 def client(authority, pair=None):
@@ -116,21 +116,23 @@ def client(authority, pair=None):
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 async def test_with_client_certificates(mutual, authority, stranger, alice, version, logged):
-    """tests/compat/conformance/test_tls.py has more that are refused."""
-    async with serving(mutual) as it:
-        shown, none, other = (client(authority, each) for each in (alice, None, stranger.issue("other")))
-        shown.maximum_version = none.maximum_version = version
-        assert await it.greeting(shown) == "<alice>"
-        assert "ALERT" in await it.refuses(none), "the alert says why, before the connection ends"
+    """tests/compat/conformance/test_tls.py covers more rejected certificates."""
+    async with serving(mutual) as listener:
+        trusted, anonymous, untrusted = (
+            client(authority, pair) for pair in (alice, None, stranger.issue("other"))
+        )
+        trusted.maximum_version = anonymous.maximum_version = version
+        assert await listener.greeting(trusted) == "<alice>"
+        assert "ALERT" in await listener.rejection(anonymous), "the server sends an alert before it closes"
         assert "tls: client didn't provide a certificate" in logged()
-        await it.refuses(other)
+        await listener.rejection(untrusted)
         assert "tls: failed to verify certificate: unable to get local issuer" in logged()
 
 
 async def test_trusted_ca_without_client_cert_auth(mutual, authority, alice):
-    async with serving(replace(mutual, client_cert_auth=False)) as it:
-        assert await it.greeting(client(authority, alice)) == "<>"
-        assert "CERTIFICATE_REQUIRED" in await it.refuses(client(authority))
+    async with serving(replace(mutual, client_cert_auth=False)) as listener:
+        assert await listener.greeting(client(authority, alice)) == "<>"
+        assert "CERTIFICATE_REQUIRED" in await listener.rejection(client(authority))
 
 
 async def test_address_of_a_peer_must_match_its_certificate(mutual, authority, server, logged):
@@ -138,45 +140,49 @@ async def test_address_of_a_peer_must_match_its_certificate(mutual, authority, s
     elsewhere = authority.issue("elsewhere", hosts=("10.9.8.7",))
     named = authority.issue("named", hosts=("localhost",))
     nameless = authority.issue("nameless", hosts=())
-    async with serving(peers) as it:
-        assert await it.greeting(client(authority, server)) == "<server>"
-        assert await it.greeting(client(authority, nameless)) == "<>"
-        assert await it.greeting(client(authority, named)) == "<>", "by a name that leads to its address"
-        await it.refuses(client(authority, elsewhere))
+    async with serving(peers) as listener:
+        assert await listener.greeting(client(authority, server)) == "<server>"
+        assert await listener.greeting(client(authority, nameless)) == "<>"
+        assert await listener.greeting(client(authority, named)) == "<>", (
+            "the name resolves to the peer's address"
+        )
+        await listener.rejection(client(authority, elsewhere))
         assert "x509: certificate is valid for 10.9.8.7, not 127.0.0.1" in logged()
-    async with serving(replace(peers, checks_address=False)) as it:
-        assert await it.greeting(client(authority, elsewhere)) == "<>"
+    async with serving(replace(peers, checks_address=False)) as listener:
+        assert await listener.greeting(client(authority, elsewhere)) == "<>"
 
 
 async def test_all_names_of_a_peer_s_address_count(mutual, authority, monkeypatch):
     """In Kubernetes a pod's address has a PTR record for each of its Services."""
     names = [SimpleNamespace(target=f"node.{domain}.test.") for domain in ("one", "two", "three")]
     monkeypatch.setattr(resolver, "resolve_address", lambda address, lifetime: names)
-    async with serving(replace(mutual, side="peer", checks_address=True)) as it:
-        assert await it.greeting(client(authority, authority.issue("two", hosts=["*.two.test"]))) == "<>"
-        await it.refuses(client(authority, authority.issue("four", hosts=["*.four.test"])))
+    async with serving(replace(mutual, side="peer", checks_address=True)) as listener:
+        assert (
+            await listener.greeting(client(authority, authority.issue("two", hosts=["*.two.test"]))) == "<>"
+        )
+        await listener.rejection(client(authority, authority.issue("four", hosts=["*.four.test"])))
 
 
 async def test_tls_may_be_optional(mutual, authority, alice):
-    """Clients are moved to TLS one by one, at the same port."""
-    async with serving(mutual, optional=True) as it:
-        assert await it.greeting(client(authority, alice)) == "<alice>"
-        await it.refuses(client(authority))
-        reader, writer = await asyncio.open_connection("127.0.0.1", it.port)
+    """Clients can migrate to TLS one at a time, on the same port."""
+    async with serving(mutual, optional=True) as listener:
+        assert await listener.greeting(client(authority, alice)) == "<alice>"
+        await listener.rejection(client(authority))
+        reader, writer = await asyncio.open_connection("127.0.0.1", listener.port)
         writer.write(b"PRI * HTTP/2.0")
         assert (await reader.readexactly(2 + 14)) == b"<>PRI * HTTP/2.0"
         writer.close()
 
 
 async def test_every_certificate_in_the_ca_file_is_trusted(one_way, stranger):
-    """Even one that is not a CA's, as in Go and so in etcd."""
+    """This includes certificates that are not CAs, as in Go and therefore in etcd."""
     pinned = stranger.issue("pinned", cn="pinned")
     settings = replace(one_way, trusted_ca_file=str(pinned.cert), client_cert_auth=True)
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.load_cert_chain(pinned.cert, pinned.key)
-    async with serving(settings) as it:
-        assert await it.greeting(context) == "<pinned>"
+    async with serving(settings) as listener:
+        assert await listener.greeting(context) == "<pinned>"
 
 
 @pytest.mark.parametrize(
@@ -191,12 +197,12 @@ async def test_every_certificate_in_the_ca_file_is_trusted(one_way, stranger):
 )
 @pytest.mark.parametrize("side", ["client", "peer"])
 async def test_alpn(one_way, authority, side, offered, chosen, chosen_by_peers):
-    """RFC 7301 3.2: the first protocol of the server's list that the client offers. Peer ports do not offer HTTP/2."""
+    """The server picks its first protocol that the client offers (RFC 7301 3.2). Peer ports do not offer HTTP/2."""
     context = client(authority)
     if offered:
         context.set_alpn_protocols(offered)
-    async with serving(replace(one_way, side=side)) as it:
-        reader, writer = await it.connect(context)
+    async with serving(replace(one_way, side=side)) as listener:
+        reader, writer = await listener.connect(context)
         await reader.readuntil(b">")
         selected = writer.get_extra_info("ssl_object").selected_alpn_protocol()
         assert selected == (chosen if side == "client" else chosen_by_peers)
@@ -204,11 +210,12 @@ async def test_alpn(one_way, authority, side, offered, chosen, chosen_by_peers):
 
 
 async def test_large_data_in_both_directions(one_way, authority):
-    async with serving(one_way) as it:
-        reader, writer = await it.connect(client(authority))
+    async with serving(one_way) as listener:
+        reader, writer = await listener.connect(client(authority))
         await reader.readuntil(b">")
-        [echo] = it.made
-        writer.write(BIG)  # and reads nothing, so the socket's buffer fills, and reading stops for it
+        [echo] = listener.protocols
+        # The client reads nothing yet, so the server's write buffer fills and the server pauses reading.
+        writer.write(BIG)
         await until(lambda: echo.pauses > 0)
         assert await reader.readexactly(len(BIG)) == BIG
         writer.close()
@@ -217,10 +224,10 @@ async def test_large_data_in_both_directions(one_way, authority):
 
 
 async def test_close_sends_what_was_written(one_way, authority):
-    async with serving(one_way) as it:
-        reader, writer = await it.connect(client(authority))
+    async with serving(one_way) as listener:
+        reader, writer = await listener.connect(client(authority))
         await reader.readuntil(b">")
-        [echo] = it.made
+        [echo] = listener.protocols
         echo.transport.write(b"goodbye")
         echo.transport.close()
         echo.transport.write(b"not any more")
@@ -232,11 +239,11 @@ async def test_close_sends_what_was_written(one_way, authority):
 
 
 async def test_fragmented_handshake_and_a_modified_record(one_way, authority):
-    async with serving(one_way) as it:
+    async with serving(one_way) as listener:
         pipes = [ssl.MemoryBIO() for _ in range(2)]
         tls = client(authority).wrap_bio(pipes[0], pipes[1], server_hostname="127.0.0.1")
-        reader, writer = await it.connect()
-        while not it.made:
+        reader, writer = await listener.connect()
+        while not listener.protocols:
             with contextlib.suppress(ssl.SSLWantReadError):
                 tls.do_handshake()
             for byte in pipes[1].read():
@@ -248,12 +255,12 @@ async def test_fragmented_handshake_and_a_modified_record(one_way, authority):
         record = bytearray(pipes[1].read())
         record[-1] ^= 1
         writer.write(record)
-        await it.made[0].ended
+        await listener.protocols[0].ended
         writer.transport.abort()
 
 
 @pytest.mark.parametrize(
-    ("words", "reason"),
+    ("payload", "reason"),
     [
         (b"GET /health HTTP/1.1\r\n\r\n", "client sent an HTTP request to an HTTPS server"),
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "tls: first record does not look like a TLS handshake"),
@@ -263,30 +270,30 @@ async def test_fragmented_handshake_and_a_modified_record(one_way, authority):
         (b"\x16\x03", "no handshake within 0.5 s"),
     ],
 )
-async def test_data_that_is_no_handshake(one_way, words, reason, logged):
-    async with serving(one_way, handshake_timeout_s=0.5) as it:
-        await it.send_plain(words)
+async def test_data_that_is_not_a_handshake_is_rejected(one_way, payload, reason, logged):
+    async with serving(one_way, handshake_timeout_s=0.5) as listener:
+        await listener.send_plain(payload)
         assert reason in logged()
-        assert not it.acceptor.half_open and not it.made
+        assert not listener.acceptor.half_open and not listener.protocols
 
 
 async def test_log_of_refusals_is_limited(one_way, logged):
-    async with serving(one_way) as it:
+    async with serving(one_way) as listener:
         for _ in range(30):
-            await it.send_plain(b"nonsense" * 4)
+            await listener.send_plain(b"nonsense" * 4)
         assert 20 <= len(logged().splitlines()) < 30
 
 
 async def test_close_ends_half_open_connections(one_way):
-    async with serving(one_way) as it:
-        waiting = asyncio.ensure_future(it.send_plain(b""))
-        await until(lambda: bool(it.acceptor.half_open))
-        await it.acceptor.close()
+    async with serving(one_way) as listener:
+        waiting = asyncio.ensure_future(listener.send_plain(b""))
+        await until(lambda: bool(listener.acceptor.half_open))
+        await listener.acceptor.close()
         await waiting
 
 
-class Waiting:
-    """A handshake that is half done."""
+class FakeHandshake:
+    """An unfinished handshake that waits either for the client or for the handshake thread."""
 
     def __init__(self, acceptor, *, for_client):
         self._acceptor = acceptor
@@ -298,11 +305,11 @@ class Waiting:
         self._acceptor.remove(self)
 
 
-def test_handshakes_that_wait_for_the_thread_are_ended_last():
+def test_handshakes_that_wait_for_the_thread_are_evicted_last():
     reloader = SimpleNamespace(settings=SimpleNamespace(side="client"))
     acceptor = TlsAcceptor(reloader, half_open_max=3)
-    made = [Waiting(acceptor, for_client=number == 1) for number in range(27)]
-    for one in made:
-        acceptor.add(one)
-    assert [number for number, one in enumerate(made) if one.is_refused] == [0, 1, 2]
+    handshakes = [FakeHandshake(acceptor, for_client=number == 1) for number in range(27)]
+    for handshake in handshakes:
+        acceptor.add(handshake)
+    assert [number for number, handshake in enumerate(handshakes) if handshake.is_refused] == [0, 1, 2]
     assert len(acceptor.half_open) == 24

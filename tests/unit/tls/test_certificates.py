@@ -23,7 +23,7 @@ IP = certificate(("IP Address", "10.0.0.1"), ("IP Address", "FE80:0:0:0:0:0:0:1"
 
 
 @pytest.mark.parametrize(
-    ("shown", "accepted", "refused"),
+    ("presented", "accepted", "refused"),
     [
         (
             DNS,
@@ -34,9 +34,9 @@ IP = certificate(("IP Address", "10.0.0.1"), ("IP Address", "FE80:0:0:0:0:0:0:1"
         (certificate(cn="node.example.com"), (), ("node.example.com",)),
     ],
 )
-def test_host_names(shown, accepted, refused):
+def test_host_names(presented, accepted, refused):
     for host in (*accepted, *refused):
-        assert matches_host(shown, host) is (host in accepted), host
+        assert matches_host(presented, host) is (host in accepted), host
 
 
 def test_allowed_names():
@@ -58,17 +58,17 @@ def test_address_refusal():
     assert address_refusal(IP, "10.0.0.2") == (
         "x509: certificate is valid for 10.0.0.1, fe80::1, not 10.0.0.2"
     )
-    assert address_refusal(DNS, "10.0.0.1") is None, "only DNS can tell"
+    assert address_refusal(DNS, "10.0.0.1") is None, "None means that a DNS lookup must decide"
     assert address_refusal(IP, "::ffff:10.0.0.1") == address_refusal(IP, "fe80::1%eth0") == ""
 
 
 @pytest.mark.parametrize(
-    ("backward", "forward", "let_in"),
+    ("reverse", "forward", "is_accepted"),
     [
         (["node.example.com."], {}, True),
         (["x.pool.Example.com."], {}, True),
-        (["else.example.com", "NODE.example.com"], {}, True),  # one of several
-        # As in Kubernetes.
+        (["else.example.com", "NODE.example.com"], {}, True),  # one match is enough
+        # In Kubernetes, the PTR record has the cluster's domain as a suffix.
         (["x.pool.example.com.cluster.local"], {"x.pool.example.com": ["10.0.0.9"]}, True),
         (["x.pool.example.com.cluster.local"], {"x.pool.example.com": ["10.0.0.8"]}, False),
         ([], {"node.example.com": ["10.0.0.8", "10.0.0.9"]}, True),
@@ -76,16 +76,16 @@ def test_address_refusal():
         (None, {}, False),
     ],
 )
-async def test_name_refusal_resolves_in_both_directions(backward, forward, let_in):
+async def test_name_refusal_resolves_in_both_directions(reverse, forward, is_accepted):
     async def names_of(address):
-        if backward is None:
+        if reverse is None:
             raise OSError("no DNS")
-        return backward
+        return reverse
 
     async def addresses_of(name):
         return forward.get(name, [])
 
     reason = await name_refusal(DNS, "10.0.0.9", names_of=names_of, addresses_of=addresses_of)
-    assert (reason == "") is let_in
-    if not let_in:
+    assert (reason == "") is is_accepted
+    if not is_accepted:
         assert "does not match any of DNSNames" in reason

@@ -1,4 +1,4 @@
-"""kvstore/client/tls.py and dial.py: which endpoints are TLS, and what is told of one that cannot be reached."""
+"""The client's TLS: which endpoints use it, and how connection failures are reported."""
 
 import contextlib
 import os
@@ -20,8 +20,8 @@ from kvstore.transport.wire.server import serve
 from tools.launcher.certificates import Authority
 
 
-def who(call, data):
-    """Answers whom it takes the caller for, as the version."""
+def echo_common_name(call, data):
+    """Replies with the caller's common name in the version field."""
     call.reply(pb.StatusResponse(version=f"<{call.common_name}>").SerializeToString())
 
 
@@ -30,7 +30,7 @@ async def serving(settings):
     sock = socket.create_server(("127.0.0.1", 0))
     acceptor = TlsAcceptor(CertificateReloader(settings)) if settings is not None else None
     add_tls = acceptor.add_tls if acceptor is not None else None
-    running = await serve(sock, {STATUS.path: UnaryMethod(who)}, add_tls=add_tls)
+    running = await serve(sock, {STATUS.path: UnaryMethod(echo_common_name)}, add_tls=add_tls)
     try:
         yield sock.getsockname()[1]
     finally:
@@ -39,16 +39,17 @@ async def serving(settings):
             await acceptor.close()
 
 
-async def ask(endpoint, tls=None):
+async def identity_at(endpoint, tls=None):
+    """Returns the common name that the server sees, in angle brackets."""
     async with Client(endpoint, tls=tls, wait_for_endpoints=False, timeout_s=10, dial_timeout_s=5) as client:
         [target] = client.caller.choice.endpoints
         answer = await client.caller.at(target, STATUS, pb.StatusRequest())
         return answer.version
 
 
-async def why(endpoint, tls=None):
+async def failure_reason(endpoint, tls=None):
     with pytest.raises(ClientError) as failed:
-        await ask(endpoint, tls)
+        await identity_at(endpoint, tls)
     assert isinstance(failed.value, Unreachable)
     assert failed.value.by_tls or "refused" in failed.value.message
     return failed.value.reasons.get(endpoint, failed.value.message)
@@ -58,15 +59,17 @@ async def test_client_connects_with_tls(one_way, mutual, authority, alice):
     trusting = Tls(str(authority.cert))
     named = replace(trusting, cert_file=str(alice.cert), key_file=str(alice.key))
     async with serving(one_way) as port:
-        assert await ask(f"https://127.0.0.1:{port}", trusting) == "<>"
-        assert await ask(f"127.0.0.1:{port}", trusting) == "<>", "without a scheme the settings decide"
-        assert await ask(f"https://127.0.0.1:{port}", Tls(insecure_skip_verify=True)) == "<>"
+        assert await identity_at(f"https://127.0.0.1:{port}", trusting) == "<>"
+        assert await identity_at(f"127.0.0.1:{port}", trusting) == "<>", (
+            "without a scheme the settings decide"
+        )
+        assert await identity_at(f"https://127.0.0.1:{port}", Tls(insecure_skip_verify=True)) == "<>"
     async with serving(mutual) as port:
-        assert await ask(f"https://localhost:{port}", named) == "<alice>"
+        assert await identity_at(f"https://localhost:{port}", named) == "<alice>"
         skipping = replace(named, ca_file="", insecure_skip_verify=True)
-        assert await ask(f"https://127.0.0.1:{port}", skipping) == "<alice>"
+        assert await identity_at(f"https://127.0.0.1:{port}", skipping) == "<alice>"
     async with serving(None) as port:
-        assert await ask(f"http://127.0.0.1:{port}", trusting) == "<>", "http:// stays plain"
+        assert await identity_at(f"http://127.0.0.1:{port}", trusting) == "<>", "http:// stays plain"
 
 
 @pytest.mark.parametrize(
@@ -74,11 +77,11 @@ async def test_client_connects_with_tls(one_way, mutual, authority, alice):
     [
         (["localhost"], "localhost", "", True),
         (["localhost"], "LocalHost", "", True),
-        ([], "localhost", "", False),  # its common name
+        ([], "localhost", "", False),  # the common name does not count
         (["other.test"], "localhost", "", False),
         (["127.0.0.1"], "127.0.0.1", "", True),
         (["127.0.0.1"], "localhost", "", False),
-        # Found in the SRV records of the domain, which may be forged.
+        # These endpoints come from SRV records, which can be forged, so the certificate must name the domain.
         (["localhost"], "localhost", "example.test", False),
         (["example.test"], "localhost", "Example.Test.", True),
         (["*.example.test"], "localhost", "example.test", False),
@@ -91,10 +94,10 @@ async def test_names_in_the_server_s_certificate(one_way, authority, names, host
         if domain:
             [endpoint] = srv_records.secure([endpoint], domain)
         if is_accepted:
-            assert await ask(endpoint, Tls(str(authority.cert))) == "<>"
+            assert await identity_at(endpoint, Tls(str(authority.cert))) == "<>"
         else:
             expected = f"not valid for '{domain or host}': only alternative names count"
-            assert expected in await why(endpoint, Tls(str(authority.cert)))
+            assert expected in await failure_reason(endpoint, Tls(str(authority.cert)))
 
 
 async def test_tls_errors_are_described(one_way, mutual, authority, alice, tmp_path):
@@ -104,22 +107,31 @@ async def test_tls_errors_are_described(one_way, mutual, authority, alice, tmp_p
     elsewhere = authority.issue("elsewhere", hosts=("10.9.8.7",))
     async with serving(one_way) as port:
         url = f"https://127.0.0.1:{port}"
-        assert "the server's certificate is not accepted" in await why(url)
-        assert "the server's certificate is not accepted" in await why(url, Tls(str(stranger.cert)))
-        assert await why(f"127.0.0.1:{port}") == "the server speaks TLS: give the endpoint as https://"
+        assert "the server's certificate is not accepted" in await failure_reason(url)
+        assert "the server's certificate is not accepted" in await failure_reason(
+            url, Tls(str(stranger.cert))
+        )
+        assert (
+            await failure_reason(f"127.0.0.1:{port}")
+            == "the server speaks TLS: give the endpoint as https://"
+        )
     async with serving(mutual) as port:
         url = f"https://127.0.0.1:{port}"
-        assert await why(url, trusting) == "the server requires a client certificate (--cert, --key)"
-        shown = replace(trusting, cert_file=str(other.cert), key_file=str(other.key))
-        assert await why(url, shown) == "the server does not accept this client: unknown ca"
+        assert (
+            await failure_reason(url, trusting) == "the server requires a client certificate (--cert, --key)"
+        )
+        untrusted = replace(trusting, cert_file=str(other.cert), key_file=str(other.key))
+        assert await failure_reason(url, untrusted) == "the server does not accept this client: unknown ca"
     async with serving(replace(mutual, crl_file=str(authority.revoke("r", alice.serial)))) as port:
         named = replace(trusting, cert_file=str(alice.cert), key_file=str(alice.key))
-        assert "may not allow the client certificate" in await why(f"https://127.0.0.1:{port}", named)
+        assert "may not allow the client certificate" in await failure_reason(
+            f"https://127.0.0.1:{port}", named
+        )
     async with serving(replace(one_way, cert_file=str(elsewhere.cert), key_file=str(elsewhere.key))) as port:
-        assert "not valid for '127.0.0.1'" in await why(f"https://127.0.0.1:{port}", trusting)
+        assert "not valid for '127.0.0.1'" in await failure_reason(f"https://127.0.0.1:{port}", trusting)
     async with serving(None) as port:
-        assert "does it speak TLS?" in await why(f"https://127.0.0.1:{port}", trusting)
-    assert "refused" in await why(f"https://127.0.0.1:{port}", trusting)
+        assert "does it speak TLS?" in await failure_reason(f"https://127.0.0.1:{port}", trusting)
+    assert "refused" in await failure_reason(f"https://127.0.0.1:{port}", trusting)
 
 
 @pytest.mark.parametrize(
@@ -132,9 +144,9 @@ async def test_tls_errors_are_described(one_way, mutual, authority, alice, tmp_p
     ],
 )
 def test_files_are_checked_first(authority, alice, fields, message):
-    places = {"{cert}": str(alice.cert), "{key}": str(alice.key), "{ca}": str(authority.cert)}
+    paths = {"{cert}": str(alice.cert), "{key}": str(alice.key), "{ca}": str(authority.cert)}
     with pytest.raises(ValueError, match=message):
-        Client("https://127.0.0.1:1", tls=Tls(**{name: places.get(v, v) for name, v in fields.items()}))
+        Client("https://127.0.0.1:1", tls=Tls(**{name: paths.get(v, v) for name, v in fields.items()}))
 
 
 async def test_renewed_files_are_read_for_the_next_connection(mutual, authority, alice, tmp_path, caplog):
@@ -145,7 +157,7 @@ async def test_renewed_files_are_read_for_the_next_connection(mutual, authority,
         for path, text in (ca, ca_text), (cert, pair.cert.read_text()), (key, pair.key.read_text()):
             path.write_text(text)
 
-    async def asked_anew(client):
+    async def identity_after_reconnect(client):
         for channel in client.caller._channels.values():
             channel._connection.abort("for a new one")
         answer = await client.caller.at(client.caller.choice.pinned, STATUS, pb.StatusRequest())
@@ -156,21 +168,22 @@ async def test_renewed_files_are_read_for_the_next_connection(mutual, authority,
         serving(mutual) as port,
         Client(f"https://127.0.0.1:{port}", tls=Tls(str(ca), str(cert), str(key))) as client,
     ):
-        assert await asked_anew(client) == "<alice>"
+        assert await identity_after_reconnect(client) == "<alice>"
         renew(authority.cert.read_text(), bob)
-        assert await asked_anew(client) == "<bob>"
+        assert await identity_after_reconnect(client) == "<bob>"
         cert.write_text("half a certif")
-        assert [await asked_anew(client) for _ in range(2)] == ["<bob>"] * 2
+        assert [await identity_after_reconnect(client) for _ in range(2)] == ["<bob>"] * 2
         assert caplog.text.count(f"cannot use {cert} with {key}") == 1
         renew(Authority(tmp_path, "stranger").cert.read_text(), bob)
         with pytest.raises(Unreachable, match="the server's certificate is not accepted"):
-            await asked_anew(client)
+            await identity_after_reconnect(client)
 
 
-@pytest.mark.parametrize("as_conda", [False, True])
-def test_files_may_be_pipes(authority, alice, tmp_path, monkeypatch, as_conda):
-    """As in --cacert=<(pass show ca): what a pipe gives can be read once, and each connection needs it."""
-    if as_conda:
+@pytest.mark.parametrize("lacks_memfd", [False, True])
+def test_files_may_be_pipes(authority, alice, tmp_path, monkeypatch, lacks_memfd):
+    """A pipe, as in --cacert=<(pass show ca), can be read only once, but every connection needs its content. Conda's
+    Python lacks os.memfd_create."""
+    if lacks_memfd:
         monkeypatch.delattr(os, "memfd_create", raising=False)
     paths = []
     for source in (authority.cert, alice.cert, alice.key):

@@ -31,16 +31,16 @@ def certificate(not_after, common_name):
 
 
 @given(st.lists(st.tuples(DATES, st.text(max_size=16)), min_size=1, max_size=3), st.booleans())
-def test_the_earliest_date_in_a_file_is_found(made, has_crlf):
-    pem = b"a comment\n".join(certificate(*each).public_bytes(serialization.Encoding.PEM) for each in made)
-    expected = min((date.replace(microsecond=0, tzinfo=UTC).timestamp(), name) for date, name in made)
+def test_the_earliest_date_in_a_file_is_found(specs, has_crlf):
+    pem = b"a comment\n".join(certificate(*spec).public_bytes(serialization.Encoding.PEM) for spec in specs)
+    expected = min((date.replace(microsecond=0, tzinfo=UTC).timestamp(), name) for date, name in specs)
     assert first_to_expire(pem.replace(b"\n", b"\r\n") if has_crlf else pem) == expected
 
 
 @given(st.integers(0, 150), st.binary(max_size=3), st.integers(0, 300))
-def test_a_corrupt_certificate_raises_only_value_error(at, inserted, size):
+def test_a_corrupt_certificate_raises_only_value_error(offset, inserted, size):
     der = certificate(datetime(2030, 1, 1), "m1").public_bytes(serialization.Encoding.DER)
-    body = base64.encodebytes((der[:at] + inserted + der[at + 1 :])[:size])
+    body = base64.encodebytes((der[:offset] + inserted + der[offset + 1 :])[:size])
     with contextlib.suppress(ValueError):
         first_to_expire(b"-----BEGIN CERTIFICATE-----\n" + body + b"-----END CERTIFICATE-----\n")
 

@@ -1,4 +1,4 @@
-"""kvstore/transport/tls/contexts.py and reloader.py: loading certificates, and again when the files change."""
+"""kvstore/transport/tls/contexts.py and reloader.py: loading certificates, and reloading changed files."""
 
 import logging
 import os
@@ -22,10 +22,10 @@ def settings_of(pair, **more):
 
 
 def serial_of(reloader, authority):
-    """The serial number of the server's current certificate, by a handshake in memory."""
+    """Returns the serial number of the server's current certificate, as seen in an in-memory handshake."""
     client = client_context(authority.cert)
-    shown = handshake(reloader.current().server, client, "localhost")
-    return int(str(shown["serialNumber"]), 16)
+    presented = handshake(reloader.current().server, client, "localhost")
+    return int(str(presented["serialNumber"]), 16)
 
 
 @pytest.mark.parametrize(
@@ -56,8 +56,8 @@ def test_errors_name_the_file(server, alice, tmp_path, fields, message):
             serialization.BestAvailableEncryption(b"secret"),
         )
     )
-    places = {"{key}": str(alice.key), "{cert}": str(alice.cert), "{locked}": str(locked)}
-    filled = {name: places.get(str(value), value) for name, value in fields.items()}
+    paths = {"{key}": str(alice.key), "{cert}": str(alice.cert), "{locked}": str(locked)}
+    filled = {name: paths.get(str(value), value) for name, value in fields.items()}
     with pytest.raises(TlsError) as failed:
         load(settings_of(server, **filled))
     assert message in str(failed.value)
@@ -66,8 +66,8 @@ def test_errors_name_the_file(server, alice, tmp_path, fields, message):
 def test_ciphers_and_versions(server):
     suites = ("TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384", "TLS_AES_128_GCM_SHA256")
     context = load(settings_of(server, cipher_suites=suites)).server
-    below = [each["name"] for each in context.get_ciphers() if each["protocol"] != "TLSv1.3"]
-    assert below == ["ECDHE-ECDSA-AES256-GCM-SHA384"]
+    tls12_ciphers = [cipher["name"] for cipher in context.get_ciphers() if cipher["protocol"] != "TLSv1.3"]
+    assert tls12_ciphers == ["ECDHE-ECDSA-AES256-GCM-SHA384"]
     assert context.minimum_version == ssl.TLSVersion.TLSv1_2
     assert load(settings_of(server, min_version="TLS1.3")).server.minimum_version == ssl.TLSVersion.TLSv1_3
     only13 = load(settings_of(server, cipher_suites=("TLS_AES_128_GCM_SHA256",))).server
@@ -98,35 +98,35 @@ def test_changed_symbolic_link_is_noticed(authority, tmp_path):
     assert serial_of(reloader, authority) != before
 
 
-def test_invalid_change_is_ignored_and_logged_once(authority, own, caplog):
-    reloader = CertificateReloader(settings_of(own))
-    good = own.cert.read_bytes()
+def test_invalid_change_is_ignored_and_logged_once(authority, writable_pair, caplog):
+    reloader = CertificateReloader(settings_of(writable_pair))
+    good = writable_pair.cert.read_bytes()
     assert reloader.current() is reloader.current(), "nothing has changed, so nothing is read"
     with caplog.at_level(logging.INFO, logger="kvstore"):
-        own.cert.write_bytes(good[: len(good) // 2])
-        assert [serial_of(reloader, authority) for _ in range(3)] == [own.serial] * 3
-        own.cert.unlink()
-        assert serial_of(reloader, authority) == own.serial
-        own.cert.write_bytes(good)
-        assert serial_of(reloader, authority) == own.serial
-    told = [record.getMessage() for record in caplog.records]
-    assert told == [
+        writable_pair.cert.write_bytes(good[: len(good) // 2])
+        assert [serial_of(reloader, authority) for _ in range(3)] == [writable_pair.serial] * 3
+        writable_pair.cert.unlink()
+        assert serial_of(reloader, authority) == writable_pair.serial
+        writable_pair.cert.write_bytes(good)
+        assert serial_of(reloader, authority) == writable_pair.serial
+    messages = [record.getMessage() for record in caplog.records]
+    assert messages == [
         "cannot use the changed TLS files; keeping the previous certificates",
         "cannot use the changed TLS files; keeping the previous certificates",
         "reloaded TLS certificates",
     ]
 
 
-def test_files_that_cannot_be_read_for_now_are_tried_again(authority, own, monkeypatch):
-    reloader = CertificateReloader(settings_of(own))
+def test_temporarily_unreadable_files_are_retried(authority, writable_pair, monkeypatch):
+    reloader = CertificateReloader(settings_of(writable_pair))
     newer = authority.issue("newer")
-    os.replace(newer.cert, own.cert)
-    os.replace(newer.key, own.key)
+    os.replace(newer.cert, writable_pair.cert)
+    os.replace(newer.key, writable_pair.key)
 
     def no_descriptor_left(*_):
         raise TlsError("open: too many open files")
 
     with monkeypatch.context() as patched:
         patched.setattr(contexts, "_check_readable", no_descriptor_left)
-        assert serial_of(reloader, authority) == own.serial
+        assert serial_of(reloader, authority) == writable_pair.serial
     assert serial_of(reloader, authority) == newer.serial

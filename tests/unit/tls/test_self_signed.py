@@ -22,15 +22,15 @@ def test_created_once_in_etcds_place(tmp_path):
     settings = load(["--auto-tls", "--self-signed-cert-validity=2"], {}).client_tls
     reloader = open_side(settings, str(tmp_path), URLS)
     assert reloader is not None and reloader.settings.self_signed and reloader.current().server is not None
-    made = cert_of(tmp_path)
-    lifetime = made.not_valid_after_utc - made.not_valid_before_utc
+    certificate = cert_of(tmp_path)
+    lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
     assert lifetime.days == 730
-    names = made.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.DNSName) == ["node.example.com", "localhost"]
     key = tmp_path / "fixtures" / "client" / "key.pem"
     assert key.stat().st_mode & 0o077 == 0
     open_side(settings, str(tmp_path), URLS)
-    assert cert_of(tmp_path).serial_number == made.serial_number
+    assert cert_of(tmp_path).serial_number == certificate.serial_number
 
 
 def test_expired_certificate_is_replaced(tmp_path, authority):
@@ -43,33 +43,35 @@ def test_expired_certificate_is_replaced(tmp_path, authority):
     reloader = open_side(settings, str(tmp_path), URLS)
     assert cert_of(tmp_path, "peer").serial_number != old.serial
     client = reloader.current().client
-    assert client is not None and client.verify_mode == ssl.CERT_NONE, "nobody could verify it"
+    assert client is not None and client.verify_mode == ssl.CERT_NONE, (
+        "self-signed certificates cannot be verified"
+    )
 
 
 CERT_AUTH, PEER_CA = "--client-cert-auth", "--peer-trusted-ca-file=/nowhere/ca.pem"
 
 
 @pytest.mark.parametrize(
-    ("words", "has_own", "url", "told"),
+    ("flags", "has_certificate", "url", "warning"),
     [
         (["--auto-tls"], True, "https://127.0.0.1:1", "ignoring client auto TLS since certs given"),
-        # As in etcd: members with certificates of their own making have none of that CA.
+        # As in etcd, the CA is ignored because it cannot have issued the members' self-signed certificates.
         (["--peer-auto-tls", PEER_CA], False, "https://127.0.0.1:1", "ignoring --peer-trusted-ca-file"),
         ([], True, "http://127.0.0.1:1", "scheme is HTTP while key and cert files are present"),
         ([CERT_AUTH], True, "http://127.0.0.1:1", "scheme is HTTP while --client-cert-auth is enabled"),
     ],
 )
-def test_what_is_ignored_is_logged(tmp_path, server, caplog, words, has_own, url, told):
-    config = load([*words, *(server.flags() if has_own else ())], {})
-    side = config.client_tls if has_own else config.peer_tls
+def test_ignored_flags_are_logged(tmp_path, server, caplog, flags, has_certificate, url, warning):
+    config = load([*flags, *(server.flags() if has_certificate else ())], {})
+    side = config.client_tls if has_certificate else config.peer_tls
     with caplog.at_level(logging.WARNING, logger="kvstore"):
         settings = open_side(side, str(tmp_path), [parse_url(url)]).settings
-    assert told in caplog.text
-    assert settings.cert_file == str(server.cert) if has_own else not settings.demands_certificates
-    assert (tmp_path / "fixtures").exists() is not has_own
+    assert warning in caplog.text
+    assert settings.cert_file == str(server.cert) if has_certificate else not settings.demands_certificates
+    assert (tmp_path / "fixtures").exists() is not has_certificate
 
 
-def test_files_that_are_in_the_way(tmp_path):
+def test_invalid_existing_files_are_reported(tmp_path):
     folder, settings = tmp_path / "fixtures" / "client", load(["--auto-tls"], {}).client_tls
     folder.mkdir(parents=True)
     (folder / "cert.pem").write_text("nonsense")

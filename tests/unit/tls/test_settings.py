@@ -9,14 +9,14 @@ SUITE = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
 
 def test_flags_of_clients_and_of_peers():
     """tests/unit/settings/test_etcd_flags.py tests each flag separately."""
-    words = "--cert-file=c.pem --key-file=k.pem --client-crl-file=l.crl --client-cert-auth".split()
-    words += f"--peer-trusted-ca-file=ca.pem --cipher-suites={SUITE}".split()
-    words += [
+    flags = "--cert-file=c.pem --key-file=k.pem --client-crl-file=l.crl --client-cert-auth".split()
+    flags += f"--peer-trusted-ca-file=ca.pem --cipher-suites={SUITE}".split()
+    flags += [
         "--listen-client-urls=https://127.0.0.1:1,http://127.0.0.1:2",
         "--peer-cert-allowed-cn",
         "m1, m2",
     ]
-    config = load(words, {})
+    config = load(flags, {})
     clients, peers = config.client_tls, config.peer_tls
     assert clients.serves and clients.client_cert_auth and not clients.checks_address
     assert not peers.serves and peers.demands_certificates and not peers.client_cert_auth
@@ -28,7 +28,7 @@ def test_flags_of_clients_and_of_peers():
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("flags", "message"),
     [
         ("--cert-file=c.pem", "KeyFile and CertFile must both be present[key: , cert: c.pem]"),
         ("--peer-client-key-file=k", "ClientKeyFile and ClientCertFile must both be present or both absent"),
@@ -55,7 +55,7 @@ def test_flags_of_clients_and_of_peers():
         ),
     ],
 )
-def test_contradicting_flags(words, message):
+def test_contradicting_flags(flags, message):
     with pytest.raises(ConfigError) as failed:
-        load(words.split(), {})
+        load(flags.split(), {})
     assert message in str(failed.value)

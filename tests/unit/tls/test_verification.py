@@ -23,8 +23,8 @@ ANY = (ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE,)
 CLIENT_ONLY = (ExtendedKeyUsageOID.CLIENT_AUTH,)
 
 
-def test_a_common_name_is_no_host_name(authority, monkeypatch):
-    """For clients, members and HTTP clients."""
+def test_a_common_name_does_not_count_as_a_host_name(authority, monkeypatch):
+    """This holds for the contexts of clients, peers and HTTP clients."""
     monkeypatch.setenv("SSL_CERT_FILE", str(authority.cert))
     peers = load(TlsSettings("peer", trusted_ca_file=str(authority.cert))).client
     for client in (Tls(str(authority.cert)).context(), peers, https_context()):
@@ -37,8 +37,8 @@ def test_a_common_name_is_no_host_name(authority, monkeypatch):
                 handshake(server, client, "localhost")
 
 
-def test_http_clients_accept_with_each_python_what_go_accepts(authority):
-    """The certificates of the tests have no authority key identifier, as those of many a guide."""
+def test_http_clients_accept_what_go_accepts_on_every_python_version(authority):
+    """The test certificates have no authority key identifier, like those that many guides produce."""
     pair = authority.issue("server", cn="server")
     server = load(TlsSettings("client", str(pair.cert), str(pair.key))).server
     strict = ssl.create_default_context(cafile=str(authority.cert))
@@ -49,15 +49,17 @@ def test_http_clients_accept_with_each_python_what_go_accepts(authority):
 
 
 def test_no_other_module_makes_contexts_for_clients():
-    """Those that Python and aiohttp make by themselves accept a common name."""
+    """The default contexts of Python and aiohttp accept a common name as a host name."""
     package = Path(kvstore.__file__).parent
-    made = re.compile(
+    creates_context = re.compile(
         r"create_default_context\(|SSLContext\((?!ssl\.PROTOCOL_TLS_SERVER)|TCPConnector\((?!.*ssl=)"
     )
-    found = {
-        str(path.relative_to(package)) for path in package.rglob("*.py") if made.search(path.read_text())
+    modules = {
+        str(path.relative_to(package))
+        for path in package.rglob("*.py")
+        if creates_context.search(path.read_text())
     }
-    assert found == {"transport/tls/verification.py"}
+    assert modules == {"transport/tls/verification.py"}
 
 
 def server_context(pair, ca):
@@ -69,13 +71,13 @@ def client_context(pair, ca):
 
 
 def test_two_cas_with_the_same_name(tmp_path, authority, server, alice):
-    """This is the situation while a CA is replaced. Certificates do not say which of the two has issued them."""
+    """This happens during a CA rotation. The certificates do not identify which of the two CAs issued them."""
     new, bundle = Authority(tmp_path / "new"), tmp_path / "both.pem"
     bundle.write_bytes(authority.cert.read_bytes() + new.cert.read_bytes())
     new_server, new_alice = new.issue("server", cn="server"), new.issue("alice", cn="alice")
-    for one in (server, new_server):
-        for other in (alice, new_alice):
-            handshake(server_context(one, bundle), client_context(other, bundle))
+    for server_pair in (server, new_server):
+        for client_pair in (alice, new_alice):
+            handshake(server_context(server_pair, bundle), client_context(client_pair, bundle))
     for ca, refused in ((authority.cert, new_alice), (new.cert, alice)):
         with pytest.raises(ssl.SSLCertVerificationError, match=r"local issuer|self-signed"):
             handshake(server_context(server, ca), client_context(refused, bundle))
@@ -85,12 +87,8 @@ def test_two_cas_with_the_same_name(tmp_path, authority, server, alice):
     ("uses", "signs", "as_client", "as_server"),
     [
         (SERVER_AND_CLIENT, True, True, True),
-        (
-            SERVER_AND_CLIENT,
-            False,
-            True,
-            True,
-        ),  # keyUsage=keyEncipherment,dataEncipherment: many recipes have it
+        # Many guides produce keyUsage=keyEncipherment,dataEncipherment, without digitalSignature.
+        (SERVER_AND_CLIENT, False, True, True),
         (ANY, True, True, True),
         (ANY, False, True, True),
         (SERVER_ONLY, True, False, True),
@@ -99,12 +97,12 @@ def test_two_cas_with_the_same_name(tmp_path, authority, server, alice):
     ],
 )
 def test_extended_key_usage_decides(tmp_path, server, alice, authority, uses, signs, as_client, as_server):
-    one = authority.issue("one", cn="one", uses=uses, signs=signs)
-    for context, peer, is_taken in (
-        (server_context(server, authority.cert), client_context(one, authority.cert), as_client),
-        (server_context(one, authority.cert), client_context(alice, authority.cert), as_server),
+    pair = authority.issue("one", cn="one", uses=uses, signs=signs)
+    for context, peer, is_accepted in (
+        (server_context(server, authority.cert), client_context(pair, authority.cert), as_client),
+        (server_context(pair, authority.cert), client_context(alice, authority.cert), as_server),
     ):
-        if is_taken:
+        if is_accepted:
             handshake(context, peer)
         else:
             with pytest.raises(ssl.SSLCertVerificationError, match="unsuitable certificate purpose"):
@@ -136,4 +134,4 @@ verification.new_context(ssl.PROTOCOL_TLS_CLIENT)
 def test_threads_may_make_their_first_contexts_at_the_same_time():
     """Only a process's first contexts can race, and a race crashes the process. So each attempt is a new process."""
     running = [subprocess.Popen([sys.executable, "-c", THREADS]) for _ in range(3)]
-    assert [each.wait() for each in running] == [0, 0, 0]
+    assert [process.wait() for process in running] == [0, 0, 0]
