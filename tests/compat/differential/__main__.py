@@ -1,10 +1,10 @@
-"""Makes generated calls to etcd 3.5.1 and to kvstore, and compares the responses. Then runs generated command lines
+"""Sends generated requests to etcd 3.5.1 and to kvstore, and compares the responses. Then runs generated command lines
 with etcdctl and kvctl, and compares output and exit status.
 
-  python -m tests.compat.differential --calls 200000 --commands 10000
+Example: python -m tests.compat.differential --calls 200000 --commands 10000
 
-At the first difference it prints the shortest sequence of calls that shows it, or the command, and ends with exit
-status 1.
+At the first difference, it prints the command or the shortest sequence of calls that shows the difference, and exits
+with status 1.
 """
 
 import argparse
@@ -37,17 +37,17 @@ def main() -> int:
             ("calls", options.calls, pair.calls, lambda seed: find_difference(pair, seed)),
             ("commands", options.commands, programs.ran, programs.find_difference),
         ]
-        for name, wanted, made, find in parts:
+        for name, wanted, counts, find in parts:
             seed, bar = options.seed, progress.add_task(name, total=wanted)
-            while made.total() < wanted:
-                if found := find(seed):
-                    print(found)
+            while counts.total() < wanted:
+                if difference := find(seed):
+                    print(difference)
                     return 1
-                progress.update(bar, completed=min(made.total(), wanted))
+                progress.update(bar, completed=min(counts.total(), wanted))
                 seed += 1
-            for each, count in made.most_common():
-                print(f"{count:9,}  {each}")
-            print(f"{made.total():,} {name}, seeds {options.seed} to {seed - 1}, no difference")
+            for label, count in counts.most_common():
+                print(f"{count:9,}  {label}")
+            print(f"{counts.total():,} {name}, seeds {options.seed} to {seed - 1}, no difference")
     return 0
 
 

@@ -1,6 +1,5 @@
-"""Generates command lines for etcdctl and kvctl, right and wrong ones: commands, flags, arguments, variables and
-standard input. What flags a command has, etcdctl itself says.
-"""
+"""Generates valid and invalid command lines for etcdctl and kvctl, with their flags, arguments, environment variables
+and standard input. The flags of each command are read from etcdctl's help."""
 
 import re
 import subprocess
@@ -37,8 +36,9 @@ ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
     "user passwd": "USER",
     "user revoke-role": "USER ROLE",
 }
-"""The commands that end by themselves, and soon. After the last argument that a command needs, some are left out."""
-OFTEN = ("get", "get", "put", "txn", "txn", "del")
+"""Maps each command that exits quickly to the kinds of its arguments, which are keys of VALUES. The generator sometimes
+omits trailing arguments."""
+FREQUENT_COMMANDS = ("get", "get", "put", "txn", "txn", "del")
 VALUES = {
     "ACCOUNT": ("v:p", "v", "u:p", ":p", "w:p:q", ""),
     "KEY": ("a", "b", "ba", "c", "é", "", "none", "-a", "a b", "a\nb"),
@@ -78,12 +78,12 @@ OPERATIONS = (
     r"""put a 1 --ignore-value|get a --order=x|put a "1|txn|PUT a 1|get a --count-only|"""
     r"""get a --print-value-only|get a -w json|put -- -a -b|put a --ignore-lease 1|  del b  |put a	7"""
 ).split("|")
-ENDS = {
+REQUIRED_FLAGS = {
     "lease keep-alive": ["--once"],
     "user add": ["--interactive=false"],
     "user passwd": ["--interactive=false"],
 }
-"""Without these they would go on, or ask at a terminal."""
+"""Without these flags, the commands would run forever or prompt at a terminal."""
 
 
 @dataclass(frozen=True)
@@ -93,65 +93,74 @@ class CommandLine:
     variables: Mapping[str, str] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        set_ = "".join(f"{name}={value!r} " for name, value in self.variables.items())
-        return f"{set_}{' '.join(map(repr, self.words))}{f' <<< {self.stdin!r}' if self.stdin else ''}"
+        assignments = "".join(f"{name}={value!r} " for name, value in self.variables.items())
+        return f"{assignments}{' '.join(map(repr, self.words))}{f' <<< {self.stdin!r}' if self.stdin else ''}"
 
 
 @cache
 def flags(command: str) -> tuple[Mapping[str, bool], Mapping[str, bool]]:
-    """The flags of a command, and those of all commands: whether each takes no value."""
-    told = subprocess.run(
+    """Returns the flags of a command, and the global flags. Both map a name to whether the flag is boolean."""
+    help_text = subprocess.run(
         [program_path("etcdctl"), *command.split(), "--help"], capture_output=True, text=True
     ).stdout
-    own, _, common = told.partition("GLOBAL OPTIONS:")
-    both = (re.findall(r"--([\w-]+)(\[?)=", text) for text in (own, common))
-    first, second = ({name: bool(switch) for name, switch in found if name != "help"} for found in both)
+    command_flags, _, global_flags = help_text.partition("GLOBAL OPTIONS:")
+    sections = (re.findall(r"--([\w-]+)(\[?)=", text) for text in (command_flags, global_flags))
+    first, second = (
+        {name: bool(switch) for name, switch in matches if name != "help"} for matches in sections
+    )
     return first, second
 
 
 def generate(random: Random, newest: int, *, users: bool, first: bool) -> CommandLine:
-    """newest: the revision of the last put of the key "a". users: authentication is on. first: nothing has been written
-    since that put."""
-    command = "watch" if first else random.choice((*ARGUMENTS, *OFTEN * 4))
-    own, common = flags(command)
-    values = {**VALUES, "rev": (*VALUES["rev"], *(str(newest + more) for more in range(-3, 2)))}
+    """Returns a random command line.
+
+    `newest` is the revision of the last put of the key "a". `users` says that authentication is enabled. `first` says
+    that nothing has been written since that put, in which case the command is a watch.
+    """
+    command = "watch" if first else random.choice((*ARGUMENTS, *FREQUENT_COMMANDS * 4))
+    command_flags, global_flags = flags(command)
+    values = {**VALUES, "rev": (*VALUES["rev"], *(str(newest + offset) for offset in range(-3, 2)))}
     values["NUMBER"] = (*VALUES["NUMBER"], *values["rev"][-5:])
     if command == "watch":
-        # It ends with its command: after the first event.
+        # The watch exits after the first event, because the program that it runs fails.
         arguments = random.choice((["a"], ["a", "b"], ["", "--prefix"], ["a", "--prefix"]))
-        last = [f"--rev={newest}", "--", "false"]
-        own = {name: own[name] for name in ("prev-kv", "progress-notify")}
+        trailing = [f"--rev={newest}", "--", "false"]
+        command_flags = {name: command_flags[name] for name in ("prev-kv", "progress-notify")}
     else:
         arguments = [random.choice(values[kind]) for kind in ARGUMENTS[command].split()]
-        last = ENDS.get(command, [])
+        trailing = REQUIRED_FLAGS.get(command, [])
         if command != "lock" and random.random() < 0.5:
             arguments = arguments[: random.randint(0, len(arguments))]
         if random.random() < 0.04:
             arguments.append("more")
-    given = [_flag(random, name, own[name], values) for name in own if random.random() < 1.2 / len(own)]
-    known = [name for name in common if name in VALUES and name not in ("user", "password")]
+    chosen_flags = [
+        _flag(random, name, command_flags[name], values)
+        for name in command_flags
+        if random.random() < 1.2 / len(command_flags)
+    ]
+    global_names = [name for name in global_flags if name in VALUES and name not in ("user", "password")]
     variables = {}
     if random.random() < 0.5:
-        name = random.choice([*known, *["write-out"] * 5, *["hex"] * 2])
-        if random.random() < 0.2 and not common[name]:
+        name = random.choice([*global_names, *["write-out"] * 5, *["hex"] * 2])
+        if random.random() < 0.2 and not global_flags[name]:
             variables["ETCDCTL_" + name.upper().replace("-", "_")] = random.choice(VALUES[name])
         else:
-            given.append(_flag(random, name, common[name], values))
-    if users and command != "endpoint status":  # a login counts there
-        # For txn, etcdctl logs in, and then reads.
-        by = ("root:p", "u:p") if command == "txn" else ("root:p", *VALUES["user"])
-        given.append([f"--user={random.choice(by)}"])
+            chosen_flags.append(_flag(random, name, global_flags[name], values))
+    if users and command != "endpoint status":  # a login would change the status
+        # etcdctl logs in before it reads a transaction, so txn gets only valid logins.
+        logins = ("root:p", "u:p") if command == "txn" else ("root:p", *VALUES["user"])
+        chosen_flags.append([f"--user={random.choice(logins)}"])
     if random.random() < 0.03 and not first:
-        given.append([random.choice(("--nosuch", "-x", "--nosuch=1", "--prefix", "--rev"))])
+        chosen_flags.append([random.choice(("--nosuch", "-x", "--nosuch=1", "--prefix", "--rev"))])
     words, start = [*command.split(), *arguments], len(command.split())
-    at = random.randint(start, len(words))
+    position = random.randint(start, len(words))
     if command == "lock":
-        at = start  # all after the name is the program's
+        position = start  # all words after the lock's name belong to the program
     elif any(word.startswith("-") for word in arguments) and command != "watch" and random.random() < 0.7:
         words.insert(start, "--")
-        at = start
-    words[at:at] = [word for flag in given for word in flag]
-    return CommandLine((*words, *last), _stdin(random, command), variables)
+        position = start
+    words[position:position] = [word for flag in chosen_flags for word in flag]
+    return CommandLine((*words, *trailing), _stdin(random, command), variables)
 
 
 def _flag(random: Random, name: str, is_switch: bool, values: Mapping[str, Sequence[str]]) -> list[str]:

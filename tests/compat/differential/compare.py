@@ -1,8 +1,8 @@
 """Makes the same calls to etcd and to kvstore, and compares the responses.
 
-Not compared are:
+These fields are not compared:
   cluster_id, member_id, raft_term    they differ between any two clusters
-  hashes                              of different files
+  hashes                              the servers store their data differently
   the remaining TTL of a lease        the servers are asked at different moments; whether the lease exists is compared
   the order of leases in LeaseLeases  etcd sorts them by expiry, which is the same for all
 """
@@ -27,9 +27,9 @@ from tests.compat.differential.strategies import Call, call_sequences
 from tools.launcher.calls import Calls
 from tools.launcher.cluster import running_cluster
 
-EXAMPLES = 20  # sequences of one seed
+EXAMPLES = 20  # the number of call sequences per seed
 SENTINEL = b"the last event of a test"
-JSON_PATHS = {each.method.removeprefix("/etcdserverpb."): each.paths[0] for each in bindings()}
+JSON_PATHS = {binding.method.removeprefix("/etcdserverpb."): binding.paths[0] for binding in bindings()}
 NOT_COMPARED = ("cluster_id", "member_id", "raft_term")
 
 
@@ -38,7 +38,7 @@ class Difference(AssertionError):
 
 
 class Server:
-    """One of the two. tokens: of the users that have logged in."""
+    """A connection to one of the two servers. `tokens` maps each user who has logged in to their token."""
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint, self.calls = endpoint, Calls(endpoint)
@@ -47,7 +47,7 @@ class Server:
     def ask(self, call: Call) -> tuple[str, Any]:
         """Returns ("OK", response), or the code and the message of an error."""
         token = self.tokens.get(call.user, "")
-        if call.user == "?" and self.tokens:  # while authentication is off, etcd checks tokens all the same
+        if call.user == "?" and self.tokens:  # etcd checks tokens even while authentication is disabled.
             token = "forged.1"
         if call.json and call.path not in ("Auth/Authenticate", "Auth/AuthDisable"):
             return self._ask_gateway(call, token)
@@ -74,17 +74,17 @@ class Server:
             request.add_header("Authorization", token)
         try:
             with urllib.request.urlopen(request, timeout=10) as reply:
-                found = json.load(reply)
+                body = json.load(reply)
         except urllib.error.HTTPError as refusal:
             with refusal:
                 return str(refusal.code), json.load(refusal)["message"]
         for name in NOT_COMPARED:
-            found.get("header", {}).pop(name, None)
-        return "OK", found
+            body.get("header", {}).pop(name, None)
+        return "OK", body
 
     def newest_revision(self) -> int:
-        found = self.ask(Call("KV/Range", pb.RangeRequest(key=b"\0", count_only=True), user="root"))
-        return int(found[1].header.revision)
+        result = self.ask(Call("KV/Range", pb.RangeRequest(key=b"\0", count_only=True), user="root"))
+        return int(result[1].header.revision)
 
     def watch(self, request: pb.WatchCreateRequest) -> list[Any]:
         """Returns the responses and events of a watch, until it is cancelled or the event with the value SENTINEL
@@ -100,7 +100,7 @@ class Server:
                     received.append((response.watch_id, revision, *reason))
                 received += [(event.type, str(event.kv), str(event.prev_kv)) for event in response.events]
                 if not response.canceled:
-                    assert response.header.revision >= newest, "a header's revision went back"
+                    assert response.header.revision >= newest, "the header revision decreased"
                     newest = response.header.revision
                 if response.canceled or any(event.kv.value == SENTINEL for event in response.events):
                     break
@@ -124,12 +124,12 @@ def _comparable(message: Any) -> Any:
     elif isinstance(message, pb.MemberListResponse):
         message.ClearField("members")
     elif isinstance(message, pb.HashKVResponse):
-        message.hash = message.hash_revision = 0  # the second is of later releases
+        message.hash = message.hash_revision = 0  # only later etcd releases set hash_revision
     return message
 
 
 class ServerPair:
-    """Both servers. Since they were empty, they have received the same calls."""
+    """kvstore and the reference etcd. Both started empty, and have received the same calls."""
 
     def __init__(self, ours: str, reference: str) -> None:
         self.servers = Server(ours), Server(reference)
@@ -183,8 +183,12 @@ class ServerPair:
                 return [], []  # an alarm is raised: nothing can be written
         return self._threads.map(lambda server: server.watch(request), self.servers)
 
-    def clear(self, *, level: bool = False) -> None:
-        """Leaves no alarms, users, leases and keys. level: only one of them may have carried out the last call."""
+    def clear(self, *, equalize: bool = False) -> None:
+        """Removes all alarms, users, roles, leases and keys from both servers, and compacts them.
+
+        Raises Difference if their revisions differ. With `equalize`, writes to the servers until the revisions are
+        equal instead. That is needed if only one server may have executed the last call.
+        """
         for server in self.servers:
             server.tokens.clear()
             login = Call("Auth/Authenticate", pb.AuthenticateRequest(name="root", password="p"))
@@ -200,13 +204,14 @@ class ServerPair:
                 server.ask(Call("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=lease.ID)))
             server.ask(Call("KV/DeleteRange", pb.DeleteRangeRequest(key=b"\0", range_end=b"\0")))
         ours, reference = (server.newest_revision() for server in self.servers)
-        if ours != reference and level:
-            for server, behind in zip(self.servers, (reference - ours, ours - reference), strict=True):
-                for _ in range(max(behind, 0) + 1):  # at least one on each, so that both have it to delete
+        if ours != reference and equalize:
+            for server, lag in zip(self.servers, (reference - ours, ours - reference), strict=True):
+                # Each server gets at least one put, so that the next deletion creates a revision on both.
+                for _ in range(max(lag, 0) + 1):
                     server.ask(Call("KV/Put", pb.PutRequest(key=b"k")))
             return self.clear()
         if ours != reference:
-            raise Difference(f"between two tests: revision {ours} here, {reference} there")
+            raise Difference(f"between two tests: revision {ours} in kvstore, {reference} in etcd")
         self.ask_both(Call("KV/Compact", pb.CompactionRequest(revision=ours)))
         self._compacted.add(ours)
 
@@ -237,13 +242,13 @@ def find_difference(pair: ServerPair, seed: int) -> str:
         report_multiple_bugs=False,
     )
     @hypothesis.given(call_sequences)
-    def same(calls: list[Call]) -> None:
+    def responses_are_equal(calls: list[Call]) -> None:
         pair.run(calls)
 
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", hypothesis.errors.HypothesisWarning)  # of a long repr
-            same()
-    except Difference as found:
-        return "\n".join([str(found), *getattr(found, "__notes__", ())])
+            responses_are_equal()
+    except Difference as difference:
+        return "\n".join([str(difference), *getattr(difference, "__notes__", ())])
     return ""

@@ -1,6 +1,6 @@
 """Runs etcdctl and kvctl with the same command line, each on a server of its own, and compares what they print.
 
-What differs by nature is named alike first: the IDs of cluster and member, terms, endpoints and durations.
+Values that always differ, such as cluster and member IDs, endpoints and durations, are replaced with placeholders.
 """
 
 import re
@@ -25,19 +25,19 @@ CONTENT = [
     Call("KV/Put", pb.PutRequest(key=b"ba", value=b"\xff<&>", lease=0x7B)),
     Call("KV/Put", pb.PutRequest(key=b"a", value=b"2")),
 ]
-LENGTH = 15  # commands from one content on
+COMMANDS_PER_SEED = 15  # the number of commands to run before the servers are reset
 VARYING = (
     (rb"\b\d+(\.\d+)?(ms|\xc2\xb5s)", b"TOOK"),
     (rb"remaining\(\d+s\)", b"remaining"),
     (rb'("ttl":|"TTL" : |"TTL":)\d+', rb"\1 TTL"),
-    (rb"(?<=\|) +| +(?=\|)|(?<=\+)-+(?=\+)", b""),  # as wide as what is in the table
+    (rb"(?<=\|) +| +(?=\|)|(?<=\+)-+(?=\+)", b""),  # the width of a table depends on its contents
     (rb"(?i)(authRevision\W+)\d+", rb"\1REVISION"),
-    (rb"\b(?!0{8})([0-9a-f]{16}|\d{16,})\b", b"ID"),  # of a new lease
+    (rb"\b(?!0{8})([0-9a-f]{16}|\d{16,})\b", b"ID"),  # the ID of a new lease
 )
 
 
 @dataclass(frozen=True)
-class Shown:
+class Output:
     stdout: bytes
     status: int
     stderr: bytes = b""
@@ -45,21 +45,25 @@ class Shown:
 
 @dataclass(frozen=True)
 class Side:
-    """A server, as the programs name it."""
+    """A server's endpoint, and the values to hide in the output of commands that use it.
+
+    `names` holds (pattern, placeholder) pairs. A caller that hides no IDs passes bytes that never occur as `ids`.
+    """
 
     endpoint: str
     names: Sequence[tuple[bytes, bytes]]
-    ids: bytes  # as they begin a header in protobuf
+    ids: bytes  # the cluster and member IDs, serialized as the start of a protobuf header
 
-    def alike(self, text: bytes) -> bytes:
-        text = re.sub(b"(?s)(\n.)?" + re.escape(self.ids), b"IDS", text)  # with the length of their message
-        for own, common in (*self.names, *VARYING):
-            text = re.sub(own, common, text)
+    def normalize(self, text: bytes) -> bytes:
+        # also replaces the header's tag and length
+        text = re.sub(b"(?s)(\n.)?" + re.escape(self.ids), b"IDS", text)
+        for pattern, placeholder in (*self.names, *VARYING):
+            text = re.sub(pattern, placeholder, text)
         return text
 
 
 def side(server: Server) -> Side:
-    """Learns the IDs of a server."""
+    """Queries a server's IDs and addresses, and returns its Side."""
     (member,) = server.calls("Cluster/MemberList", pb.MemberListRequest()).members
     header = server.calls.range(b"a").header
     names = [
@@ -79,43 +83,44 @@ def run_etcdctl(
     stdin: bytes = b"",
     variables: Mapping[str, str] | None = None,
     program: str = "",
-) -> Shown:
-    """program: that of another release."""
+) -> Output:
+    """Runs etcdctl, and returns its normalized output. `program` is the path of another etcdctl release."""
     command = [program or program_path("etcdctl"), "--endpoints", side.endpoint, *words]
     environment = {**clean_environment(), "ETCDCTL_API": "3", **(variables or {})}
-    done = subprocess.run(command, input=stdin, capture_output=True, env=environment, timeout=20)
-    return Shown(side.alike(done.stdout), done.returncode, side.alike(done.stderr))
+    result = subprocess.run(command, input=stdin, capture_output=True, env=environment, timeout=20)
+    return Output(side.normalize(result.stdout), result.returncode, side.normalize(result.stderr))
 
 
 def run_ours(
     side: Side, words: Sequence[str], stdin: bytes = b"", variables: Mapping[str, str] | None = None
-) -> Shown:
+) -> Output:
+    """Runs kvctl in this process, and returns its normalized output."""
     status, out, err = run_kvctl(["--endpoints", side.endpoint, *words], stdin, variables)
-    return Shown(side.alike(out), status, side.alike(err))
+    return Output(side.normalize(out), status, side.normalize(err))
 
 
-# Where they differ on purpose, or their servers do: the reason, and how it shows in both exit statuses, the command,
-# what kvctl says on stderr, and what etcdctl prints.
+# The intended differences between the programs or their servers. Each reason maps to a pattern that is matched against
+# "ETCDCTL_STATUS KVCTL_STATUS COMMAND", followed by kvctl's stderr and etcdctl's output on the next lines.
 DIFFERENT = {
-    "a wrong flag: etcdctl prints its help on stdout": r"\A1 1 (?s:.)*^NAME:",
-    "a format that a command does not have is refused before anything is done": "not supported as output format",
-    "a variable that cannot be read is refused; etcdctl goes on without it": "Error: ETCDCTL_",
-    "an argument too many is refused, which etcdctl leaves aside": "too many arguments|unexpected endkey",
-    "--count-only and --print-value-only in a wrong format are refused at once": "-only is only for",
-    "of two mistakes, a wrong argument is told before a wrong format or password": r"\A([24] 128|128 4) ",
-    "a comparison needs no spaces": r'malformed comparison: c\("a"\)="0"',
-    "etcdctl has no protobuf for some answers": "marshal unsupported for type",
+    "etcdctl prints its help on stdout after an invalid flag": r"\A1 1 (?s:.)*^NAME:",
+    "kvctl rejects an unsupported format before it runs the command": "not supported as output format",
+    "kvctl rejects an invalid variable, which etcdctl ignores": "Error: ETCDCTL_",
+    "kvctl rejects an extra argument, which etcdctl ignores": "too many arguments|unexpected endkey",
+    "kvctl rejects --count-only and --print-value-only in a wrong format early": "-only is only for",
+    "kvctl reports a wrong argument before a wrong format or password": r"\A([24] 128|128 4) ",
+    "kvctl accepts a comparison without spaces": r'malformed comparison: c\("a"\)="0"',
+    "etcdctl cannot print some responses as protobuf": "marshal unsupported for type",
     "etcdctl panics": r"goroutine 1 \[running\]",
-    "etcdctl prints the first half of an answer, and then fails": "^User: .*(?s:.)*role name not found",
+    "etcdctl prints the first half of a response, and then fails": "^User: .*(?s:.)*role name not found",
     "etcdctl does not time a health check that cannot log in": '(?i:"took")( : $|:"")(?s:.)*authentication failed',
-    "etcd 3.5.1 lets everybody do more": r"\A0 [12] (lease (list|keep-alive)|compaction)(?s:.)*permission denied",
+    "etcd 3.5.1 omits some permission checks": r"\A0 [12] (lease (list|keep-alive)|compaction)(?s:.)*permission denied",
     "etcd 3.5.1 tells only root whether authentication is on": r"\A1 0 auth status(?s:.)*permission denied",
-    "what only etcdctl carried out counts in its server's auth revision": r"\A0 0 auth status(?s:.)*IDS",
+    "a command that only etcdctl executed changes etcd's auth revision": r"\A0 0 auth status(?s:.)*IDS",
 }
 
 
 class Programs:
-    """Both programs, each with its server."""
+    """Compares etcdctl, which talks to etcd, with kvctl, which talks to kvstore. `ran` counts the commands by name."""
 
     def __init__(self, pair: ServerPair) -> None:
         self._pair = pair
@@ -123,33 +128,35 @@ class Programs:
         self.ran: Counter[str] = Counter()
 
     def find_difference(self, seed: int) -> str:
-        """Runs generated command lines on equal content. Returns a description of the first that differs, or "". Ends
-        after one that only one of them may have carried out."""
+        """Runs generated command lines on equal content. Returns a description of the first difference, or "".
+
+        Stops early after a command that may have left the two servers in different states.
+        """
         random = Random(seed)
         users = random.random() < 0.25
-        self._pair.clear(level=True)
+        self._pair.clear(equalize=True)
         for call in (*CONTENT, *(SETUP if users else ())):
             self._pair.ask_both(call)
         newest = self._pair.servers[0].newest_revision()
-        for number in range(LENGTH):
+        for number in range(COMMANDS_PER_SEED):
             line = generate(random, newest, users=users, first=not number)
             theirs, ours = self._run(line)
             self.ran[line.words[0]] += 1
             same = (theirs.stdout, theirs.status) == (ours.stdout, ours.status)
             if not (same and (ours.stderr or not ours.status)):
-                said = b"\n".join((ours.stderr, theirs.stdout, theirs.stderr)).decode(errors="replace")
-                said = f"{theirs.status} {ours.status} {' '.join(line.words)}\n{said}"
-                if not re.search("|".join(DIFFERENT.values()), said, re.MULTILINE):
+                summary = b"\n".join((ours.stderr, theirs.stdout, theirs.stderr)).decode(errors="replace")
+                summary = f"{theirs.status} {ours.status} {' '.join(line.words)}\n{summary}"
+                if not re.search("|".join(DIFFERENT.values()), summary, re.MULTILINE):
                     return f"seed {seed}, command {number + 1}: {line}\n  etcdctl {theirs}\n  kvctl   {ours}"
-            only_one = not same and 0 in (theirs.status, ours.status)
-            # After lock, etcdctl leaves its lease.
-            if only_one or line.words[0] == "lock" or b"not supported as output" in theirs.stderr:
+            only_one_succeeded = not same and 0 in (theirs.status, ours.status)
+            # `etcdctl lock` leaves its lease behind.
+            if only_one_succeeded or line.words[0] == "lock" or b"not supported as output" in theirs.stderr:
                 return ""
         return ""
 
-    def _run(self, line: CommandLine) -> tuple[Shown, Shown]:
-        given = line.words, line.stdin.encode(), line.variables
-        # Sizes and addresses are those of one server.
-        same = line.words[0] in ("defrag", "endpoint", "member")
-        theirs = run_etcdctl(self._reference, *given)
-        return theirs, run_ours(self._reference if same else self._ours, *given)
+    def _run(self, line: CommandLine) -> tuple[Output, Output]:
+        arguments = line.words, line.stdin.encode(), line.variables
+        # Sizes and addresses differ between servers, so both programs send these commands to etcd.
+        use_reference = line.words[0] in ("defrag", "endpoint", "member")
+        theirs = run_etcdctl(self._reference, *arguments)
+        return theirs, run_ours(self._reference if use_reference else self._ours, *arguments)

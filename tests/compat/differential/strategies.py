@@ -20,8 +20,12 @@ NEWEST = st.none()
 
 @dataclass(frozen=True)
 class Call:
-    """path: of the method, as in KV/Put. revision: that the request asks for, relative to the newest one when the call
-    is made. user: who calls; "?" has a forged token. json: through the gateway."""
+    """One request to send to both servers.
+
+    `path` names the method, as in KV/Put. `revision`, if set, is the revision to request, relative to the newest one at
+    the time of the call. `user` is the caller, and "?" sends a forged token. `json` sends the request through the
+    gateway.
+    """
 
     path: str
     request: Any
@@ -42,7 +46,7 @@ class Call:
 
 
 def mostly(value: Any, other: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
-    """Returns value in three of four cases."""
+    """Returns a strategy that yields `value` in three of four cases, and draws from `other` otherwise."""
     return st.integers(0, 3).flatmap(lambda n: other if n == 3 else st.just(value))
 
 
@@ -80,9 +84,9 @@ puts = st.builds(
 deletes = st.builds(
     pb.DeleteRangeRequest, key=st.one_of(keys, key_or_none), range_end=mostly(b"", ends), prev_kv=flags
 )
-in_txn = deletes.filter(lambda request: request.range_end != b"\0")
-"""Without ranges to the end of all keys: etcd does not notice that such a range and a put of the same transaction
-overlap, and writes the key twice. kvstore refuses the transaction."""
+txn_deletes = deletes.filter(lambda request: request.range_end != b"\0")
+"""These exclude ranges that extend to the end of the key space. etcd does not notice that such a range overlaps a put
+in the same transaction, and writes the key twice. kvstore rejects the transaction."""
 
 
 @st.composite
@@ -109,7 +113,7 @@ def operations(depth: int) -> st.SearchStrategy[list[pb.RequestOp]]:
     kinds = [
         st.builds(pb.RequestOp, request_range=ranges),
         st.builds(pb.RequestOp, request_put=puts),
-        st.builds(pb.RequestOp, request_delete_range=in_txn),
+        st.builds(pb.RequestOp, request_delete_range=txn_deletes),
     ]
     if depth:
         kinds.append(st.builds(pb.RequestOp, request_txn=txns(depth - 1)))
@@ -119,20 +123,20 @@ def operations(depth: int) -> st.SearchStrategy[list[pb.RequestOp]]:
 
 
 def _is_supported_by_both(ops: list[pb.RequestOp]) -> bool:
-    """Whether no nested transaction may delete what an earlier one may put. etcd allows that, and writes the key
-    twice in one revision; kvstore refuses it."""
+    """Returns False if a nested transaction may delete a key that an earlier one may put. etcd allows that, and writes
+    the key twice in one revision. kvstore rejects it."""
     nested = [op for op in ops if op.HasField("request_txn")]
     return not any(
         _contains(before, "request_put") and _contains(after, "request_delete_range")
-        for place, after in enumerate(nested)
-        for before in nested[:place]
+        for index, after in enumerate(nested)
+        for before in nested[:index]
     )
 
 
 def _contains(op: pb.RequestOp, kind: str) -> bool:
-    own: str | None = op.WhichOneof("request")
-    if own != "request_txn":
-        return own == kind
+    op_kind: str | None = op.WhichOneof("request")
+    if op_kind != "request_txn":
+        return op_kind == kind
     return any(_contains(inner, kind) for inner in (*op.request_txn.success, *op.request_txn.failure))
 
 
@@ -165,10 +169,10 @@ def call(path: str, requests: st.SearchStrategy[Any], revisions: Any = NEWEST) -
     return st.builds(Call, st.just(path), requests, revisions, json=mostly(False, st.booleans()))
 
 
-# Requests that are all there is to say, or of which others would change who is in the cluster.
-FIXED = [
+# These requests are not generated, because they have few variants or other values would change the membership.
+FIXED_REQUESTS = [
     *(("Maintenance/HashKV", pb.HashKVRequest(revision=revision)) for revision in (-1, 1_000_000)),
-    *(  # an alarm for space ends by itself here
+    *(  # NOSPACE is not used, because kvstore clears that alarm automatically.
         ("Maintenance/Alarm", pb.AlarmRequest(action=action, alarm=pb.CORRUPT, memberID=7))
         for action in pb.AlarmRequest.AlarmAction.values()
     ),
@@ -184,8 +188,8 @@ FIXED = [
     ),
     ("Cluster/MemberAdd", pb.MemberAddRequest(peerURLs=["x"])),
     ("Cluster/MemberRemove", pb.MemberRemoveRequest(ID=5)),
-    ("KV/Put", pb.PutRequest(key=b"big", value=b"x" * (1600 << 10))),  # above the largest request
-    ("KV/Put", pb.PutRequest(key=b"big", value=b"x" * (2200 << 10))),  # above the largest message
+    ("KV/Put", pb.PutRequest(key=b"big", value=b"x" * (1600 << 10))),  # exceeds the request size limit
+    ("KV/Put", pb.PutRequest(key=b"big", value=b"x" * (2200 << 10))),  # exceeds the message size limit
     (
         "KV/Txn",
         pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(key=b"%d" % n)) for n in range(129)]),
@@ -204,19 +208,19 @@ other_calls = st.one_of(
     call("Lease/LeaseLeases", st.just(pb.LeaseLeasesRequest())),
     st.builds(Call, st.just("Lease/LeaseKeepAlive"), st.builds(pb.LeaseKeepAliveRequest, ID=leases)),
     call("KV/Compact", st.builds(pb.CompactionRequest), st.integers(-4, 1)),
-    # Its path in JSON is wrong up to 3.5.9.
+    # HashKV is never sent as JSON, because its path is wrong up to etcd 3.5.9.
     st.builds(Call, st.just("Maintenance/HashKV"), st.builds(pb.HashKVRequest), st.integers(-4, 1)),
-    st.sampled_from(FIXED).map(lambda fixed: Call(*fixed)),
+    st.sampled_from(FIXED_REQUESTS).map(lambda fixed: Call(*fixed)),
 )
 watch_calls = st.builds(Call, st.just("Watch/Watch"), watches, st.integers(-6, 0))
-"""One call in 80: etcd needs 100 ms for each watch that begins in the past."""
-TOO_LONG = Call("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=9_000_000_001))
-"""First of all, since under an alarm etcd says that."""
+"""Only one call in 80 is a watch, because etcd needs 100 ms for each watch that starts in the past."""
+TTL_TOO_LARGE = Call("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=9_000_000_001))
+"""This call comes first in a sequence, because etcd would report a raised alarm instead of the invalid TTL."""
 sequences = st.lists(
     st.integers(0, 79).flatmap(lambda n: other_calls if n else watch_calls), min_size=1, max_size=100
-).map(lambda calls: [TOO_LONG, *calls])
+).map(lambda calls: [TTL_TOO_LARGE, *calls])
 
-# Users and roles. Everybody's password is p at first, and root's stays so.
+# Users and roles. Every password is initially "p", and root's never changes.
 USERS, ROLES = st.sampled_from(("u", "v", "root", "nobody")), st.sampled_from(("r", "s", "nothing"))
 permissions = st.builds(
     Permission,
@@ -266,30 +270,33 @@ auth_requests = {
         range_end=st.sampled_from((b"", b"c")),
     ),
 }
-"""Without what 3.5.1 permits to everybody, or answers oddly: DIFFERENT in test_differential.py has that."""
-# Valid requests alone: etcd says what is wrong with another even to those who may not make it.
-own = {"key": st.sampled_from((b"a", b"b", b"c")), "range_end": ends}
-own_puts = st.builds(pb.PutRequest, key=own["key"])
-own_txns = st.builds(
+"""These exclude the requests that etcd 3.5.1 wrongly permits or handles oddly. See DIFFERENT in
+test_differential.py."""
+# Only valid requests are generated here, because etcd validates a request before it checks the permissions.
+valid_range = {"key": st.sampled_from((b"a", b"b", b"c")), "range_end": ends}
+valid_puts = st.builds(pb.PutRequest, key=valid_range["key"])
+valid_txns = st.builds(
     pb.TxnRequest,
-    compare=st.lists(st.builds(pb.Compare, key=own["key"]), max_size=1),
+    compare=st.lists(st.builds(pb.Compare, key=valid_range["key"]), max_size=1),
     success=st.one_of(
-        st.builds(pb.RequestOp, request_range=st.builds(pb.RangeRequest, **own)),
-        st.builds(pb.RequestOp, request_put=own_puts),
-        st.builds(pb.RequestOp, request_delete_range=st.builds(pb.DeleteRangeRequest, **own)),
+        st.builds(pb.RequestOp, request_range=st.builds(pb.RangeRequest, **valid_range)),
+        st.builds(pb.RequestOp, request_put=valid_puts),
+        st.builds(pb.RequestOp, request_delete_range=st.builds(pb.DeleteRangeRequest, **valid_range)),
     ).map(lambda operation: [operation]),
 )
 auth_calls = st.builds(
     replace,
     st.one_of(
         *(call(f"Auth/{name}", requests) for name, requests in auth_requests.items()),
-        call("KV/Range", st.builds(pb.RangeRequest, **own)),
+        call("KV/Range", st.builds(pb.RangeRequest, **valid_range)),
         call(
             "KV/Put",
-            st.one_of(own_puts, st.builds(pb.PutRequest, key=own["key"], prev_kv=flags, lease=leases)),
+            st.one_of(
+                valid_puts, st.builds(pb.PutRequest, key=valid_range["key"], prev_kv=flags, lease=leases)
+            ),
         ),
-        call("KV/DeleteRange", st.builds(pb.DeleteRangeRequest, **own, prev_kv=flags)),
-        call("KV/Txn", own_txns),
+        call("KV/DeleteRange", st.builds(pb.DeleteRangeRequest, **valid_range, prev_kv=flags)),
+        call("KV/Txn", valid_txns),
     ),
     user=st.sampled_from(("root", "root", "u", "u", "v", "", "?")),
 )

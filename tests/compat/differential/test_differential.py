@@ -1,4 +1,4 @@
-"""Generated calls are answered by kvstore as by etcd. For more of them: python -m tests.compat.differential."""
+"""kvstore and etcd respond alike to generated calls. `python -m tests.compat.differential` runs many more."""
 
 import pytest
 
@@ -15,13 +15,13 @@ CALLS, COMMANDS = scaled(1_000), scaled(100)
 
 @pytest.fixture(scope="module")
 def servers():
-    with running_servers() as made:
-        yield made
+    with running_servers() as server_pair:
+        yield server_pair
 
 
 @pytest.fixture
 def pair(servers):
-    """Generated calls leave an alarm, or authentication on."""
+    """Resets both servers, because an earlier test may have left an alarm raised or authentication enabled."""
     servers.clear()
     return servers
 
@@ -53,17 +53,19 @@ def cancel(watch_id):
     "requests",
     [
         [create(watch_id=5), create(watch_id=5)],
-        [create(), cancel(9), cancel(0)],  # there is no watch 9, and nothing is said about it
+        [create(), cancel(9), cancel(0)],  # canceling the unknown watch 9 gets no response
     ],
 )
 def test_several_requests_on_a_stream_of_watches(pair, requests):
-    told = []
+    results = []
     for server in pair.servers:
         stream = server.calls.stream("Watch/Watch", *requests)
         replies = [next(stream.responses) for _ in range(2)]
-        told.append([(each.watch_id, each.created, each.canceled, each.cancel_reason) for each in replies])
+        results.append(
+            [(reply.watch_id, reply.created, reply.canceled, reply.cancel_reason) for reply in replies]
+        )
         stream.close()
-    assert told[0] == told[1]
+    assert results[0] == results[1]
 
 
 @pytest.mark.parametrize("ttl", [-3, 0, 1])
@@ -74,30 +76,32 @@ def test_shortest_leases(pair, ttl):
     assert ours == theirs
 
 
-def by(user, path, **fields):
+def call_as(user, path, **fields):
     return Call(path, REQUESTS[f"/etcdserverpb.{path}"](**fields), user=user)
 
 
 DIFFERENT = [
     (
-        by("u", "KV/Txn", success=[pb.RequestOp(request_put=pb.PutRequest(key=b"c", lease=7))]),
-        ("PERMISSION_DENIED", "etcdserver: permission denied"),  # to write another key of the lease
+        call_as("u", "KV/Txn", success=[pb.RequestOp(request_put=pb.PutRequest(key=b"c", lease=7))]),
+        # the user may not write another key of the lease
+        ("PERMISSION_DENIED", "etcdserver: permission denied"),
     ),
     (
-        by("", "Auth/Authenticate", name="certified", password="given"),
+        call_as("", "Auth/Authenticate", name="certified", password="given"),
         ("INVALID_ARGUMENT", "etcdserver: authentication failed, invalid user ID or password"),
     ),
     (
-        by("root", "Auth/RoleGrantPermission", name="r", perm=Permission(key=b"z", range_end=b"y")),
+        call_as("root", "Auth/RoleGrantPermission", name="r", perm=Permission(key=b"z", range_end=b"y")),
         ("INVALID_ARGUMENT", "etcdserver: invalid auth management"),
     ),
     (
-        by("root", "Maintenance/Downgrade", version="3.4"),
-        ("INVALID_ARGUMENT", "etcdserver: invalid downgrade target version"),  # there is none
+        call_as("root", "Maintenance/Downgrade", version="3.4"),
+        # kvstore has no valid downgrade target
+        ("INVALID_ARGUMENT", "etcdserver: invalid downgrade target version"),
     ),
 ]
-"""Calls that etcd 3.5.1 wrongly permits or answers oddly, with kvstore's answer. tests/unit/api/test_access.py has the
-methods that it lets everybody call (CVE-2026-33413, CVE-2026-33343, CVE-2023-32082)."""
+"""Calls that etcd 3.5.1 wrongly permits or handles oddly, with kvstore's response. tests/unit/api/test_access.py covers
+the methods that etcd lets any user call (CVE-2026-33413, CVE-2026-33343, CVE-2023-32082)."""
 
 
 def test_calls_that_are_answered_differently(pair):
@@ -105,11 +109,11 @@ def test_calls_that_are_answered_differently(pair):
     permitted = Permission(permType=Permission.READWRITE, key=b"c", range_end=b"e")
     pair.run(
         [
-            by("", "Lease/LeaseGrant", ID=7, TTL=5000),
-            by("", "KV/Put", key=b"z", lease=7),
+            call_as("", "Lease/LeaseGrant", ID=7, TTL=5000),
+            call_as("", "KV/Put", key=b"z", lease=7),
             *SETUP,
-            by("root", "Auth/RoleGrantPermission", name="r", perm=permitted),
-            by("root", "Auth/UserAdd", **certified),
+            call_as("root", "Auth/RoleGrantPermission", name="r", perm=permitted),
+            call_as("root", "Auth/UserAdd", **certified),
         ]
     )
     ours, theirs = pair.servers

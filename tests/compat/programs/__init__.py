@@ -1,4 +1,4 @@
-"""Programs that people run on etcd, run on kvstore."""
+"""Runs real applications of etcd on kvstore."""
 
 import shutil
 import subprocess
@@ -10,24 +10,24 @@ from tools.launcher.waiting import wait_for
 LIMIT_S = 120.0
 
 
-def wait_until(condition, what):
-    """Returns the seconds that it took."""
+def wait_until(condition, description):
+    """Waits until the condition holds, and returns the elapsed seconds."""
     started = time.monotonic()
-    wait_for(condition, what, LIMIT_S)
+    wait_for(condition, description, LIMIT_S)
     return time.monotonic() - started
 
 
-def environment(place, packages, python=sys.executable):
-    """A Python environment with these packages, made the first time. Returns the folder of its programs."""
-    stamp = place / "complete"
+def virtual_environment(directory, packages, python=sys.executable):
+    """Creates a virtual environment with these packages unless it exists. Returns its bin directory."""
+    stamp = directory / "complete"
     if not stamp.exists():
-        shutil.rmtree(place, ignore_errors=True)
-        subprocess.run([python, "-m", "venv", place], check=True)
-        pip = [place / "bin" / "pip", "install", "--quiet", "--disable-pip-version-check"]
+        shutil.rmtree(directory, ignore_errors=True)
+        subprocess.run([python, "-m", "venv", directory], check=True)
+        pip = [directory / "bin" / "pip", "install", "--quiet", "--disable-pip-version-check"]
         subprocess.run([*pip, *packages], check=True)
         stamp.touch()
-    return place / "bin"
+    return directory / "bin"
 
 
-def told(what, seconds):
-    print(f"{what:<90}{seconds:>6.1f} s", flush=True)
+def report_duration(description, seconds):
+    print(f"{description:<90}{seconds:>6.1f} s", flush=True)

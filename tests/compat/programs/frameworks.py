@@ -1,7 +1,7 @@
-"""The Python client inside the programs that people write: python -m tests.compat.programs.frameworks
+"""Tests the Python client in common frameworks: python -m tests.compat.programs.frameworks
 
-Flask behind gunicorn with the application loaded before the fork, FastAPI with its TestClient, and a notebook's
-kernel. They are installed into .cache/frameworks, beside this checkout's own source.
+It covers Flask behind gunicorn with the application loaded before the fork, FastAPI with its TestClient, and a notebook
+kernel. They are installed into .cache/frameworks, together with an editable install of this checkout.
 """
 
 import os
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from kvstore.testing import running_member
 from kvstore.testing.member import free_port
-from tests.compat.programs import environment
+from tests.compat.programs import virtual_environment
 from tests.support.http import fetch
 from tools.launcher.waiting import wait_for
 
@@ -25,7 +25,7 @@ from kvstore.client.sync import Client
 
 app = Flask(__name__)
 client = Client(os.environ["STORE"])
-client.put("loaded-by", str(os.getpid()))  # a connection and a thread, before the fork
+client.put("loaded-by", str(os.getpid()))  # starts a connection and a thread before the fork
 
 @app.get("/")
 def count():
@@ -56,7 +56,7 @@ app = FastAPI(lifespan=lifespan)
 async def read(key: str):
     return {"value": await client.value(key, b"none")}
 
-for _ in range(2):  # an event loop each
+for _ in range(2):  # each iteration has its own event loop
     with TestClient(app) as web, Instances("api", endpoints=os.environ["STORE"]) as api:
         assert web.get("/missing").json() == {"value": "none"}
         assert [one.address for one in api] == ["127.0.0.1:8000"]
@@ -79,34 +79,34 @@ NotebookClient(book, kernel_name="python3").execute()
 """
 
 
-def flask(programs, variables, folder):
+def check_flask(bin_dir, variables, folder):
     (folder / "application.py").write_text(FLASK)
     port = free_port()
-    command = [programs / "gunicorn", "--preload", "--workers", "2", "--threads", "4"]
+    command = [bin_dir / "gunicorn", "--preload", "--workers", "2", "--threads", "4"]
     command += ["--bind", f"127.0.0.1:{port}", "application:app"]
     server = subprocess.Popen(command, cwd=folder, env=variables)
     try:
-        answers = [wait_for(lambda: fetch(f"http://127.0.0.1:{port}/")[1]).split() for _ in range(40)]
+        responses = [wait_for(lambda: fetch(f"http://127.0.0.1:{port}/")[1]).split() for _ in range(40)]
     finally:
         server.terminate()
         server.wait(20)
-    assert [int(answer[0]) for answer in answers] == list(range(1, 41))
-    workers = {answer[1] for answer in answers}
-    assert workers and answers[0][2] not in workers, "the workers are not the process that connected first"
+    assert [int(response[0]) for response in responses] == list(range(1, 41))
+    workers = {response[1] for response in responses}
+    assert workers and responses[0][2] not in workers, "the application was not loaded before the fork"
 
 
 def main():
-    programs = environment(ROOT / ".cache" / "frameworks", PACKAGES)
+    bin_dir = virtual_environment(ROOT / ".cache" / "frameworks", PACKAGES)
     with running_member() as member:
         variables = {**os.environ, "STORE": member.endpoint}
-        flask(programs, variables, member.folder)
-        print("Flask, gunicorn --preload, 2 workers of 4 threads: as it should be")
+        check_flask(bin_dir, variables, member.folder)
+        print("Flask, gunicorn --preload, 2 workers of 4 threads: passed")
         for name, program in (
             ("FastAPI, TestClient, two event loops", FASTAPI),
             ("a notebook's kernel", NOTEBOOK),
         ):
-            subprocess.run([programs / "python", "-c", program], check=True, env=variables)
-            print(f"{name}: as it should be")
+            subprocess.run([bin_dir / "python", "-c", program], check=True, env=variables)
+            print(f"{name}: passed")
     return 0
 
 

@@ -19,20 +19,21 @@ from tools.launcher.ports import free_ports
 from tools.launcher.programs import require_program
 
 VERSION = "1.34.3"
-PLACE = Path(__file__).parents[3] / ".cache" / f"kubernetes-server-{VERSION}"
+INSTALL_DIR = Path(__file__).parents[3] / ".cache" / f"kubernetes-server-{VERSION}"
 ISOLATED = "--isolated"
 ETCD_FINDING = re.compile(r"\[(?:ERROR|WARNING) ExternalEtcd\w*\].*")
 
 
-def installed():
-    if not (PLACE / "bin/kubeadm").exists():
-        create = [require_program("micromamba"), "create", "--yes", "--quiet", "--prefix", PLACE]
+def install_kubeadm():
+    if not (INSTALL_DIR / "bin/kubeadm").exists():
+        create = [require_program("micromamba"), "create", "--yes", "--quiet", "--prefix", INSTALL_DIR]
         subprocess.run([*create, "--channel", "conda-forge", f"kubernetes-server={VERSION}"], check=True)
-    return PLACE / "bin/kubeadm"
+    return INSTALL_DIR / "bin/kubeadm"
 
 
 def preflight(kubeadm, folder, external):
-    """Runs the checks, and returns kubeadm's output. Other checks than etcd's fail on a host that is no node."""
+    """Runs the checks, and returns kubeadm's output. Checks unrelated to etcd fail on a host that is not a Kubernetes
+    node."""
     common = {"apiVersion": "kubeadm.k8s.io/v1beta4"}
     node = {"name": "localhost", "criSocket": f"unix://{folder}/absent.sock", "imagePullPolicy": "Never"}
     documents = [
@@ -47,7 +48,7 @@ def preflight(kubeadm, folder, external):
     ]
     config = folder / "kubeadm.yaml"
     config.write_text("\n---\n".join(map(json.dumps, documents)))
-    done = subprocess.run(
+    result = subprocess.run(
         [kubeadm, "init", "phase", "preflight", f"--config={config}", "--dry-run", "--v=1"],
         # Without a PATH, kubeadm cannot run systemctl, modprobe or any other tool of the host.
         env={"PATH": str(folder), "HOME": str(folder), "KUBEADM_INIT_DRYRUN_DIR": str(folder)},
@@ -56,8 +57,8 @@ def preflight(kubeadm, folder, external):
         text=True,
         timeout=180,
     )
-    assert "validating the external etcd version" in done.stdout, done.stdout
-    return done.stdout
+    assert "validating the external etcd version" in result.stdout, result.stdout
+    return result.stdout
 
 
 def check(kubeadm, folder):
@@ -66,13 +67,13 @@ def check(kubeadm, folder):
     files = {"caFile": str(authority.cert), "certFile": str(client.cert), "keyFile": str(client.key)}
     flags = [*server.flags(), f"--trusted-ca-file={authority.cert}", "--client-cert-auth"]
     with running_cluster(flags=flags, prepare=lambda member: member.add_tls_port()) as cluster:
-        said = preflight(
+        output = preflight(
             kubeadm, folder, {"endpoints": [f"https://127.0.0.1:{cluster.members[0].tls_port}"], **files}
         )
-    assert not ETCD_FINDING.findall(said), said
+    assert not ETCD_FINDING.findall(output), output
     print("kubeadm accepts kvstore as its external etcd", flush=True)
-    said = preflight(kubeadm, folder, {"endpoints": [f"https://127.0.0.1:{free_ports(1)[0]}"], **files})
-    assert ETCD_FINDING.findall(said), said
+    output = preflight(kubeadm, folder, {"endpoints": [f"https://127.0.0.1:{free_ports(1)[0]}"], **files})
+    assert ETCD_FINDING.findall(output), output
     print("kubeadm rejects an endpoint without a member, so the check is in effect")
 
 
@@ -82,7 +83,7 @@ def main(arguments):
         with tempfile.TemporaryDirectory(prefix="kv-kubeadm-") as folder:
             check(arguments[1], Path(folder))
         return 0
-    kubeadm = os.path.abspath(arguments[0] if arguments else installed())
+    kubeadm = os.path.abspath(arguments[0] if arguments else install_kubeadm())
     unshare = [require_program("unshare"), "--net", *(["--map-root-user"] if os.geteuid() else [])]
     return subprocess.run([*unshare, sys.executable, "-m", __spec__.name, ISOLATED, kubeadm]).returncode
 

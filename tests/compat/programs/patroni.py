@@ -1,13 +1,13 @@
 """python -m tests.compat.programs.patroni [--server kvstore|etcd|succession]
 
-PostgreSQL under Patroni, two nodes, with three members of the store to agree in. Tells how long each takes: both
-nodes streaming; the other node writable after a SIGKILL of the primary; the same with the store's leader killed in
-the same moment; a switchover. No row that was committed and replicated may be lost. With succession the store is etcd,
-and in the end kvstore takes its place, and etcd again, of which PostgreSQL notices nothing.
+Runs two PostgreSQL nodes under Patroni on a store of three members. It reports how long these steps take: the start of
+streaming replication, a failover after the primary is killed, a failover after the primary and the store's leader are
+killed together, and a switchover. No committed and replicated row may be lost. With `succession`, the store starts as
+etcd, and is finally migrated to kvstore and back without disturbing PostgreSQL.
 
-Needs PostgreSQL (Debian: postgresql) and a Python that its user may enter: /usr/bin/python3, of which an environment
-with Patroni is made once under the directory for temporary files. PostgreSQL refuses to run as root, so its user
-runs both.
+It requires PostgreSQL (Debian: postgresql) and /usr/bin/python3. PostgreSQL refuses to run as root, so the postgres
+user runs both it and Patroni. Patroni is installed once into a virtual environment in the temporary directory, which
+that user can read.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.compat.programs import environment, told, wait_until
+from tests.compat.programs import report_duration, virtual_environment, wait_until
 from tests.support.etcd.cutover import cutover_command, restore_into_etcd
 from tests.support.http import fetch
 from tests.support.programs import argument_parser
@@ -72,7 +72,7 @@ class Node:
                     "postgresql": {"use_pg_rewind": True, "parameters": {"wal_log_hints": "on"}},
                 },
                 "initdb": ["data-checksums", {"encoding": "UTF8"}],
-                "pg_hba": [f"{who} 127.0.0.1/32 trust" for who in ("host all all", "host replication all")],
+                "pg_hba": [f"{rule} 127.0.0.1/32 trust" for rule in ("host all all", "host replication all")],
             },
             "postgresql": {
                 "listen": sql,
@@ -88,7 +88,7 @@ class Node:
             },
             "watchdog": {"mode": "off"},
         }
-        (self.folder / f"{self.name}.yml").write_text(json.dumps(settings))  # YAML holds all of JSON
+        (self.folder / f"{self.name}.yml").write_text(json.dumps(settings))  # JSON is valid YAML
 
     def start(self, programs):
         account = pwd.getpwnam(USER)
@@ -104,7 +104,7 @@ class Node:
         self.process.start()
 
     def kill(self):
-        """SIGKILL to Patroni and to the PostgreSQL it runs."""
+        """Sends SIGKILL to Patroni and its PostgreSQL."""
         self.process.close()
         pid = self.postmaster()
         if pid is not None:
@@ -113,15 +113,16 @@ class Node:
             wait_until(lambda: not Path(f"/proc/{pid}").exists(), f"{self.name}'s PostgreSQL is gone")
 
     def postmaster(self):
-        """The process id of PostgreSQL, or None. The pid file may be left over, so the process is checked as well."""
+        """Returns the process ID of PostgreSQL, or None. The pid file may be stale, so the process is checked as
+        well."""
         with contextlib.suppress(OSError, ValueError, IndexError):
             lines = (self.data / "postmaster.pid").read_text().splitlines()
             if lines[1] == str(self.data) and Path(f"/proc/{lines[0]}/cwd").resolve() == self.data.resolve():
                 return int(lines[0])
         return None
 
-    def answers(self, path):
-        """Whether Patroni says yes to a question such as primary or replica."""
+    def has_role(self, path):
+        """Returns whether a role endpoint of Patroni's REST API, such as primary or sync, responds with status 200."""
         return fetch(f"http://127.0.0.1:{self.rest_port}/{path}", timeout_s=2)[0] == 200
 
     def state(self):
@@ -131,16 +132,16 @@ class Node:
     def sql(self, text):
         """Runs a statement. Returns the output of psql. Raises CalledProcessError."""
         command = [str(self.programs / "psql"), "-X", "-At", "-h", "127.0.0.1", "-p", str(self.sql_port)]
-        done = subprocess.run(
+        result = subprocess.run(
             [*command, "-U", USER, "-d", "postgres", "-c", text],
             capture_output=True,
             text=True,
             timeout=15,
             check=True,
         )
-        return done.stdout.strip()
+        return result.stdout.strip()
 
-    def writes(self, row):
+    def try_insert(self, row):
         try:
             self.sql(f"INSERT INTO orders VALUES ({row})")
         except (subprocess.CalledProcessError, subprocess.TimeoutExpired):
@@ -148,8 +149,8 @@ class Node:
         return True
 
 
-class Story:
-    """The steps, and how long each took."""
+class Scenario:
+    """Runs the steps, and reports how long each takes."""
 
     def __init__(self, cluster, nodes, programs, *, succession):
         self.succession = succession
@@ -161,40 +162,44 @@ class Story:
     def run(self):
         for node in self.nodes:
             node.start(self.programs)
-        told("both nodes, one streaming from the other", wait_until(self.is_whole, "both nodes stream"))
+        report_duration(
+            "both nodes, one streaming from the other", wait_until(self.is_replicating, "both nodes stream")
+        )
         primary = self.primary()
         primary.sql("CREATE TABLE orders (n int PRIMARY KEY)")
-        self.order(primary)
+        self.insert_order(primary)
         self.fail_over("primary killed → the other one writes", store_too=False)
         self.fail_over("primary and the store's leader killed → the other one writes", store_too=True)
         self.switch_over()
         if self.succession:
             self.replace_store()
         count = int(self.primary().sql("SELECT count(*) FROM orders"))
-        assert count == self.rows, f"{self.rows} orders were taken, and {count} are there"
+        assert count == self.rows, f"{self.rows} rows were inserted, but {count} exist"
         print(f"{'rows written and there at the end':<90}{count:>6}")
 
     def primary_and_replica(self):
-        """When the replica has all that was committed."""
+        """Waits until the replica is synchronous, and returns the primary and the replica."""
         old = self.primary()
         other = next(node for node in self.nodes if node is not old)
-        wait_until(lambda: other.answers("sync"), f"{other.name} is the synchronous replica")
+        wait_until(lambda: other.has_role("sync"), f"{other.name} is the synchronous replica")
         return old, other
 
-    def fail_over(self, what, *, store_too):
+    def fail_over(self, description, *, store_too):
         old, other = self.primary_and_replica()
-        self.order(old)
+        self.insert_order(old)
         member = self.cluster.leader() if store_too else None
         old.kill()
         if member is not None:
             member.kill()
         self.rows += 1
-        seconds = wait_until(lambda: other.writes(self.rows), f"{other.name} takes orders")
-        told(what, seconds)
+        seconds = wait_until(lambda: other.try_insert(self.rows), f"{other.name} accepts writes")
+        report_duration(description, seconds)
         if member is not None:
             member.start()
         old.start(self.programs)
-        told("  and the old one streams again", wait_until(self.is_whole, f"{old.name} is back"))
+        report_duration(
+            "  and the old one streams again", wait_until(self.is_replicating, f"{old.name} is back")
+        )
 
     def switch_over(self):
         old, other = self.primary_and_replica()
@@ -204,43 +209,46 @@ class Story:
             [*command, "switchover", "--force", SCOPE], check=True, capture_output=True, timeout=60
         )
         self.rows += 1
-        wait_until(lambda: other.writes(self.rows), f"{other.name} takes orders")
-        told("switchover asked for → the other one writes", time.monotonic() - started)
+        wait_until(lambda: other.try_insert(self.rows), f"{other.name} accepts writes")
+        report_duration("switchover asked for → the other one writes", time.monotonic() - started)
 
     def replace_store(self):
-        """By kvstore, and by etcd again. The primary goes on, and takes orders all the time."""
+        """Migrates the store to kvstore and back to etcd. The primary must keep its role, and accept writes
+        throughout."""
         primary, timeline = self.primary(), self.primary().state()["timeline"]
 
-        def goes_on():
-            # By then a primary that has lost its key would have stepped down.
-            until = time.monotonic() + 2 * TTL_S
-            wait_until(lambda: self.order(primary) or time.monotonic() > until, "the lease's end")
+        def assert_no_failover():
+            # After two TTLs, a primary that had lost its leader key would have stepped down.
+            deadline = time.monotonic() + 2 * TTL_S
+            wait_until(
+                lambda: self.insert_order(primary) or time.monotonic() > deadline, "two TTLs have passed"
+            )
             assert self.primary().state()["timeline"] == timeline
 
         with running_successors(self.cluster) as successors, contextlib.ExitStack() as stack:
-            kill_etcd(self.cluster, lambda: self.order(primary))
+            kill_etcd(self.cluster, lambda: self.insert_order(primary))
             successors.wait_ready()
-            goes_on()
+            assert_no_failover()
             folder = primary.folder / "etcd"
             subprocess.run(
                 cutover_command(successors, restore_into_etcd(successors, folder, stack), folder), check=True
             )
-            goes_on()
+            assert_no_failover()
             self.switch_over()
 
-    def is_whole(self):
+    def is_replicating(self):
         roles = sorted(str(node.state().get("role", "")) for node in self.nodes)
         streaming = any(node.state().get("replication_state") == "streaming" for node in self.nodes)
         return roles in (["primary", "replica"], ["primary", "sync_standby"]) and streaming
 
     def primary(self):
-        primaries = [node for node in self.nodes if node.answers("primary")]
+        primaries = [node for node in self.nodes if node.has_role("primary")]
         assert len(primaries) == 1, f"{[node.name for node in primaries]} say they are primary"
         return primaries[0]
 
-    def order(self, node):
+    def insert_order(self, node):
         self.rows += 1
-        assert node.writes(self.rows), f"{node.name} does not take order {self.rows}"
+        assert node.try_insert(self.rows), f"{node.name} did not accept row {self.rows}"
 
 
 def main():
@@ -248,13 +256,15 @@ def main():
     parser.add_argument("--server", choices=("kvstore", "etcd", "succession"), default="kvstore")
     server = parser.parse_args().server
     # The newest release that is installed from Debian's packages.
-    found = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"), key=lambda path: int(path.parts[-3]))
-    postgres = Path(require_program(str(found[-1]) if found else "postgres")).parent
-    # PostgreSQL's user can enter it there.
-    place = Path(tempfile.gettempdir()) / f"kvstore-patroni-{REQUIREMENTS[0].rpartition('=')[2]}"
-    programs = environment(place, REQUIREMENTS, PYTHON)
-    with tempfile.TemporaryDirectory(prefix="kv-patroni-", ignore_cleanup_errors=True) as made:
-        folder = Path(made)
+    binaries = sorted(
+        Path("/usr/lib/postgresql").glob("*/bin/postgres"), key=lambda path: int(path.parts[-3])
+    )
+    postgres = Path(require_program(str(binaries[-1]) if binaries else "postgres")).parent
+    # The postgres user can read the temporary directory.
+    venv_dir = Path(tempfile.gettempdir()) / f"kvstore-patroni-{REQUIREMENTS[0].rpartition('=')[2]}"
+    programs = virtual_environment(venv_dir, REQUIREMENTS, PYTHON)
+    with tempfile.TemporaryDirectory(prefix="kv-patroni-", ignore_cleanup_errors=True) as temporary:
+        folder = Path(temporary)
         account = pwd.getpwnam(USER)
         os.chown(folder, account.pw_uid, account.pw_gid)
         with running_cluster("etcd" if server == "succession" else server, size=3) as cluster:
@@ -267,7 +277,7 @@ def main():
             for node in nodes:
                 node.configure()
             try:
-                Story(cluster, nodes, programs, succession=server == "succession").run()
+                Scenario(cluster, nodes, programs, succession=server == "succession").run()
             except BaseException:
                 for node in nodes:
                     text = node.process.log_tail() if node.process else "never started"

@@ -44,7 +44,7 @@ class Installation:
         return finished.stdout
 
     def client(self, endpoints, user="root"):
-        return Client([f"https://{each}" for each in endpoints], certs_dir=self.certs_of(user))
+        return Client([f"https://{endpoint}" for endpoint in endpoints], certs_dir=self.certs_of(user))
 
     def certs_of(self, user):
         return str(self.directory / "certs/clients" / user)
@@ -110,12 +110,12 @@ class Installation:
     def contents(self, member):
         """Returns the revision and all keys that a member serves, in a form that JSON preserves."""
         with self.client([member.endpoint]) as client:
-            found = client.get("", prefix=True)
+            result = client.get("", prefix=True)
         keys = {
             kv.key.decode(): [kv.value.decode(), kv.create_revision, kv.mod_revision, kv.version, kv.lease]
-            for kv in found.kvs
+            for kv in result.kvs
         }
-        return {"revision": found.header.revision, "keys": keys}
+        return {"revision": result.header.revision, "keys": keys}
 
 
 def wait_ready(member):

@@ -1,6 +1,6 @@
-"""The public interface as data: names, parameters, flags, commands, calls and paths.
+"""Describes the public interface as data: names, parameters, flags, commands, RPCs and HTTP paths.
 
-surface.json was written by this file at the newest release, and holds all that earlier releases had:
+surface.json is this module's output at the newest release, and includes the interface of all earlier releases:
 python -m tests.compat.released.surface > tests/compat/released/surface.json
 """
 
@@ -24,20 +24,20 @@ MODULES = (
 PACKAGES = ("client", "discovery", "testing", "pb")
 """Programs may import any module in these packages of kvstore, so none may disappear."""
 MADE_BY_CLIENT = {"Watch", "LeaseSession"}
-"""Their constructors take parts of the client, and nobody else calls them."""
+"""The constructors of these classes are not public, because only the client calls them."""
 
 
-def of_module(name):
-    """Public names, with the parameters of functions and of classes' public methods."""
+def describe_module(name):
+    """Returns a module's public names, with the parameters of its functions and of its classes' public methods."""
     module = importlib.import_module(name)
     names = getattr(module, "__all__", None) or [
-        each
-        for each, value in vars(module).items()
-        if not each.startswith("_")
+        attribute
+        for attribute, value in vars(module).items()
+        if not attribute.startswith("_")
         and getattr(value, "__module__", name) == name
         and not inspect.ismodule(value)
     ]
-    return {each: of_object(getattr(module, each)) for each in sorted(names)}
+    return {attribute: describe_object(getattr(module, attribute)) for attribute in sorted(names)}
 
 
 def modules():
@@ -45,11 +45,11 @@ def modules():
     names = ["kvstore.rpc", "kvstore.demo.webserver"]
     for package in (importlib.import_module(f"kvstore.{name}") for name in PACKAGES):
         names += [package.__name__]
-        names += [each.name for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")]
+        names += [module.name for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")]
     return sorted(name for name in (*names, *MOVED) if importlib.import_module(name))
 
 
-def of_object(value):
+def describe_object(value):
     if inspect.isclass(value):
         methods = {
             name: parameters(getattr(value, name))
@@ -66,46 +66,51 @@ def of_object(value):
 
 def parameters(function):
     try:
-        found = inspect.signature(function).parameters.values()
+        declared = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):
         return None
-    return [one.name for one in found if one.name not in ("self", "cls")]
+    return [parameter.name for parameter in declared if parameter.name not in ("self", "cls")]
 
 
-def of_command(command, context):
-    told = {
-        "options": sorted(option for one in command.params for option in (*one.opts, *one.secondary_opts))
+def describe_command(command, context):
+    description = {
+        "options": sorted(
+            option for parameter in command.params for option in (*parameter.opts, *parameter.secondary_opts)
+        )
     }
     if isinstance(command, click.Group):
         commands = {}
         for name in command.list_commands(context):
-            found = command.get_command(context, name)
-            commands[name] = of_command(found, click.Context(found, parent=context, info_name=name))
-        told["commands"] = commands
-    return told
+            subcommand = command.get_command(context, name)
+            commands[name] = describe_command(
+                subcommand, click.Context(subcommand, parent=context, info_name=name)
+            )
+        description["commands"] = commands
+    return description
 
 
 def surface():
     return {
-        "python": {name: of_module(name) for name in MODULES},
+        "python": {name: describe_module(name) for name in MODULES},
         "modules": modules(),
         "kvstore": sorted({*FLAGS, *WITHOUT_EFFECT}),
-        "kvctl": of_command(root, click.Context(root)),
+        "kvctl": describe_command(root, click.Context(root)),
         "calls": calls(),
         "paths": sorted(table()),
     }
 
 
 def calls():
-    found = []
+    paths = []
     for name in "etcdserverpb v3lockpb v3electionpb health readiness quota changes".split():
         descriptor = importlib.import_module(f"kvstore.pb.{name}_pb2").DESCRIPTOR
         for service in descriptor.services_by_name.values():
-            found += [f"/{service.full_name}/{method.name}" for method in service.methods]
-    return sorted(found)
+            paths += [f"/{service.full_name}/{method.name}" for method in service.methods]
+    return sorted(paths)
 
 
 if __name__ == "__main__":
-    for part, found in sorted(surface().items()):  # a line for each, so that a diff shows which changed
-        print("{" if part == "calls" else ",", json.dumps(part), ":", json.dumps(found, sort_keys=True))
+    # one line per part, so that a diff shows which part changed
+    for part, value in sorted(surface().items()):
+        print("{" if part == "calls" else ",", json.dumps(part), ":", json.dumps(value, sort_keys=True))
     print("}")

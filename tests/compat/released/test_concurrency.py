@@ -49,7 +49,7 @@ async def test_a_waiter_that_is_cancelled_or_expires_leaves_the_queue(endpoints)
         await holder.acquire()
         tasks = [asyncio.create_task(turn.acquire()) for turn in (cancelled, expired)]
         await until_queued(client, "queue/", 3)
-        await client.get("queue/")  # both have their responses by now
+        await client.get("queue/")  # after this round trip, both waiters have their responses
         tasks[0].cancel()
         await asyncio.wait(tasks[:1])
         assert not (await client.get(cancelled.key)).kvs

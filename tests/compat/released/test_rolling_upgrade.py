@@ -31,7 +31,7 @@ class Load:
         self._stopping = threading.Event()
         self._counts = [0] * len(functions)
         self._pool = ThreadPoolExecutor(len(functions))
-        self._threads = [self._pool.submit(self._run, *each) for each in enumerate(functions)]
+        self._threads = [self._pool.submit(self._run, *numbered) for numbered in enumerate(functions)]
 
     def _run(self, index, function):
         while not self._stopping.is_set():
@@ -117,7 +117,9 @@ class Deployment:
 def version_of(member):
     """Returns the version that a member logged at its last start."""
     [version] = {
-        each for each in (RELEASE_VERSION, VERSION) if any(f'"{each}"' in line for line in member.lines)
+        candidate
+        for candidate in (RELEASE_VERSION, VERSION)
+        if any(f'"{candidate}"' in line for line in member.lines)
     }
     return version
 

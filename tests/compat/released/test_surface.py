@@ -1,4 +1,4 @@
-"""Whatever a program was written against keeps working in every later version."""
+"""Every name, parameter, flag, RPC and path of a release still exists in this version."""
 
 import json
 import pkgutil
@@ -27,9 +27,11 @@ def test_missing_name_is_detected():
 
 def test_missing_module_is_detected(monkeypatch):
     walk = pkgutil.walk_packages
-    gone = "kvstore.client.recipes.lock"
-    monkeypatch.setattr(pkgutil, "walk_packages", lambda *at: [one for one in walk(*at) if one.name != gone])
-    assert list(missing(json.loads(RELEASED.read_text())["modules"], modules(), "")) == [f": {gone}"]
+    removed = "kvstore.client.recipes.lock"
+    monkeypatch.setattr(
+        pkgutil, "walk_packages", lambda *args: [module for module in walk(*args) if module.name != removed]
+    )
+    assert list(missing(json.loads(RELEASED.read_text())["modules"], modules(), "")) == [f": {removed}"]
 
 
 def test_a_moved_module_is_the_same_object_under_its_released_name():
@@ -43,13 +45,13 @@ def test_helpers_of_the_first_release_are_still_in_their_module():
 
 
 def missing(released, present, where):
-    """A line for everything that was there and is not."""
+    """Yields a description of each entry of `released` that `present` lacks. `where` is the dotted path so far."""
     if isinstance(released, dict):
         for name, value in released.items():
-            place = f"{where}.{name}".lstrip(".")
+            path = f"{where}.{name}".lstrip(".")
             if not isinstance(present, dict) or name not in present:
-                yield place
+                yield path
             else:
-                yield from missing(value, present[name], place)
+                yield from missing(value, present[name], path)
     elif isinstance(released, list):
         yield from (f"{where}: {name}" for name in released if name not in (present or ()))

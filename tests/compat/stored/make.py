@@ -1,14 +1,14 @@
-"""Makes a folder of files as one version stores them, by running that version:
+"""Generates the stored files of one version, by running that version:
 
     git clone . /tmp/version && git -C /tmp/version checkout 7951e67
     python -m tests.compat.stored.make /tmp/version tests/compat/stored/format-1
 
-stopped.tar.xz    a data directory, the member ended by SIGTERM
-killed.tar.xz     the same store and some writes more, the member killed: the last are in its log alone
-snapshot.db.xz    a snapshot of the same store, by that version's kvctl
-held.json         what the member served then, and who it was, for each of the three
+stopped.tar.xz    the data directory of a member that was stopped with SIGTERM
+killed.tar.xz     the same store after more writes and a SIGKILL; the last writes are only in the log
+snapshot.db.xz    a snapshot of the stopped state, saved by that version's kvctl
+held.json         the contents and the identity that the member served, for "stopped" and for "killed"
 
-The ports are fixed, as the data directory tells them.
+The ports are fixed, because the data directory records them.
 """
 
 import json
@@ -42,33 +42,33 @@ FLAGS = (
     ),
 )
 ENDPOINT = CLIENT.removeprefix("http://")
-COMPACTED = 44  # by populate()
+COMPACTED = 44  # the revision at which populate() compacts
 INSTANCE = b"/kvstore/services/web/127.0.0.1:9000"
 
 
 def served(calls):
-    """Everything, as JSON has it."""
+    """Returns the cluster's identity and contents, in the form of held.json."""
     members = calls("Cluster/MemberList", pb.MemberListRequest(), pb.MemberListResponse)
-    found = {
+    state = {
         "cluster": f"{members.header.cluster_id:x}",
         "members": [f"{member.ID:x} {member.name} {list(member.peerURLs)}" for member in members.members],
-        **{name: _short(value) for name, value in asdict(contents(calls, COMPACTED)).items()},
+        **{name: _abbreviate(value) for name, value in asdict(contents(calls, COMPACTED)).items()},
     }
-    return json.loads(json.dumps(found))
+    return json.loads(json.dumps(state))
 
 
-def _short(value):
-    """Each item on a line of its own, and a character that is repeated for long told as such."""
+def _abbreviate(value):
+    """Converts a value to one string per item, and abbreviates long runs of one character."""
     if isinstance(value, list):
-        return [_short(each) for each in value]
+        return [_abbreviate(item) for item in value]
     if isinstance(value, dict):
-        return [_short(each) for each in sorted(value.items())]
+        return [_abbreviate(item) for item in sorted(value.items())]
     return re.sub(r"(.)\1{99,}", lambda run: f"({run[1]} * {len(run[0])})", repr(value))
 
 
 def main(source, target):
-    made = Path(target)
-    made.mkdir(parents=True)
+    target_dir = Path(target)
+    target_dir.mkdir(parents=True)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         command = [sys.executable, "-m", "kvstore", "--data-dir", str(folder / "data"), *FLAGS]
@@ -90,31 +90,33 @@ def main(source, target):
         announcer = subprocess.Popen([*announce, "--ttl=24h", "--grace=24h"], cwd=source)
         while not any(kv.key == INSTANCE for kv in calls.range_all().kvs):
             time.sleep(0.1)
-        held = {"stopped": served(calls)}
+        expected = {"stopped": served(calls)}
         subprocess.run([*kvctl, "snapshot", "save", str(folder / "snapshot.db")], cwd=source, check=True)
-        announcer.kill()  # it would withdraw what it announced
+        announcer.kill()  # SIGTERM would withdraw the instance
         announcer.wait()
         member.signal(signal.SIGTERM)
         member.process.wait()
-        pack(folder / "data", made / "stopped.tar.xz")
+        pack(folder / "data", target_dir / "stopped.tar.xz")
         start()
         for number in range(20):
             calls.put(b"late%d" % (number % 7), b"%d" % number, 7)
         calls.delete(b"late3")
-        held["killed"] = served(calls)
+        expected["killed"] = served(calls)
         member.kill()
         calls.close()
-        pack(folder / "data", made / "killed.tar.xz")
-        (made / "snapshot.db.xz").write_bytes(lzma.compress((folder / "snapshot.db").read_bytes(), preset=9))
-    (made / "held.json").write_text(json.dumps(held, indent=1) + "\n")
+        pack(folder / "data", target_dir / "killed.tar.xz")
+        (target_dir / "snapshot.db.xz").write_bytes(
+            lzma.compress((folder / "snapshot.db").read_bytes(), preset=9)
+        )
+    (target_dir / "held.json").write_text(json.dumps(expected, indent=1) + "\n")
 
 
 def pack(folder, path):
     with tarfile.open(path, "w:xz", preset=9) as packed:
-        packed.add(folder, "data", filter=_of_nobody)
+        packed.add(folder, "data", filter=_without_owner)
 
 
-def _of_nobody(entry):
+def _without_owner(entry):
     entry.uid = entry.gid = 0
     entry.uname = entry.gname = ""
     return entry

@@ -24,7 +24,7 @@ from pathlib import Path
 
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission
-from tests.compat.stored.make import PEER, _of_nobody, _short
+from tests.compat.stored.make import PEER, _abbreviate, _without_owner
 from tests.support.etcd.snapshots import leases_of, populate, roles_of, users_of
 from tools.launcher.cluster import Member
 from tools.launcher.ports import free_ports
@@ -59,14 +59,16 @@ IDLE_S = 35
 
 def state(calls):
     """Returns the revision, keys, leases, users and roles that a member serves, in the form of expected.json."""
-    found = calls.range_all()
-    keys = [(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in found.kvs]
+    result = calls.range_all()
+    keys = [
+        (kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in result.kvs
+    ]
     return {
-        "revision": found.header.revision,
-        "keys": _short(keys),
-        "leases": _short(leases_of(calls)),
-        "users": _short(users_of(calls)),
-        "roles": _short(roles_of(calls)),
+        "revision": result.header.revision,
+        "keys": _abbreviate(keys),
+        "leases": _abbreviate(leases_of(calls)),
+        "users": _abbreviate(users_of(calls)),
+        "roles": _abbreviate(roles_of(calls)),
     }
 
 
@@ -122,8 +124,8 @@ class Recording:
         self.member.calls.put(b"checkpoint", name.encode())
         time.sleep(QUIET_S)
         now = datetime.fromtimestamp(time.time() + self.shift_s, UTC).isoformat(timespec="milliseconds")
-        found = state(self.member.calls)
-        self.checkpoints.append({"name": name, "time": now.replace("+00:00", "Z"), "state": found})
+        served = state(self.member.calls)
+        self.checkpoints.append({"name": name, "time": now.replace("+00:00", "Z"), "state": served})
         time.sleep(QUIET_S)
         if not is_last:
             self.member.calls.delete(b"checkpoint")
@@ -179,7 +181,7 @@ def record(source, target, kind):
             recording.member.close()
         with tarfile.open(target / f"{kind}.tar.xz", "w:xz", preset=9) as packed:
             for path in (*sorted(directory.glob("archive*")), directory / "data"):
-                packed.add(path, path.name, filter=_of_nobody)
+                packed.add(path, path.name, filter=_without_owner)
         return recording.checkpoints
 
 

@@ -16,7 +16,7 @@ import tempfile
 from pathlib import Path
 
 from tests.compat.released.secure_cluster import Installation, export, wait_ready
-from tests.compat.stored.make import _of_nobody
+from tests.compat.stored.make import _without_owner
 from tests.compat.stored.make_archive import RELATIVE_URL
 from tools.launcher.process import Process
 from tools.launcher.programs import KVCTL
@@ -64,7 +64,7 @@ def main(commit):
         target.mkdir()
         with tarfile.open(target / "member.tar.xz", "w:xz", preset=9) as packed:
             for part in ("certs", "data", "archive"):
-                packed.add(directory / part, part, filter=_of_nobody)
+                packed.add(directory / part, part, filter=_without_owner)
     (target / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
 
 

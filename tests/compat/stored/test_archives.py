@@ -29,7 +29,7 @@ class Stored:
         with tarfile.open(fixture / f"{kind}.tar.xz") as packed:
             packed.extractall(directory)
         expected = json.loads((fixture / "expected.json").read_text())[kind]
-        return cls(directory, {each["name"]: each for each in expected})
+        return cls(directory, {checkpoint["name"]: checkpoint for checkpoint in expected})
 
     @property
     def url(self):
@@ -44,9 +44,9 @@ class Stored:
         member = member_of([program_path("kvstore")], data_dir)
         try:
             member.serve()
-            found = state(member.calls)
+            served = state(member.calls)
             assert_passwords(member.calls)
-            return found
+            return served
         finally:
             member.close()
 

@@ -1,4 +1,4 @@
-"""This version opens what earlier ones stored, and serves all of it."""
+"""This version opens the data directories and snapshots of earlier versions, and serves all their contents."""
 
 import json
 import lzma
@@ -19,14 +19,14 @@ FORMATS = sorted(Path(__file__).parent.glob("format-*"))
 
 @pytest.mark.parametrize("stored", FORMATS, ids=lambda path: path.name)
 def test_stored_data_is_read_completely(stored, tmp_path):
-    held = json.loads((stored / "held.json").read_text())
+    expected = json.loads((stored / "held.json").read_text())
     for kind in ("stopped", "killed"):
         with tarfile.open(stored / f"{kind}.tar.xz") as packed:
             packed.extractall(tmp_path / kind)
-        assert opened(tmp_path / kind / "data") == held[kind]
+        assert served_from(tmp_path / kind / "data") == expected[kind]
     snapshot = tmp_path / "snapshot.db"
     snapshot.write_bytes(lzma.decompress((stored / "snapshot.db.xz").read_bytes()))
-    assert opened(restored(snapshot)) == held["stopped"]
+    assert served_from(restored(snapshot)) == expected["stopped"]
 
 
 @pytest.mark.parametrize("stored", FORMATS, ids=lambda path: path.name)
@@ -37,7 +37,7 @@ def test_a_stored_directory_is_saved_without_starting_a_member(stored, tmp_path)
     before = database.read_bytes()
     output_of(KVCTL, "snapshot", "save", str(snapshot), f"--data-dir={tmp_path}/data")
     assert database.read_bytes() == before
-    assert opened(restored(snapshot)) == json.loads((stored / "held.json").read_text())["stopped"]
+    assert served_from(restored(snapshot)) == json.loads((stored / "held.json").read_text())["stopped"]
 
 
 def restored(snapshot):
@@ -49,7 +49,7 @@ def restored(snapshot):
     return data_dir
 
 
-def opened(data_dir):
+def served_from(data_dir):
     """Starts a member on a stored data directory, with new addresses. Returns everything that it serves."""
     client, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
     command = [program_path("kvstore"), "--data-dir", str(data_dir), "--name=stored"]
@@ -60,10 +60,10 @@ def opened(data_dir):
     member.start()
     try:
         member.wait_ready()
-        found = served(calls)
+        contents = served(calls)
         assert "k, bytes" in output_of(KVCTL, f"--endpoints={client}", "quota", "get", "k")
         assert_passwords(calls)
-        return found
+        return contents
     finally:
         member.stop()
         calls.close()

@@ -1,13 +1,13 @@
 """python -m tests.compat.programs.kubernetes.api_server PROGRAM [--server kvstore|etcd|succession|PATH]
 
-Kubernetes' API server on three members of the store, over TLS, with Secrets encrypted in it. Tells how long each step
-takes: objects of every kind, thousands in pages, watches, compaction, Events that expire, heartbeats of nodes while the
-store's leader is killed, and all members killed. With succession the store is etcd first; kvstore takes its place while
-the nodes go on, and etcd again.
+Runs the Kubernetes API server on a store of three members, with TLS and encrypted Secrets, and reports how long each
+step takes. The steps cover several kinds of object, paginated lists of thousands of objects, watches, compaction,
+expiring Events, node heartbeats while the store's leader is killed, and a restart of all members. With `succession`,
+the store starts as etcd, and is migrated to kvstore and back while the heartbeats continue.
 
-build.sh beside this file builds a kube-apiserver from Debian's source package. build_newest.sh builds the newest API
-server that Debian has all parts of, apiextensions-apiserver: it serves objects of kinds that its users define.
-conda-forge's package kubernetes-server has a recent kube-apiserver.
+build.sh in this directory builds a kube-apiserver from Debian's source package. build_newest.sh builds
+apiextensions-apiserver, which serves only custom resources, and is the newest API server whose dependencies are all in
+Debian. conda-forge's package kubernetes-server has a recent kube-apiserver.
 """
 
 import base64
@@ -26,7 +26,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.compat.programs import LIMIT_S, told, wait_until
+from tests.compat.programs import LIMIT_S, report_duration, wait_until
 from tests.support.etcd.cutover import cutover_command, restore_into_etcd
 from tests.support.programs import argument_parser, run_kvctl
 from tests.support.successors import kill_etcd, running_successors
@@ -77,8 +77,8 @@ BOX_DEFINITION = {
 }
 
 
-class Refused(Exception):
-    """The API server's answer is an error."""
+class ApiError(Exception):
+    """The API server responded with an error."""
 
     def __init__(self, code, text):
         super().__init__(f"{code}: {text}")
@@ -86,20 +86,23 @@ class Refused(Exception):
 
 
 class Api:
-    """Calls to the API server, as JSON. Every thread has a connection of its own."""
+    """A JSON client of the API server, with one connection per thread."""
 
     def __init__(self, port, authority, user):
         self._port = port
-        self._trust = client_context(authority)
-        self._trust.load_cert_chain(user.cert, user.key)
+        self._tls_context = client_context(authority)
+        self._tls_context.load_cert_chain(user.cert, user.key)
         self._thread = threading.local()
 
-    def __call__(self, method, path, body=None, kind="application/json"):
-        """The decoded answer. Raises Refused, or OSError or HTTPException where there is none."""
+    def __call__(self, method, path, body=None, content_type="application/json"):
+        """Returns the decoded response. Raises ApiError for an error status, and OSError or HTTPException if there is
+        no response."""
         connection = getattr(self._thread, "connection", None) or self._connect()
         self._thread.connection = connection
         try:
-            connection.request(method, path, None if body is None else json.dumps(body), self._headers(kind))
+            connection.request(
+                method, path, None if body is None else json.dumps(body), self._headers(content_type)
+            )
             reply = connection.getresponse()
             text = reply.read()
         except (OSError, http.client.HTTPException):
@@ -107,23 +110,23 @@ class Api:
             self._thread.connection = None
             raise
         if reply.status >= 400:
-            raise Refused(reply.status, text.decode(errors="replace")[:1000])
+            raise ApiError(reply.status, text.decode(errors="replace")[:1000])
         return json.loads(text) if text[:1] == b"{" else text.decode()
 
     def watch(self, path, **query):
-        """Events until timeoutSeconds have passed, or the caller has enough."""
+        """Yields watch events until timeoutSeconds have passed."""
         connection = self._connect()
-        asked = urllib.parse.urlencode({"watch": 1, "timeoutSeconds": 100, **query})
+        query_string = urllib.parse.urlencode({"watch": 1, "timeoutSeconds": 100, **query})
         with contextlib.closing(connection):
-            connection.request("GET", f"{path}?{asked}", headers=self._headers("application/json"))
+            connection.request("GET", f"{path}?{query_string}", headers=self._headers("application/json"))
             reply = connection.getresponse()
             if reply.status >= 400:
-                raise Refused(reply.status, reply.read().decode(errors="replace"))
+                raise ApiError(reply.status, reply.read().decode(errors="replace"))
             while line := reply.readline():
                 yield json.loads(line)
 
     def pages(self, path, size):
-        """The pages of a list; each is asked for when it is needed."""
+        """Yields the pages of a list, and requests each one only when it is needed."""
         token = ""
         while True:
             page = self("GET", f"{path}?" + urllib.parse.urlencode({"limit": size, "continue": token}))
@@ -132,30 +135,32 @@ class Api:
             if not token:
                 return
 
-    def tried(self, *call):
-        """The decoded answer; None if it is an error."""
-        with contextlib.suppress(Refused):
+    def try_call(self, *call):
+        """Returns the decoded response, or None for an error status."""
+        with contextlib.suppress(ApiError):
             return self(*call)
 
-    def refuses(self, code, method, path, body=None, kind="application/json"):
+    def fails_with(self, code, method, path, body=None, content_type="application/json"):
         try:
-            self(method, path, body, kind)
-        except Refused as refused:
-            assert refused.code == code, refused
+            self(method, path, body, content_type)
+        except ApiError as error:
+            assert error.code == code, error
             return True
         return False
 
     def is_ready(self, path):
         try:
             return bool(self("GET", path) == "ok")
-        except (Refused, OSError, http.client.HTTPException):
+        except (ApiError, OSError, http.client.HTTPException):
             return False
 
     def _connect(self):
-        return http.client.HTTPSConnection("127.0.0.1", self._port, timeout=LIMIT_S, context=self._trust)
+        return http.client.HTTPSConnection(
+            "127.0.0.1", self._port, timeout=LIMIT_S, context=self._tls_context
+        )
 
-    def _headers(self, kind):
-        return {"Content-Type": kind, "Accept": "application/json"}
+    def _headers(self, content_type):
+        return {"Content-Type": content_type, "Accept": "application/json"}
 
 
 @dataclass
@@ -181,7 +186,7 @@ class ApiServer:
         return Path(self.program).name == "apiextensions-apiserver"
 
     def start(self, store):
-        """store: the flags that say where etcd is."""
+        """Starts the API server. `store` holds its --etcd-* flags."""
         serving = self.authority.issue("kube-apiserver")
         self.process.command = [
             self.program,
@@ -199,12 +204,12 @@ class ApiServer:
     def _core(self):
         accounts = self.authority.issue("service-accounts")
         encryption = self.folder / "encryption.json"
-        encryption.write_text(json.dumps(ENCRYPTION))  # YAML holds all of JSON
+        encryption.write_text(json.dumps(ENCRYPTION))  # JSON is valid YAML
         return [
             f"--event-ttl={EVENT_TTL_S}s",
             f"--encryption-provider-config={encryption}",
             "--advertise-address=127.0.0.1",
-            "--endpoint-reconciler-type=none",  # the address of a Service may not be of the loopback
+            "--endpoint-reconciler-type=none",  # a Service must not have a loopback address
             "--authorization-mode=RBAC",
             "--service-cluster-ip-range=10.0.0.0/24",
             "--service-account-issuer=https://kubernetes.default.svc",
@@ -213,33 +218,34 @@ class ApiServer:
         ]
 
     def _without_core(self):
-        """It asks another API server about everything but objects, and there is none."""
-        nobody = self.folder / "nobody.json"
+        """Returns the flags for apiextensions-apiserver. It normally delegates authentication, authorization and
+        admission to a kube-apiserver, which does not exist here."""
+        kubeconfig = self.folder / "nobody.json"
         cluster = {"name": "none", "cluster": {"server": "http://127.0.0.1:1"}}
         context = {"name": "none", "context": {"cluster": "none", "user": "none"}}
         settings = {"clusters": [cluster], "contexts": [context], "current-context": "none"}
-        nobody.write_text(json.dumps(settings))
+        kubeconfig.write_text(json.dumps(settings))
         admissions = "NamespaceLifecycle,MutatingAdmissionWebhook,ValidatingAdmissionWebhook"
         return [
-            *(f"--{what}kubeconfig={nobody}" for what in ("", "authentication-", "authorization-")),
+            *(f"--{prefix}kubeconfig={kubeconfig}" for prefix in ("", "authentication-", "authorization-")),
             "--authentication-skip-lookup",
             f"--disable-admission-plugins={admissions},ValidatingAdmissionPolicy,MutatingAdmissionPolicy",
         ]
 
     def wait_ready(self):
         def ready():
-            assert self.process.is_running, "kube-apiserver has ended"
+            assert self.process.is_running, "kube-apiserver has exited"
             return self.api.is_ready("/healthz/etcd" if self.has_custom_kinds_only else "/readyz")
 
         return wait_until(ready, "the API server is ready")
 
 
-def named(name, **more):
-    return {"metadata": {"name": name}, **more}
+def named(name, **fields):
+    return {"metadata": {"name": name}, **fields}
 
 
-def version_of(thing):
-    return int(thing["metadata"]["resourceVersion"])
+def version_of(resource):
+    return int(resource["metadata"]["resourceVersion"])
 
 
 class Store:
@@ -251,7 +257,7 @@ class Store:
         self._client = authority.issue("kube-apiserver-etcd-client", cn="kube-apiserver-etcd-client")
 
     def secure(self, member):
-        """Makes it serve the API server over TLS; the tests' own calls go to the plain port."""
+        """Adds a TLS port for the API server to a member. The test's own requests use the plaintext port."""
         member.add_tls_port()
         flags = ["--client-cert-auth", f"--trusted-ca-file={self._authority.cert}", *self._member.flags()]
         member.command = [*member.command, *flags]
@@ -278,11 +284,11 @@ class Store:
         return out
 
 
-class Story:
-    """The steps, and how long each took."""
+class Scenario:
+    """Runs the steps and times them. Each step returns a summary for the report."""
 
     def __init__(self, server, store, cluster, objects, successors):
-        """successors: ends what takes the cluster's place."""
+        """`successors` is an ExitStack that stops the clusters that replace the original one."""
         self._successors = successors
         self.server = server
         self.api = server.api
@@ -290,33 +296,37 @@ class Story:
         self.cluster = cluster
         self.objects = objects
         custom = server.has_custom_kinds_only
-        self.things, self.beats, self.kind = (BOXES, BOXES, BOX) if custom else (CONFIGS, LEASES, {})
+        self.objects_path, self.heartbeats_path, self.kind = (
+            (BOXES, BOXES, BOX) if custom else (CONFIGS, LEASES, {})
+        )
 
     def run(self, *, succession):
         self.server.start(self.store.api_server_flags(self.cluster))
-        told("API server ready", self.server.wait_ready())
+        report_duration("API server ready", self.server.wait_ready())
         assert self.api.is_ready("/healthz/etcd")
-        core = () if self.server.has_custom_kinds_only else (self.changes, self.secret, self.events_expire)
-        own = (self.custom_objects, self.many, self.compaction)
-        ends = (*((self.succession,) if succession else ()), self.leader_killed, self.all_killed)
-        for step in (*core, *own, *ends):
+        core_steps = (
+            () if self.server.has_custom_kinds_only else (self.changes, self.secret, self.events_expire)
+        )
+        common_steps = (self.custom_objects, self.many_objects, self.compaction)
+        failure_steps = (*((self.succession,) if succession else ()), self.leader_killed, self.all_killed)
+        for step in (*core_steps, *common_steps, *failure_steps):
             started = time.monotonic()
-            said = step()
-            told(f"{step.__name__.replace('_', ' ')}: {said}", time.monotonic() - started)
+            summary = step()
+            report_duration(f"{step.__name__.replace('_', ' ')}: {summary}", time.monotonic() - started)
 
     def changes(self):
         self.api("POST", "/api/v1/namespaces", named("shop"))
-        made = self.api("POST", CONFIGS, named("prices", data={"apple": "1"}))
-        assert self.api.refuses(409, "POST", CONFIGS, named("prices"))
-        changed = self.api("PUT", f"{CONFIGS}/prices", {**made, "data": {"apple": "2"}})
-        assert version_of(changed) > version_of(made)
-        assert self.api.refuses(409, "PUT", f"{CONFIGS}/prices", {**made, "data": {"apple": "3"}})
+        created = self.api("POST", CONFIGS, named("prices", data={"apple": "1"}))
+        assert self.api.fails_with(409, "POST", CONFIGS, named("prices"))
+        changed = self.api("PUT", f"{CONFIGS}/prices", {**created, "data": {"apple": "2"}})
+        assert version_of(changed) > version_of(created)
+        assert self.api.fails_with(409, "PUT", f"{CONFIGS}/prices", {**created, "data": {"apple": "3"}})
         applied = named("prices", apiVersion="v1", kind="ConfigMap", data={"apple": "4"})
-        path, kind = f"{CONFIGS}/prices?fieldManager=till", "application/apply-patch+yaml"
-        assert self.api.refuses(409, "PATCH", path, applied, kind)
-        assert self.api("PATCH", f"{path}&force=true", applied, kind)["data"] == {"apple": "4"}
+        path, content_type = f"{CONFIGS}/prices?fieldManager=till", "application/apply-patch+yaml"
+        assert self.api.fails_with(409, "PATCH", path, applied, content_type)
+        assert self.api("PATCH", f"{path}&force=true", applied, content_type)["data"] == {"apple": "4"}
         self.api("DELETE", f"{CONFIGS}/prices")
-        assert self.api.refuses(404, "GET", f"{CONFIGS}/prices")
+        assert self.api.fails_with(404, "GET", f"{CONFIGS}/prices")
         return "create, update, apply, delete, and their conflicts"
 
     def secret(self):
@@ -330,23 +340,24 @@ class Story:
 
     def custom_objects(self):
         self.api("POST", CRDS, BOX_DEFINITION)
-        wait_until(lambda: self.api.tried("GET", BOXES), "the new kind is served")
+        wait_until(lambda: self.api.try_call("GET", BOXES), "the new kind is served")
         first = named("first", **BOX, spec={"size": 1})
-        wait_until(lambda: self.api.tried("POST", BOXES, first), "the first object of the new kind")
+        wait_until(lambda: self.api.try_call("POST", BOXES, first), "the first object of the new kind")
         patch = {"spec": {"size": 2}}
         self.api("PATCH", f"{BOXES}/first", patch, "application/merge-patch+json")
-        assert [each["spec"] for each in self.api("GET", BOXES)["items"]] == [{"size": 2}]
+        assert [item["spec"] for item in self.api("GET", BOXES)["items"]] == [{"size": 2}]
         self.api("DELETE", f"{BOXES}/first")
-        return "of a kind that was defined first"
+        return "define a kind, then create, patch, list and delete an object"
 
-    def many(self):
-        """Written by several clients, watched meanwhile, and read in pages that are all of one moment."""
-        begun = version_of(self.api("GET", self.things))
+    def many_objects(self):
+        """Several clients create objects while a watch follows them. All pages of a list must then show the same
+        revision."""
+        start_version = version_of(self.api("GET", self.objects_path))
         names = {f"item-{number:05}" for number in range(self.objects)}
 
         def follow():
             seen = {}
-            for event in self.api.watch(self.things, resourceVersion=begun):
+            for event in self.api.watch(self.objects_path, resourceVersion=start_version):
                 assert event["type"] == "ADDED", event
                 seen[event["object"]["metadata"]["name"]] = version_of(event["object"])
                 if seen.keys() >= names:
@@ -355,37 +366,37 @@ class Story:
             return list(seen.values())
 
         def write(name):
-            self.api("POST", self.things, named(name, **self.kind, data={"n": name}))
+            self.api("POST", self.objects_path, named(name, **self.kind, data={"n": name}))
 
         with ThreadPoolExecutor(CLIENTS + 1) as pool:
             following = pool.submit(follow)
             list(pool.map(write, sorted(names)))
             versions = following.result(LIMIT_S)
         assert versions == sorted(versions)
-        pages = self.api.pages(self.things, 500)
+        pages = self.api.pages(self.objects_path, 500)
         first = next(pages)
-        self.api("POST", self.things, named("zzz-later", **self.kind))
+        self.api("POST", self.objects_path, named("zzz-later", **self.kind))
         rest = list(pages)
         assert {version_of(page) for page in rest} == {version_of(first)}
-        listed = [each["metadata"]["name"] for page in (first, *rest) for each in page["items"]]
+        listed = [item["metadata"]["name"] for page in (first, *rest) for item in page["items"]]
         assert listed == sorted(names)
-        assert len(self.api("GET", self.things)["items"]) == len(names) + 1
+        assert len(self.api("GET", self.objects_path)["items"]) == len(names) + 1
         return f"{len(names)} objects written, watched, and read in {1 + len(rest)} pages"
 
     def compaction(self):
-        """A list that began too long ago cannot go on, and says so."""
-        token = self.api("GET", f"{self.things}?limit=10")["metadata"]["continue"]
-        following = f"{self.things}?" + urllib.parse.urlencode({"limit": 10, "continue": token})
-        assert self.api("GET", following)["items"]
-        wait_until(lambda: self.api.refuses(410, "GET", following), "the old list has expired")
+        """Continuing a list whose revision has been compacted fails with status 410."""
+        token = self.api("GET", f"{self.objects_path}?limit=10")["metadata"]["continue"]
+        next_page = f"{self.objects_path}?" + urllib.parse.urlencode({"limit": 10, "continue": token})
+        assert self.api("GET", next_page)["items"]
+        wait_until(lambda: self.api.fails_with(410, "GET", next_page), "the old list has expired")
         return "an old list is refused with 410"
 
     def events_expire(self):
-        about = {"kind": "ConfigMap", "namespace": "shop", "name": "zzz-later"}
-        event = named("seen", involvedObject=about, reason="Seen", message="seen", type="Normal")
+        involved = {"kind": "ConfigMap", "namespace": "shop", "name": "zzz-later"}
+        event = named("seen", involvedObject=involved, reason="Seen", message="seen", type="Normal")
         self.api("POST", f"{SHOP}/events", event)
         assert self.api("GET", f"{SHOP}/events/seen")["reason"] == "Seen"
-        wait_until(lambda: self.api.refuses(404, "GET", f"{SHOP}/events/seen"), "the Event has expired")
+        wait_until(lambda: self.api.fails_with(404, "GET", f"{SHOP}/events/seen"), "the Event has expired")
         return f"after {EVENT_TTL_S} s or a little more"
 
     def leader_killed(self):
@@ -399,55 +410,57 @@ class Story:
         return self.heartbeats_during(kill)
 
     def succession(self):
-        """The API server is not restarted, and a watch of its goes on."""
-        watched = self.api.watch(self.things, resourceVersion=version_of(self.api("GET", self.things)))
+        """Migrates to kvstore and back. The API server is not restarted, and an open watch continues."""
+        watched = self.api.watch(
+            self.objects_path, resourceVersion=version_of(self.api("GET", self.objects_path))
+        )
         names = (event["object"]["metadata"]["name"] for event in watched)
 
         def check_watch(name):
-            self.api("POST", self.things, named(name, **self.kind))
+            self.api("POST", self.objects_path, named(name, **self.kind))
             assert name in names, "the watch has ended"
 
-        check_watch("zzz-before")  # which opens it
+        check_watch("zzz-before")  # the first read opens the watch
         successors = self._successors.enter_context(running_successors(self.cluster))
 
-        def succeed():
+        def migrate_to_kvstore():
             kill_etcd(self.cluster, lambda: time.sleep(1))
             successors.wait_ready()
 
-        def go_back():
+        def migrate_to_etcd():
             subprocess.run(cutover_command(successors, self.cluster, folder), check=True)
 
-        said = []
+        summaries = []
         folder = successors.members[0].data_dir.parent / "back"
-        for change, name in ((succeed, "zzz-kvstore"), (go_back, "zzz-etcd")):
-            if change is go_back:
+        for change, name in ((migrate_to_kvstore, "zzz-kvstore"), (migrate_to_etcd, "zzz-etcd")):
+            if change is migrate_to_etcd:
                 self.cluster = restore_into_etcd(successors, folder, self._successors, self.store.secure)
-            said.append(self.heartbeats_during(change))
+            summaries.append(self.heartbeats_during(change))
             check_watch(name)
         assert self.server.process.is_running
-        return ", back: ".join(said)
+        return ", back: ".join(summaries)
 
     def heartbeats_during(self, action):
-        """Nodes renew their Leases all the time. What was confirmed must be there afterwards."""
+        """Runs the action while nodes continuously renew their Leases. No acknowledged renewal may be lost."""
         nodes = [f"node-{number}" for number in range(CLIENTS)]
-        over = threading.Event()
+        stop = threading.Event()
 
         def heartbeats(node):
-            """How many were confirmed, and the longest time between two."""
+            """Returns the number of renewals, and the longest pause between two of them in seconds."""
             spec = {"holderIdentity": node, "leaseTransitions": 0}
             try:
-                lease = self.api("POST", self.beats, named(node, **self.kind, spec=spec))
-            except Refused:  # it is there from an earlier step
-                lease = self.read_again(f"{self.beats}/{node}")
+                lease = self.api("POST", self.heartbeats_path, named(node, **self.kind, spec=spec))
+            except ApiError:  # an earlier step has created it
+                lease = self.read_with_retries(f"{self.heartbeats_path}/{node}")
             longest, last = 0.0, time.monotonic()
-            while not over.is_set():
+            while not stop.is_set():
                 count = lease["spec"]["leaseTransitions"] + 1
                 try:
                     spec = {**lease["spec"], "leaseTransitions": count}
-                    lease = self.api("PUT", f"{self.beats}/{node}", {**lease, "spec": spec})
-                except Refused as refused:
-                    assert refused.code in (409, 500, 503, 504), refused
-                    lease = self.read_again(f"{self.beats}/{node}")
+                    lease = self.api("PUT", f"{self.heartbeats_path}/{node}", {**lease, "spec": spec})
+                except ApiError as error:
+                    assert error.code in (409, 500, 503, 504), error
+                    lease = self.read_with_retries(f"{self.heartbeats_path}/{node}")
                     assert lease["spec"]["leaseTransitions"] in (count - 1, count), "a heartbeat was lost"
                     continue
                 longest, last = max(longest, time.monotonic() - last), time.monotonic()
@@ -455,49 +468,53 @@ class Story:
             return lease["spec"]["leaseTransitions"], longest
 
         with ThreadPoolExecutor(len(nodes)) as pool:
-            beating = [pool.submit(heartbeats, node) for node in nodes]
+            futures = [pool.submit(heartbeats, node) for node in nodes]
             try:
                 time.sleep(2)
                 action()
                 time.sleep(2)
             finally:
-                over.set()
-            counted = [each.result() for each in beating]
-        for node, (count, _) in zip(nodes, counted):
-            assert self.api("GET", f"{self.beats}/{node}")["spec"]["leaseTransitions"] == count
-        longest = max(pause for _, pause in counted)
-        return f"{sum(count for count, _ in counted)} heartbeats, longest pause {longest:.1f} s"
+                stop.set()
+            results = [future.result() for future in futures]
+        for node, (count, _) in zip(nodes, results):
+            assert self.api("GET", f"{self.heartbeats_path}/{node}")["spec"]["leaseTransitions"] == count
+        longest = max(pause for _, pause in results)
+        return f"{sum(count for count, _ in results)} heartbeats, longest pause {longest:.1f} s"
 
     def all_killed(self):
-        before = self.everything()
+        before = self.all_objects()
         for member in self.cluster.members:
             member.kill()
-        wait_until(lambda: not self.api.is_ready("/healthz/etcd"), "the API server misses its store")
+        wait_until(lambda: not self.api.is_ready("/healthz/etcd"), "the API server reports etcd as unhealthy")
         for member in self.cluster.members:
             member.start()
         self.cluster.wait_ready()
-        seconds = wait_until(lambda: self.api.is_ready("/healthz/etcd"), "the API server has its store back")
-        assert self.everything() == before
-        self.api("POST", self.things, named("zzz-after", **self.kind))
-        wait_until(lambda: self._is_watched("zzz-after"), "a watch tells of changes again")
+        seconds = wait_until(
+            lambda: self.api.is_ready("/healthz/etcd"), "the API server reports etcd as healthy"
+        )
+        assert self.all_objects() == before
+        self.api("POST", self.objects_path, named("zzz-after", **self.kind))
+        wait_until(lambda: self._is_watched("zzz-after"), "a watch delivers changes again")
         return f"healthy {seconds:.1f} s after the members"
 
     def _is_watched(self, name):
-        """Whether a new watch is told of a change of this ConfigMap. It is not if its start is compacted just then,
-        or while the API server fills its cache."""
-        watched = self.api.watch(self.things, resourceVersion=version_of(self.api("GET", self.things)))
+        """Returns whether a new watch receives a change of this object. It does not if its start revision has just been
+        compacted, or while the API server fills its cache."""
+        watched = self.api.watch(
+            self.objects_path, resourceVersion=version_of(self.api("GET", self.objects_path))
+        )
         patch = {"data": {"at": str(time.time())}}
-        self.api("PATCH", f"{self.things}/{name}", patch, "application/merge-patch+json")
-        with contextlib.suppress(Refused):
+        self.api("PATCH", f"{self.objects_path}/{name}", patch, "application/merge-patch+json")
+        with contextlib.suppress(ApiError):
             event = next(watched)
             return event["type"] == "MODIFIED" and event["object"]["metadata"]["name"] == name
         return False
 
-    def read_again(self, path):
-        return wait_for(lambda: self.api.tried("GET", path), path, LIMIT_S)
+    def read_with_retries(self, path):
+        return wait_for(lambda: self.api.try_call("GET", path), path, LIMIT_S)
 
-    def everything(self):
-        """The objects that this program made."""
+    def all_objects(self):
+        """Returns the objects that this program has created, by path."""
         core = ("/api/v1/namespaces", CONFIGS, f"{SHOP}/secrets", LEASES)
         paths = (CRDS, BOXES, *(() if self.server.has_custom_kinds_only else core))
         return {path: self.api("GET", path)["items"] for path in paths}
@@ -510,22 +527,26 @@ def main():
         "--server", default="kvstore", help="kvstore, etcd, succession, or the path of another etcd"
     )
     parser.add_argument("--objects", type=int, default=3000, help="how many ConfigMaps (default 3000)")
-    given = parser.parse_args()
-    program = shutil.which(given.program)
+    options = parser.parse_args()
+    program = shutil.which(options.program)
     if program is None:
-        how = Path(__file__).with_name("build.sh")
-        parser.error(f"there is no program {given.program}; {how} FOLDER builds one from Debian's source")
-    with tempfile.TemporaryDirectory(prefix="kv-kubernetes-", ignore_cleanup_errors=True) as made:
-        folder = Path(made)
+        build_script = Path(__file__).with_name("build.sh")
+        parser.error(
+            f"there is no program {options.program}; {build_script} FOLDER builds one from Debian's source"
+        )
+    with tempfile.TemporaryDirectory(prefix="kv-kubernetes-", ignore_cleanup_errors=True) as temporary:
+        folder = Path(temporary)
         authority = Authority(folder)
         store = Store(authority)
         server = ApiServer(program, folder, authority)
-        succession = given.server == "succession"
+        succession = options.server == "succession"
         with (
-            running_cluster("etcd" if succession else given.server, size=3, prepare=store.secure) as cluster,
+            running_cluster(
+                "etcd" if succession else options.server, size=3, prepare=store.secure
+            ) as cluster,
             contextlib.ExitStack() as successors,
         ):
-            story = Story(server, store, cluster, given.objects, successors)
+            story = Scenario(server, store, cluster, options.objects, successors)
             try:
                 story.run(succession=succession)
             except BaseException:
