@@ -1,1 +1,1 @@
-"""Denial-of-service attacks on a member, what they cost it, and whether others are served meanwhile."""
+"""Tests that limits bound the cost of denial-of-service attacks, and that other clients are still served."""

@@ -1,7 +1,7 @@
-"""Denial-of-service attacks on HTTP/2 servers, against a member that the test has started. Each ends by itself.
+"""Well-known denial-of-service attacks on HTTP/2 servers, for use against a member that the test has started.
 
-They have the names under which they are known. kvstore/transport/wire/limits.py has the limits that stop them.
-"""
+Each attack has its customary name and stops after a bounded time. kvstore/transport/wire/limits.py defines the limits
+that defend against them."""
 
 import asyncio
 import contextlib
@@ -24,11 +24,11 @@ from kvstore.transport.wire.messages import PREFIX
 ATTACK_S = float(os.environ.get("ABUSE_SECONDS", "1"))
 RANGE, PUT, WATCH = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"
 LARGE_RANGE = RangeRequest(key=b"large/", range_end=b"large0").SerializeToString()
-"""Reads the keys that the test has written, about 1 MiB."""
+"""A request for the keys that the test has written. The response is about 1 MiB."""
 
 
 class HostileConnection:
-    """An HTTP/2 connection that sends any frames. It reads the responses, and forgets them."""
+    """An HTTP/2 connection that sends arbitrary frames and discards the responses."""
 
     def __init__(self, reader, writer, window=h2.DEFAULT_WINDOW, *, reads=True):
         self._writer, self._encoder, self._next = writer, Encoder(), 1
@@ -40,7 +40,7 @@ class HostileConnection:
         self._writer.write(data)
 
     async def flush(self):
-        """Waits until everything was written. Returns False if the member has ended the connection."""
+        """Waits until the write buffer has drained. Returns False if the member has closed the connection."""
         with contextlib.suppress(ConnectionError, TimeoutError):
             async with asyncio.timeout(ATTACK_S):
                 await self._writer.drain()
@@ -87,8 +87,8 @@ async def connected(endpoint, **options):
 
 
 def flood(step, count=100):
-    """Returns an attack that repeats a step as fast as possible for ATTACK_S. When the member ends the connection,
-    the attack opens a new one. count: steps between two flushes."""
+    """Returns an attack that repeats `step` as fast as possible for ATTACK_S, and flushes after every `count` steps.
+    The attack reconnects whenever the member closes the connection."""
 
     async def attack(endpoint):
         until = time.monotonic() + ATTACK_S
@@ -127,7 +127,7 @@ def continuation(connection):
 def hpack_bomb(connection):
     """Adds a large header to the HPACK table, and refers to it thousands of times."""
     stream = connection.new_stream()
-    insert = b"\x40\x01x\x7f\xe1\x1e" + b"v" * 4000  # x: 4,000 bytes, kept
+    insert = b"\x40\x01x\x7f\xe1\x1e" + b"v" * 4000  # adds header "x" with a 4,000-byte value to the table
     connection.write(frame(h2.HEADERS, h2.END_HEADERS | h2.END_STREAM, stream, insert + b"\xbe" * 12_000))
 
 
@@ -152,8 +152,8 @@ def huffman(connection):
     connection.write(frame(h2.CONTINUATION, h2.END_HEADERS, stream, block[at:]))
 
 
-async def requests_of_much(endpoint, **options):
-    """Requests 1 MiB 2,000 times, and takes nothing of it."""
+async def unread_responses(endpoint, **options):
+    """Sends 2,000 requests for 1 MiB each. `options` determine how the connection avoids receiving the responses."""
     async with connected(endpoint, **options) as connection:
         connection.write(frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(h2.WINDOW_MAX - h2.DEFAULT_WINDOW)))
         for _ in range(2_000):
@@ -205,8 +205,8 @@ ATTACKS = {
     "CONTINUATION flood": flood(continuation, 1),
     "HPACK bomb": flood(hpack_bomb, 10),
     "Huffman-coded headers": flood(huffman, 1),
-    "zero window": partial(requests_of_much, window=0),
-    "socket that is not read": partial(requests_of_much, window=h2.WINDOW_MAX, reads=False),
+    "zero window": partial(unread_responses, window=0),
+    "socket that is not read": partial(unread_responses, window=h2.WINDOW_MAX, reads=False),
     "10,000 idle streams": idle_streams,
     "half-open connections": half_open,
     "requests without an end": endless_requests,

@@ -17,7 +17,7 @@ from tools.launcher.cluster import running_cluster
 pytestmark = pytest.mark.deep
 
 GROWTH_MAX_MB = 64.0
-KEYS, VALUE_BYTES = 1_000, 1_000  # that attacks.LARGE_RANGE reads
+KEYS, VALUE_BYTES = 1_000, 1_000  # the data that attacks.LARGE_RANGE reads
 
 
 @pytest_asyncio.fixture(loop_scope="module", scope="module")
@@ -27,8 +27,8 @@ async def member():
         yield cluster.members[0]
 
 
-def highest_mb(process):
-    """The most resident memory since its clear_refs was written to."""
+def peak_mb(process):
+    """Returns the peak resident memory of a process in MiB, since the last reset through /proc/PID/clear_refs."""
     return int(re.search(r"VmHWM:\s+(\d+)", (process / "status").read_text())[1]) / 1024
 
 
@@ -37,11 +37,11 @@ def highest_mb(process):
 async def test_attacks_use_little_memory_and_other_clients_are_served(name, member):
     other_client = await RawConnection.connect(member.endpoint)
     put = PutRequest(key=b"other client", value=b"v").SerializeToString()
-    await other_client.ask(PUT, put)  # waits until the member has recovered from the attack before
+    await other_client.ask(PUT, put)  # waits until the member has recovered from the previous attack
     process, served = Path("/proc") / str(member.process.pid), 0
     (process / "clear_refs").write_text("5")
-    before = highest_mb(process)
-    # A process of its own, so that it does not slow down the client that measures.
+    before = peak_mb(process)
+    # The attack runs in a separate process, so that it does not slow down the other client.
     command = [sys.executable, "-m", "tests.integration.abuse.attacks", name, member.endpoint]
     attack = asyncio.ensure_future((await asyncio.create_subprocess_exec(*command)).wait())
     while not attack.done():
@@ -51,4 +51,4 @@ async def test_attacks_use_little_memory_and_other_clients_are_served(name, memb
     other_client.close()
     assert await attack == 0
     assert served > 20
-    assert highest_mb(process) - before < GROWTH_MAX_MB
+    assert peak_mb(process) - before < GROWTH_MAX_MB

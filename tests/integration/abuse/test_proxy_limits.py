@@ -152,7 +152,9 @@ async def start(endpoint, tmp_path):
             routes = [f"{site}.example"]
             await stack.enter_async_context(announce(site, address=address, routes=routes, endpoints=client))
         yield start_proxy
-        assert not [line for each in started for line in each.lines if re.search("Traceback|ejected", line)]
+        assert not [
+            line for program in started for line in program.lines if re.search("Traceback|ejected", line)
+        ]
 
 
 async def until_closed(streams, first=b"", trickle=b""):
@@ -237,7 +239,7 @@ async def test_header_sizes(start, scheme):
 
     accepted = [headers(1, 16384), headers(127, 10), headers(4, 16000), get("/" + "x" * 16000)]
     rejected = [headers(1, 16385), headers(128, 10), headers(5, 14000), get("/" + "x" * 16384)]
-    assert [await proxy.status(each) for each in accepted + rejected] == [200] * 4 + [400] * 4
+    assert [await proxy.status(request) for request in accepted + rejected] == [200] * 4 + [400] * 4
 
 
 async def test_oversized_handshake_is_rejected(start):
@@ -299,7 +301,8 @@ async def test_memory_is_bounded_at_the_expense_of_the_greediest_client(start, s
         with contextlib.suppress(ConnectionError):
             _, greedy = await proxy.connect(is_raw=kind == "handshakes")
             greedy.write(data)
-            await asyncio.sleep(len(data) / 20e6)  # the limit is exceeded by what arrives between two checks
+            # The proxy checks its memory periodically, so data that arrives between two checks can exceed the limit.
+            await asyncio.sleep(len(data) / 20e6)
     await proxy.program.wait_line(f"closing connections from {GREEDY}: .* {MEMORY_MIB // 2} MiB")
     await proxy.check_other_client()
     assert not reader.at_eof() and reader.exception() is None

@@ -32,14 +32,14 @@ TICK_S = 0.1
 
 
 @dataclass
-class Written:
-    """The observations of the clients. Times are Unix times."""
+class Observations:
+    """The requests and results that the clients observed. Times are Unix times."""
 
     acknowledged: dict[bytes, float] = field(default_factory=dict)
     """The time at which each key was acknowledged. No key is written twice."""
     sent: dict[bytes, float] = field(default_factory=dict)
     states: dict[int, dict[bytes, bytes]] = field(default_factory=dict)
-    """All keys and their values, at some revisions."""
+    """Maps each revision that a client read to all keys and values at that revision."""
     requests: list[tuple[float, float]] = field(default_factory=list)
     """The start and end of every write request."""
 
@@ -56,63 +56,64 @@ class Written:
         return max([moment, *(ended for started, ended in self.requests if started <= moment)])
 
 
-async def write(endpoints, name, written):
+async def write(endpoints, name, observed):
     """Writes new keys that are never deleted, and other keys that are deleted repeatedly."""
     number = 0
     async with Client(endpoints, timeout_s=5) as client:
         while True:
             key, number = b"w/%s/%d" % (name, number), number + 1
-            written.sent[key] = time.time()
+            observed.sent[key] = time.time()
             try:
-                await written.timed(client.put(key, b"%d" % number))
-                written.acknowledged[key] = time.time()
+                await observed.timed(client.put(key, b"%d" % number))
+                observed.acknowledged[key] = time.time()
                 if number % 5 == 0:
-                    await written.timed(client.put(b"x/%s" % name, b"%d" % number))
+                    await observed.timed(client.put(b"x/%s" % name, b"%d" % number))
                 if number % 15 == 0:
-                    await written.timed(client.delete(b"x/", prefix=True))
+                    await observed.timed(client.delete(b"x/", prefix=True))
             except ClientError:
                 await asyncio.sleep(0.02)
 
 
-async def read(endpoints, written):
+async def read(endpoints, observed):
     async with Client(endpoints) as client:
         while True:
             with contextlib.suppress(ClientError):
-                found = await client.get("", prefix=True)
-                written.states[found.revision] = {kv.key: kv.value for kv in found.kvs}
+                response = await client.get("", prefix=True)
+                observed.states[response.revision] = {kv.key: kv.value for kv in response.kvs}
             await asyncio.sleep(0.05)
 
 
 def kill_all(members):
     """Kills the members and their child processes, like a power failure."""
-    doomed = []
+    pids = []
     for member in members:
-        doomed += [member.process.pid, *children(member)]
-    for pid in doomed:
+        pids += [member.process.pid, *children(member)]
+    for pid in pids:
         os.kill(pid, signal.SIGKILL)
     for member in members:
         member.wait_exit()
 
 
 def contents(folder, archive, **moment):
-    """Restores a moment, and returns its revision and its keys and values."""
+    """Restores the archive into `folder` at a revision or time. Returns the restored revision and the keys and
+    values."""
     config = configuration(
         name="default", data_dir=str(folder), initial_cluster="", token="", peer_urls="http://127.0.0.1:1"
     )
-    made = restore(Moment(archive, **moment), config, UNCHANGED)
+    restored = restore(Moment(archive, **moment), config, UNCHANGED)
     machine = open_machine(str(folder / "member" / "db"))
     try:
         reply = RangeResponse.FromString(machine.range(RangeRequest(key=b"\0", range_end=b"\0"))[1])
-        return made.revision, {kv.key: kv.value for kv in reply.kvs}
+        return restored.revision, {kv.key: kv.value for kv in reply.kvs}
     finally:
         machine.abandon()
 
 
-async def load(cluster, archive, written, seconds, *, changes_leader):
+async def load(cluster, archive, observed, seconds, *, changes_leader):
     """Writes for about `seconds`, kills all members under load, and returns the Unix time of the kill."""
-    tasks = [asyncio.create_task(read(cluster.endpoints, written))]
+    tasks = [asyncio.create_task(read(cluster.endpoints, observed))]
     for number in range(WRITERS):
-        tasks.append(asyncio.create_task(write(cluster.endpoints, b"%d" % number, written)))
+        tasks.append(asyncio.create_task(write(cluster.endpoints, b"%d" % number, observed)))
     try:
         end = asyncio.get_running_loop().time() + seconds
         if changes_leader:
@@ -122,8 +123,8 @@ async def load(cluster, archive, written, seconds, *, changes_leader):
             await asyncio.sleep(0.1)
             leader.start()
             await asyncio.to_thread(cluster.wait_ready)
-        count = len(written.acknowledged)
-        await until(lambda: len(written.acknowledged) > count + 50, "further writes")
+        count = len(observed.acknowledged)
+        await until(lambda: len(observed.acknowledged) > count + 50, "further writes")
         revision = cluster.members[0].calls.range(b"any").header.revision
         await until(lambda: is_archived_up_to(archive, revision), "the current leader to archive its log")
         await asyncio.sleep(end - asyncio.get_running_loop().time())
@@ -144,7 +145,7 @@ def has_base(archive):
 
 
 def is_archived_up_to(archive, revision):
-    histories = [each.history for each in archive.open()[1].values()]
+    histories = [stored.history for stored in archive.open()[1].values()]
     return any(segment.revision >= revision for history in histories for segment in history.segments)
 
 
@@ -163,43 +164,46 @@ def put_into_segment(member, archive, key, value):
 
 
 def run(folder, seed, moments):
-    """Kills a cluster under load, and checks the restores of its newest state, and of `moments` revisions and times."""
-    rng, written = random.Random(seed), Written()
+    """Kills a cluster under load, and checks restores of the newest state, of `moments` random revisions, and of
+    `moments` random times."""
+    rng, observed = random.Random(seed), Observations()
     archive = Archive(f"file://{folder}/archive")
     flags = [*QUICK_ELECTIONS, "--archive-url", archive.url]
     with running_cluster(size=3, flags=flags, directory=folder) as cluster:
         wait_for(lambda: has_base(archive), "a first base snapshot")
         killed = asyncio.run(
-            load(cluster, archive, written, rng.uniform(1.5, 5), changes_leader=bool(seed % 2))
+            load(cluster, archive, observed, rng.uniform(1.5, 5), changes_leader=bool(seed % 2))
         )
-    found, problems = verify(archive, lambda done, whole: None)
+    histories, problems = verify(archive, lambda done, total: None)
     assert problems == []
-    (span,) = found[-1].history.spans()
+    (span,) = histories[-1].history.spans()
     revision, newest = contents(folder / "newest", archive)
-    missing = [at for key, at in written.acknowledged.items() if key not in newest]
+    missing = [at for key, at in observed.acknowledged.items() if key not in newest]
     first_missing = min(missing, default=killed)
     behind_s = killed - first_missing
-    after_gap = [key for key in newest if written.sent.get(key, 0) > first_missing]
+    after_gap = [key for key in newest if observed.sent.get(key, 0) > first_missing]
     assert not after_gap, f"restored although an earlier write is missing: {after_gap[:3]}"
     first = span.base.revision
-    for wanted in rng.sample([each for each in written.states if first <= each <= revision], moments):
-        got = contents(folder / f"revision-{wanted}", archive, revision=wanted)
-        assert got == (wanted, written.states[wanted]), f"revision {wanted}"
+    for wanted in rng.sample(
+        [candidate for candidate in observed.states if first <= candidate <= revision], moments
+    ):
+        restored = contents(folder / f"revision-{wanted}", archive, revision=wanted)
+        assert restored == (wanted, observed.states[wanted]), f"revision {wanted}"
     for number in range(moments):
         at = rng.randint(span.base.time_ms, span.end.time_ms) / 1000
         state = contents(folder / f"time-{number}", archive, at_ms=round(at * 1000))[1]
-        latest = written.settled_at(at + TIME_STEP_S) + TICK_S + 0.001
-        early = [key for key in state if written.sent.get(key, 0) > latest]
+        latest = observed.settled_at(at + TIME_STEP_S) + TICK_S + 0.001
+        early = [key for key in state if observed.sent.get(key, 0) > latest]
         assert not early, f"written after {at}: {early[:3]}"
-        late = [key for key, acked in written.acknowledged.items() if acked < at and key not in state]
+        late = [key for key, acked in observed.acknowledged.items() if acked < at and key not in state]
         assert not late, f"written before {at}: {late[:3]}"
     print(
-        f"seed {seed}: {len(written.acknowledged)} acknowledged, {len(missing)} of the last {behind_s:.2f} s missing, "
+        f"seed {seed}: {len(observed.acknowledged)} acknowledged, {len(missing)} of the last {behind_s:.2f} s missing, "
         f"{2 * moments} moments compared"
     )
 
 
-def test_an_archive_in_a_bucket(tmp_path):
+def test_restore_from_an_archive_in_an_s3_bucket(tmp_path):
     with running_bucket_server(tmp_path / "buckets") as url_of:
         archive = Archive(url_of("backup/kv"))
         with running_cluster(flags=["--archive-url", archive.url], directory=tmp_path) as cluster:
@@ -210,13 +214,13 @@ def test_an_archive_in_a_bucket(tmp_path):
             member.calls.put(b"a", b"after")
             member.stop()
             assert member.has_logged("closed kvstore member")
-        assert verify(archive, lambda done, whole: None)[1] == []
+        assert verify(archive, lambda done, total: None)[1] == []
         assert contents(tmp_path / "newest", archive) == (4, {b"a": b"after"})
         assert contents(tmp_path / "before", archive, revision=2) == (2, {b"a": b"before"})
 
 
 def test_an_outage_is_logged_once_and_caught_up_by_the_next_leader(tmp_path):
-    """The log is kept meanwhile, by all members and for longer than for a follower that is away."""
+    """During the outage, all members retain their logs for longer than they would for an unreachable follower."""
     archive, folder = Archive(f"file://{tmp_path}/archive"), tmp_path / "archive"
     flags = [*QUICK_ELECTIONS, "--snapshot-count=50", "--archive-url", archive.url]
     with running_cluster(size=3, flags=flags, directory=tmp_path, prepare=shorten_log) as cluster:
@@ -224,10 +228,10 @@ def test_an_outage_is_logged_once_and_caught_up_by_the_next_leader(tmp_path):
         put_into_segment(leader, archive, b"a", b"before")
         folder.rename(tmp_path / "away")
         folder.write_text("in the way")
-        for _ in range(20):  # more than the first file of the log holds
+        for _ in range(20):  # exceeds the size of the first log segment
             leader.calls.put(b"large", bytes(1 << 20))
         leader.calls.put_all((b"k%d" % (number % 9), b"") for number in range(8_000))
-        leader = cluster.leader()  # on a busy machine another one may lead by now
+        leader = cluster.leader()  # on a busy host, the leader may have changed
         wait_for(lambda: problems(leader), "the reason is logged")
         leader.calls.put(b"a", b"meanwhile")
         leader.kill()
@@ -235,11 +239,11 @@ def test_an_outage_is_logged_once_and_caught_up_by_the_next_leader(tmp_path):
         assert problem["error"].startswith(str(folder))
         folder.unlink()
         (tmp_path / "away").rename(folder)
-        following = cluster.leader()
-        following.calls.put(b"a", b"after")
-        wait_for(lambda: is_archived(following))
+        next_leader = cluster.leader()
+        next_leader.calls.put(b"a", b"after")
+        wait_for(lambda: is_archived(next_leader))
     (only,) = archive.open()[1].values()
-    assert len(only.history.spans()) == 1, "nothing is missing"
+    assert len(only.history.spans()) == 1, "the archive has a gap"
     assert contents(tmp_path / "newest", archive)[1][b"a"] == b"after"
     assert contents(tmp_path / "meanwhile", archive, revision=4_000)[1][b"a"] == b"before"
 
@@ -265,7 +269,7 @@ def test_an_archiving_process_that_was_killed_is_started_again(tmp_path):
     assert len(archive.open()[1]) == 1
 
 
-def test_every_member_knows_whether_the_present_can_be_restored(tmp_path):
+def test_every_member_reports_whether_the_archive_is_up_to_date(tmp_path):
     flags = [*QUICK_ELECTIONS, "--archive-url", f"file://{tmp_path}/archive"]
     with running_cluster(size=3, flags=flags, directory=tmp_path) as cluster:
         leader = cluster.leader()
@@ -289,6 +293,7 @@ def children(member):
 
 
 def problems(member):
+    """Returns the warnings about the archive that the member has logged."""
     return [line for line in member.log_lines() if line["level"] == "warn" and "archive" in line["msg"]]
 
 

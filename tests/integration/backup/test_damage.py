@@ -1,5 +1,6 @@
-"""Members whose databases are damaged: each finds out before it serves anything, and mends itself. Where a database is
-whole, but not what the others have, the others find out."""
+"""Members detect a corrupt database before they serve its data, and repair it automatically.
+
+A database that is intact but differs from those of the other members is detected by comparison with them."""
 
 import contextlib
 import os
@@ -35,7 +36,7 @@ def database_of(member):
 
 @contextlib.contextmanager
 def opened(member):
-    """(transaction, tables) in the database of a member that is down."""
+    """Opens the database of a stopped member, and yields a write transaction and the tables."""
     env = open_environment(str(database_of(member)), map_bytes=1 << 30, sync=True)
     tables = open_tables(env, create=True)
     with env.begin(write=True) as txn:
@@ -44,9 +45,10 @@ def opened(member):
 
 
 def damage(member, before, after):
-    """Changes every copy of some bytes in the database, where they are: the member may run."""
+    """Overwrites every occurrence of `before` in the database file with `after`, in place. The member may be
+    running."""
     database = database_of(member)
-    copies = [found.start() for found in re.finditer(before, database.read_bytes())]
+    copies = [match.start() for match in re.finditer(before, database.read_bytes())]
     assert copies and len(before) == len(after)
     with database.open("r+b") as file:
         for at in copies:
@@ -55,7 +57,7 @@ def damage(member, before, after):
 
 
 def alter(member, key, before, after):
-    """Changes the value of a key in the database of a member that is down, as if the member had always held that."""
+    """Changes the value of a key in the database of a stopped member, and updates the checksums to match."""
     with opened(member) as (txn, tables):
         record = txn.get(key, db=tables[KEYS])[:-CHECK_SIZE]
         sums = load_sums(txn, tables)
@@ -64,13 +66,13 @@ def alter(member, key, before, after):
         store_sums(txn, tables, sums)
 
 
-def read_here(member, key):
+def read_local(member, key):
     """Returns the value in this member's local state."""
     return member.calls.range(key, serializable=True).kvs[0].value
 
 
 def test_damaged_databases_are_rebuilt_from_the_logs():
-    """Even if all are damaged."""
+    """The repair works even if the databases of all members are corrupt."""
     with running_cluster(size=3) as cluster:
         cluster.leader().calls.put(b"k", b"good value")
         cluster.wait_equal()
@@ -81,26 +83,26 @@ def test_damaged_databases_are_rebuilt_from_the_logs():
             member.start()
         cluster.wait_ready()
         cluster.wait_equal()
-        assert [read_here(member, b"k") for member in cluster.members] == [b"good value"] * 3
+        assert [read_local(member, b"k") for member in cluster.members] == [b"good value"] * 3
         assert all(member.has_logged(REBUILT) for member in cluster.members)
 
 
 def test_damaged_database_is_replaced_by_a_copy_from_another_member():
-    """The log does not reach back to the beginning."""
+    """The log has been trimmed, so the database cannot be rebuilt from it."""
     with running_cluster(size=3, flags=["--snapshot-count=50"], prepare=shorten_log) as cluster:
         leader = cluster.leader()
         leader.calls.put(b"k", b"good value")
-        victim = next(each for each in cluster.members if each is not leader)
+        victim = next(member for member in cluster.members if member is not leader)
         put_until_trimmed(victim)
         victim.stop()
         damage(victim, b"good value", b"evil value")
         leader.calls.put(b"meanwhile", b"1")
         victim.serve()
         cluster.wait_equal()
-        assert read_here(victim, b"k") == b"good value"
+        assert read_local(victim, b"k") == b"good value"
         assert victim.has_logged(COPIED)
         assert len(cluster.hashes()) == 1
-        # An operator finds a corrupt member, and does what etcd's guide says.
+        # An operator follows etcd's guide for a corrupt member: raise the alarm, and move the snap directory away.
         corrupt = {"memberID": victim.status().header.member_id, "alarm": pb.AlarmType.CORRUPT}
         victim.calls("Maintenance/Alarm", pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, **corrupt))
         victim.stop()
@@ -110,7 +112,7 @@ def test_damaged_database_is_replaced_by_a_copy_from_another_member():
 
 
 def test_a_snapshot_is_not_sent_again_while_it_is_checked():
-    """Starting the process that checks it takes longer than a heartbeat interval."""
+    """Starting the process that checks the snapshot takes longer than a heartbeat interval."""
     flags = [
         "--snapshot-count=50",
         "--heartbeat-interval=10",
@@ -118,7 +120,7 @@ def test_a_snapshot_is_not_sent_again_while_it_is_checked():
     ]
     with running_cluster(size=3, flags=flags, prepare=shorten_log) as cluster:
         leader = cluster.leader()
-        follower = next(each for each in cluster.members if each is not leader)
+        follower = next(member for member in cluster.members if member is not leader)
         follower.stop()
         put_until_trimmed(leader)
         follower.serve()
@@ -129,7 +131,7 @@ def test_a_snapshot_is_not_sent_again_while_it_is_checked():
 def test_a_missing_truncated_or_stale_database_is_replaced(tmp_path):
     with running_cluster(size=3, flags=["--snapshot-count=50"], prepare=shorten_log) as cluster:
         leader = cluster.leader()
-        victim = next(each for each in cluster.members if each is not leader)
+        victim = next(member for member in cluster.members if member is not leader)
         victim.stop()
         database = database_of(victim)
         stale = database.read_bytes()
@@ -143,7 +145,7 @@ def test_a_missing_truncated_or_stale_database_is_replaced(tmp_path):
             spoil()
             victim.serve()
             cluster.wait_equal()
-            assert read_here(victim, b"k") == b"good value"
+            assert read_local(victim, b"k") == b"good value"
             assert sum(line["msg"] == COPIED for line in victim.log_lines()) == count
 
 
@@ -163,7 +165,7 @@ def test_every_kind_of_read_starts_a_repair(how):
                 member.calls.range(b"k", range_end=b"m", revision=revision if how == "history" else 0)
         wait_for(lambda: member.has_logged(REBUILT), "the repair")
         member.wait_ready()
-        assert read_here(member, b"k") == b"good value"
+        assert read_local(member, b"k") == b"good value"
 
 
 def test_a_snapshot_comes_from_another_member_if_the_first_is_corrupt(tmp_path):
@@ -199,7 +201,8 @@ def test_a_corrupt_data_directory_is_saved_only_as_a_last_resort(tmp_path):
 
 
 def with_corrupt_history(cluster):
-    """Stops the only member, and corrupts a replaced value in it. Returns the member and that value's revision."""
+    """Stops the only member, and corrupts an overwritten value in its history. Returns the member and the revision of
+    that value."""
     (member,) = cluster.members
     revision = member.calls.put(b"k", bytes(9000) + b"replaced value").header.revision
     member.calls.put(b"k", b"current value")
@@ -222,7 +225,7 @@ def test_only_the_operator_discards_a_corrupt_history():
         assert database_of(member).read_bytes() == corrupt
         assert [run_kvctl(command)[0] for _ in range(2)] == [0, 1]
         member.serve()
-        assert read_here(member, b"k") == b"current value"
+        assert read_local(member, b"k") == b"current value"
         with pytest.raises(grpc.RpcError, match="compacted"):
             member.calls.range(b"k", revision=revision)
 
@@ -257,19 +260,20 @@ def test_a_repair_reports_a_full_disk_and_loses_nothing_once_there_is_room(tmp_p
 
 
 def copy_again(cluster, prepare):
-    """A member that is down is told that its data differ, and takes a copy when it is started."""
+    """Stops a member, marks its database as different from the others, and checks that it fetches a copy on restart.
+    `prepare` is called with the stopped member."""
     victim, other, _ = cluster.members
-    wait_for(lambda: victim.has_logged("ready to serve client requests"), "the others know its data")
+    wait_for(lambda: victim.has_logged("ready to serve client requests"), "the member is ready")
     other.calls.put(b"k", b"good value")
     cluster.wait_equal()
     victim.stop()
     mark(str(database_of(victim)), DIFFERENT)
     prepare(victim)
     victim.serve()
-    assert read_here(victim, b"k") == b"good value"
+    assert read_local(victim, b"k") == b"good value"
 
 
-@pytest.mark.parametrize("offset", ["16", "8202"], ids=["and cannot be sent", "and is found later"])
+@pytest.mark.parametrize("offset", ["16", "8202"], ids=["copy cannot be sent", "corruption is found later"])
 def test_another_copy_is_taken_if_the_first_is_damaged(tmp_path, monkeypatch, offset):
     flip_next = tmp_path / "flip"
     monkeypatch.setenv("FLIP", str(flip_next))
@@ -279,9 +283,9 @@ def test_another_copy_is_taken_if_the_first_is_damaged(tmp_path, monkeypatch, of
         assert not flip_next.exists()
 
 
-def test_a_copy_comes_from_members_that_have_replaced_those_in_the_database():
+def test_a_copy_is_fetched_although_the_database_lists_outdated_members():
     def rename_others(victim):
-        (victim.data_dir / "member/members").unlink()  # as after an upgrade
+        (victim.data_dir / "member/members").unlink()  # the file is also missing after an upgrade
         with opened(victim) as (txn, tables):
             for key, stored in list(txn.cursor(tables[MEMBERS])):
                 record = MemberRecord.FromString(stored)
@@ -293,22 +297,22 @@ def test_a_copy_comes_from_members_that_have_replaced_those_in_the_database():
 
 
 def test_damage_to_a_running_member_is_not_served():
-    """It starts again by itself, and mends its database."""
+    """The member restarts automatically and repairs its database."""
     with running_cluster(size=3) as cluster:
-        victim = next(each for each in cluster.members if each is not cluster.leader())
+        victim = next(member for member in cluster.members if member is not cluster.leader())
         victim.calls.put(b"k", b"good value")
-        for member in cluster.members:  # so that they read it from LMDB
+        for member in cluster.members:  # restart, so that the members read the value from LMDB
             member.stop()
             member.start()
         cluster.wait_ready()
         damage(victim, b"good value", b"evil value")
 
-        def mended():
+        def is_repaired():
             with contextlib.suppress(grpc.RpcError):
-                assert read_here(victim, b"k") == b"good value"
+                assert read_local(victim, b"k") == b"good value"
                 return True
 
-        wait_for(mended, "the right value")
+        wait_for(is_repaired, "the right value")
         assert victim.has_logged(REBUILT)
         cluster.wait_equal()
 
@@ -318,24 +322,25 @@ def test_member_that_differs_takes_a_copy():
         leader = cluster.leader()
         leader.calls.put(b"k", b"good value")
         cluster.wait_equal()
-        victim = next(each for each in cluster.members if each is not leader)
+        victim = next(member for member in cluster.members if member is not leader)
         victim.stop()
         alter(victim, b"k", b"good", b"evil")
         victim.serve()
         leader.calls.put(b"more", b"1")
         wait_for(lambda: victim.has_logged(COPIED), "the copy")
         victim.wait_ready()
-        assert read_here(victim, b"k") == b"good value"
+        assert read_local(victim, b"k") == b"good value"
         cluster.wait_equal()
         assert all(member.is_running for member in cluster.members)
-        (found,) = [
-            each for each in leader.log_lines() if each["msg"] == "a member's data differ from the others'"
+        (logged,) = [
+            line for line in leader.log_lines() if line["msg"] == "a member's data differ from the others'"
         ]
-        assert found["member"] == f"{victim.status().header.member_id:x}"
+        assert logged["member"] == f"{victim.status().header.member_id:x}"
 
 
 def flip(member):
-    """One bit of the last value that is stored, as if this member had always held that."""
+    """Flips one bit of the last record in the history of a stopped member, and updates the table's checksum to
+    match."""
     with opened(member) as (txn, tables):
         cursor = txn.cursor(tables[HISTORY])
         assert cursor.last()
@@ -366,7 +371,7 @@ def test_leader_reports_the_corrupt_member_and_the_initial_check_refuses_it():
         victim.start()
         expected = [(status.header.member_id, pb.AlarmType.CORRUPT)]
         wait_for(
-            lambda: [(one.memberID, one.alarm) for one in alarms(cluster.leader())] == expected,
+            lambda: [(alarm.memberID, alarm.alarm) for alarm in alarms(cluster.leader())] == expected,
             "the alarm of the member that differs",
         )
         with pytest.raises(grpc.RpcError) as refused:
@@ -376,9 +381,12 @@ def test_leader_reports_the_corrupt_member_and_the_initial_check_refuses_it():
         victim.stop()
         victim.start("--experimental-initial-corrupt-check")
         assert victim.wait_exit() == 1
-        (line,) = [one for one in victim.log_lines() if one["msg"] == "member stopped"]
+        (line,) = [line for line in victim.log_lines() if line["msg"] == "member stopped"]
         assert "found data inconsistency with peers" in line["error"]
-        healthy = next(one for one in cluster.members if one not in (leader, victim))
+        healthy = next(member for member in cluster.members if member not in (leader, victim))
         healthy.stop()
         healthy.start("--feature-gates=InitialCorruptCheck=true")
-        wait_for(lambda: healthy.has_logged("initial corruption checking passed; no corruption"), "its start")
+        wait_for(
+            lambda: healthy.has_logged("initial corruption checking passed; no corruption"),
+            "the initial check",
+        )

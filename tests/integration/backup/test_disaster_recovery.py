@@ -204,7 +204,7 @@ def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
             "APP_PASSWORD": PASSWORD,
             "HISTORY=9f3c2a7be01d4c55": f"HISTORY={lost['archive']}",
             "s3://backup/production?region=eu-central-1": "$TEST_BUCKET",
-            "'$TEST_BUCKET'": '"$TEST_BUCKET"',  # A URL in the page would have its port replaced.
+            "'$TEST_BUCKET'": '"$TEST_BUCKET"',  # pages.run() would replace the port of a URL in the page.
         }
         *_, drill, keys, time_to_live, _, _, _ = pages.run(
             "docs/how-to/disaster-recovery.md",
@@ -215,9 +215,9 @@ def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
             variables={"TEST_BUCKET": url, "KVCTL_CERTS_DIR": f"{tmp_path}/certs/clients/root"},
         )
 
-        of_members = [json.loads(line) for line in keys.splitlines()]
-        assert [each["kvs"] for each in of_members] == [before["kvs"]] * 3
-        after = of_members[0]
+        member_responses = [json.loads(line) for line in keys.splitlines()]
+        assert [response["kvs"] for response in member_responses] == [before["kvs"]] * 3
+        after = member_responses[0]
         assert after["header"]["cluster_id"] != before["header"]["cluster_id"]
         assert after["header"]["revision"] >= before["header"]["revision"] + 1_000_000_000
         assert "TTL(600s)" in time_to_live and "config/leased" in time_to_live
@@ -226,7 +226,7 @@ def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
         assert drill.endswith("config/release\nv42\n")
 
         # The drill has added no history, and the new cluster's own writes can be restored.
-        [new] = [each for each in histories(url) if each["archive"] != lost["archive"]]
+        [new] = [history for history in histories(url) if history["archive"] != lost["archive"]]
         assert new["parent"] == lost["archive"]
         source = (
             f"--archive={url}",

@@ -30,7 +30,7 @@ real_fcntl, real_fsync = fcntl.fcntl, os.fsync
 
 
 def hide_linux():
-    sysconfig.get_config_vars()  # they are looked up by the name of the platform
+    sysconfig.get_config_vars()  # caches the variables, whose lookup depends on sys.platform
     sys.platform = "darwin"
     sys.modules["_scproxy"] = types.SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
     fcntl.F_FULLFSYNC = 51

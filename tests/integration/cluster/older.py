@@ -1,7 +1,8 @@
-"""A member of a version without command levels: python -m tests.integration.cluster.older, with the flags of kvstore.
+"""Imitates a member from before feature versions: python -m tests.integration.cluster.older, with the flags of
+kvstore.
 
-It does not publish a level, ignores the levels of others, and does not know the commands that need one.
-"""
+The member publishes no feature version, ignores those of other members, and does not know the commands that require
+one."""
 
 import sys
 

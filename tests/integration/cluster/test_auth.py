@@ -1,5 +1,7 @@
-"""Authentication on three members: turned on and off under load, no member differs (etcd 14571), nothing that was
-forbidden by an acknowledged change is written after it, and a token counts everywhere at once."""
+"""Authentication on three members.
+
+Members do not diverge when authentication is enabled and disabled under load (etcd issue 14571). No forbidden write
+is applied after a permission change was acknowledged. A new token is immediately valid on every member."""
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -18,7 +20,7 @@ FLAGS = ["--bcrypt-cost", "4", "--log-level", "warn"]
 
 
 async def add_users(root, *permission, **options):
-    """root, and u, who may do this alone."""
+    """Adds the user root, and the user u whose role has only the given permission."""
     await root.role_add("writer")
     await root.role_grant_permission("writer", *permission, **options)
     for user, role in (("root", "root"), ("u", "writer")):
@@ -38,8 +40,8 @@ async def write(client, who, seen, stop):
             seen.add((who, False))
 
 
-async def change(root):
-    """Every kind of change."""
+async def change_auth_settings(root):
+    """Repeatedly enables authentication, changes permissions, users and a password, and disables authentication."""
     for number in range(ROUNDS):
         await root.auth_enable()
         await asyncio.sleep(0.02)
@@ -55,14 +57,14 @@ async def change(root):
 
 def stored(cluster):
     """Stops the members, and returns what each has stored: users and roles, a hash of the keys, and the revisions."""
-    found = []
+    states = []
     for member in cluster.members:
         member.stop()
         machine = StateMachine(str(member.data_dir / "member" / "db"), backend="sync", sync=False)
         table = list(machine.storage.reader.table(AUTH))
-        found.append((table, hash_kv(machine), machine.revision, machine.auth.revision))
+        states.append((table, hash_kv(machine), machine.revision, machine.auth.revision))
         machine.abandon()
-    return found
+    return states
 
 
 async def test_members_stay_equal_when_authentication_is_enabled_under_load():
@@ -73,54 +75,56 @@ async def test_members_stay_equal_when_authentication_is_enabled_under_load():
             writing = []
             for endpoint in cluster.endpoints:
                 for who in ("nobody", "u", "root"):
-                    known = {} if who == "nobody" else {"user": who, "password": "p"}
-                    client = await stack.enter_async_context(Client(endpoint, **known))
+                    credentials = {} if who == "nobody" else {"user": who, "password": "p"}
+                    client = await stack.enter_async_context(Client(endpoint, **credentials))
                     writing.append(asyncio.ensure_future(write(client, who, seen, stop)))
-            await change(root)
-            assert not any(each.done() for each in writing)
+            await change_auth_settings(root)
+            assert not any(task.done() for task in writing)
             stop.set()  # a cancelled put could still commit after stored() has stopped the first member
             await asyncio.gather(*writing)
         assert seen == {(who, True) for who in ("nobody", "u", "root")} | {("nobody", False), ("u", False)}
         cluster.wait_equal()
         first, *others = stored(cluster)
         assert others == [first, first]
-        assert len(first[0]) == 1 + 2 + ROUNDS + 1  # state, users, a role
+        # the auth state, root and u, one user per round, and a role
+        assert len(first[0]) == 1 + 2 + ROUNDS + 1
 
 
 @asynccontextmanager
-async def behind(follower):
-    """The member stands still meanwhile. What is put into the list has been sent to it by then, and is the first
-    thing it reads when it goes on, or nearly."""
+async def paused(follower):
+    """Pauses the follower during the block, and yields a list for requests to it. The requests are among the first
+    input that the follower reads when it resumes."""
     sent = []
     follower.pause()
     try:
         yield sent
-        await asyncio.sleep(0.05)  # for the bytes to be on their way; whether they are decides nothing
+        await asyncio.sleep(0.05)  # lets the requests reach the socket; the test is valid even if they do not
     finally:
         follower.resume()
 
 
 async def test_member_with_outdated_permissions_admits_no_write():
-    """It asks nobody for a name, or finds a permission that is gone; what it then proposes is refused by all."""
+    """A lagging follower does not know that authentication was enabled or a permission was revoked, and proposes the
+    write. All members must reject the write when they apply it."""
     with running_cluster(size=3, flags=FLAGS) as cluster:
         leader = cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
         async with (
             Client(leader.endpoint, user="root", password="p") as root,
-            Client(follower.endpoint, timeout_s=10) as nobody,
+            Client(follower.endpoint, timeout_s=10) as anonymous,
             Client(follower.endpoint, user="u", password="p", timeout_s=10) as user,
         ):
             await add_users(root, "readwrite", "k")
             for _ in range(4):
-                await nobody.put("k", "while it is off")
-                async with behind(follower) as sent:
+                await anonymous.put("k", "while it is off")
+                async with paused(follower) as sent:
                     await root.auth_enable()
-                    sent += [asyncio.ensure_future(nobody.put("k", "forbidden")) for _ in range(5)]
+                    sent += [asyncio.ensure_future(anonymous.put("k", "forbidden")) for _ in range(5)]
                 for put in sent:
                     with pytest.raises(errors.NoUserName):
                         await put
                 await user.put("k", "as u")
-                async with behind(follower) as sent:
+                async with paused(follower) as sent:
                     await root.role_revoke_permission("writer", "k")
                     sent += [asyncio.ensure_future(user.put("k", "forbidden")) for _ in range(5)]
                 for put in sent:
@@ -145,13 +149,13 @@ async def test_new_token_is_valid_on_every_member():
             other = cluster.members[(at + 1 + number // 3 % 2) % 3]
             read = pb.RangeRequest(key=b"k", serializable=number % 2 == 0)
             other.calls("KV/Range", read, metadata=(("token", token),))
-        async with Client(cluster.endpoints) as nobody:
+        async with Client(cluster.endpoints) as anonymous:
             with pytest.raises(errors.NoUserName):
-                await nobody.get("k")
+                await anonymous.get("k")
 
 
-async def test_root_can_log_in_on_a_member_that_is_left_alone(tmp_path):
-    """To see what it has, and to save it."""
+async def test_root_can_log_in_on_a_member_without_a_quorum(tmp_path):
+    """An operator needs to log in to read the surviving member's data and to save a snapshot."""
     with running_cluster(size=3, flags=[*FLAGS, *QUICK_ELECTIONS]) as cluster:
         survivor, *lost = cluster.members
         async with Client(survivor.endpoint) as client:

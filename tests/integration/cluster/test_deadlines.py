@@ -1,4 +1,4 @@
-"""Writes whose clients have given up."""
+"""Writes whose deadline has expired at the client."""
 
 import asyncio
 from random import Random
@@ -22,13 +22,14 @@ async def test_a_write_that_timed_out_without_a_leader_is_not_made_later():
             call_as_go_does(client, Random(1))
             puts = [client.put(f"late/{number}", "x") for number in range(300)]
             puts += [client.txn(success=[Op.put(f"late/large/{size}", bytes(size))]) for size in SIZES]
-            answers = await asyncio.gather(*puts, return_exceptions=True)
-        assert all(isinstance(answer, ClientError) for answer in answers)
+            results = await asyncio.gather(*puts, return_exceptions=True)
+        assert all(isinstance(result, ClientError) for result in results)
         for other in others:
             other.start()
         cluster.wait_ready()
         member.calls.put(b"after")
-        async with Client(member.endpoint) as client:  # the dropped transactions have released their window
+        # the dropped transactions must have released their flow-control window
+        async with Client(member.endpoint) as client:
             await client.txn(success=[Op.put("large", bytes(10**6))])
-        made = member.calls.range(b"late/", range_end=b"late0").kvs
-        assert {kv.key: kv.version for kv in made} == {}
+        applied = member.calls.range(b"late/", range_end=b"late0").kvs
+        assert {kv.key: kv.version for kv in applied} == {}

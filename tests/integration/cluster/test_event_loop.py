@@ -1,4 +1,4 @@
-"""No member waits for its disk on its event loop, on which its heartbeats depend: a busy disk may take seconds."""
+"""A member does no blocking disk I/O on its event loop, because a busy disk could delay heartbeats for seconds."""
 
 import contextlib
 import re
@@ -32,7 +32,7 @@ def traced(member, path):
 
 @pytest.mark.deep
 def test_snapshots_do_not_block_event_loops(tmp_path):
-    """One member sends a snapshot to another, which installs it, and one to a client."""
+    """The leader sends one snapshot to a follower, which installs it, and another to a client."""
     with running_cluster(size=3, flags=["--snapshot-count=50"], prepare=shorten_log) as cluster:
         leader = cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)

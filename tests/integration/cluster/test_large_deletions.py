@@ -25,8 +25,8 @@ def cluster():
 
 
 @pytest.mark.parametrize("name", CALLS)
-async def test_writes_continue_until_it_is_applied(cluster, name):
-    """They are to the same keys, so the deletion has to find them."""
+async def test_writes_continue_until_the_deletion_is_applied(cluster, name):
+    """The writes go to the range that is being deleted, so a range deletion must also remove those that precede it."""
     follower = next(member for member in cluster.members if member is not cluster.leader())
     connection = await RawConnection.connect(follower.endpoint)
     lease = LEASE * (name == "lease")
@@ -34,18 +34,18 @@ async def test_writes_continue_until_it_is_applied(cluster, name):
         follower.calls("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=600))
     puts = (pb.PutRequest(key=b"k/%d" % number, value=b"v", lease=lease) for number in range(KEYS))
     await pipeline([connection], TXN, group_in_txns(puts, 100), 4)
-    path, request, reply = CALLS[name]
+    path, request, response_type = CALLS[name]
     deleting = asyncio.ensure_future(connection.ask("/etcdserverpb." + path, request.SerializeToString()))
     written = {}
     while not deleting.done():
         put = pb.PutRequest(key=b"k/%d" % (len(written) * 7919), value=b"v")
-        answer = pb.PutResponse.FromString(await connection.ask(PUT, put.SerializeToString()))
-        written[put.key] = answer.header.revision
-    deleted_at = reply.FromString(deleting.result()).header.revision
+        response = pb.PutResponse.FromString(await connection.ask(PUT, put.SerializeToString()))
+        written[put.key] = response.header.revision
+    deleted_at = response_type.FromString(deleting.result()).header.revision
     connection.close()
     assert sum(revision < deleted_at for revision in written.values()) > 2
-    left = {key for key, revision in written.items() if revision > deleted_at or lease}
+    remaining = {key for key, revision in written.items() if revision > deleted_at or lease}
     for member in cluster.members:
-        assert {kv.key for kv in member.calls.range(**ALL).kvs} == left
+        assert {kv.key for kv in member.calls.range(**ALL).kvs} == remaining
     assert len(cluster.hashes()) == 1
     follower.calls.delete(**ALL)

@@ -1,4 +1,4 @@
-"""A client that asks for a leader is told that there is none, by every call; nothing hangs."""
+"""Without a leader, every RPC that requires one fails with "no leader" instead of hanging."""
 
 import contextlib
 import re
@@ -15,12 +15,12 @@ from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
 from tools.launcher.waiting import wait_for
 
 STREAMS = "Watch LeaseKeepAlive Snapshot Observe RangeStream Announce Successor ServerReflectionInfo".split()
-ASKING = (("hasleader", "true"),)
+REQUIRE_LEADER = (("hasleader", "true"),)
 NO_LEADER = (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
 FIELDS = (("key", b"k"), ("name", b"n"), ("prefix", b"p"), ("revision", 1), ("ID", 7), ("TTL", 5))
 
 
-def end(stream):
+def final_status(stream):
     """Reads the remaining replies. Returns the status and message with which the stream ends."""
     with contextlib.suppress(grpc.RpcError):
         for _ in stream.responses:
@@ -30,7 +30,7 @@ def end(stream):
 
 
 def request_of(path):
-    """Whatever it takes to come as far as asking for a leader."""
+    """Returns a request for the RPC that is valid enough to reach the check for a leader."""
     if path == "/etcdserverpb.Watch/Watch":
         return pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
     if "/MemberAdd" in path:  # also kvstore.Cluster/MemberAddReadOnly
@@ -44,8 +44,8 @@ def request_of(path):
     request = REQUESTS[path]()
     for field, value in FIELDS:
         if field in request.DESCRIPTOR.fields_by_name:
-            text = request.DESCRIPTOR.fields_by_name[field].type == 9  # string
-            setattr(request, field, value.decode() if text and isinstance(value, bytes) else value)
+            is_string = request.DESCRIPTOR.fields_by_name[field].type == 9  # TYPE_STRING
+            setattr(request, field, value.decode() if is_string and isinstance(value, bytes) else value)
     return request
 
 
@@ -57,58 +57,69 @@ def test_calls_that_require_a_leader_fail_without_one(tmp_path):
         calls.put(b"n/1", b"leads", lease=7)
         watch, keep_alive = "/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"
         open_before = [
-            calls.stream(path, request_of(path), metadata=ASKING)
+            calls.stream(path, request_of(path), metadata=REQUIRE_LEADER)
             for path in (keep_alive, "/v3electionpb.Election/Observe", watch)
         ]
         for stream in open_before:
             assert next(stream.responses)
-        wait_for(lambda: all(each.clientURLs for each in calls.members()), "published addresses")
+        wait_for(lambda: all(peer.clientURLs for peer in calls.members()), "published addresses")
         for other in others:
             other.kill()
         wait_for(lambda: (status := member.status()) is not None and not status.leader, "no leader")
         assert any("its log ends at term" in problem for problem in member.calls.status().errors)
         for command in (["endpoint", "status", "--cluster"], ["top", "--once"]):
-            _, shown, problems = run_kvctl(["--endpoints", member.endpoint, *command])
-            assert all(each.endpoint.encode() in shown + problems for each in cluster.members), command
-        saved = ["--endpoints", ",".join(cluster.endpoints), "snapshot", "save", str(tmp_path / "last.db")]
-        status, _, warning = run_kvctl(saved)
+            _, output, problems = run_kvctl(["--endpoints", member.endpoint, *command])
+            assert all(peer.endpoint.encode() in output + problems for peer in cluster.members), command
+        save_command = [
+            "--endpoints",
+            ",".join(cluster.endpoints),
+            "snapshot",
+            "save",
+            str(tmp_path / "last.db"),
+        ]
+        status, _, warning = run_kvctl(save_command)
         assert (status, b"acknowledged writes may be missing" in warning) == (0, True), warning
         for path in sorted(set(RULES) - NEEDS_NO_LEADER):
             name = path.rpartition("/")[2]
             if name in STREAMS:
                 reply = None if path in REQUESTS else BytesValue
                 assert (
-                    end(calls.stream(path, request_of(path), response=reply, metadata=ASKING)) == NO_LEADER
+                    final_status(
+                        calls.stream(path, request_of(path), response=reply, metadata=REQUIRE_LEADER)
+                    )
+                    == NO_LEADER
                 ), path
                 continue
-            told = calls.method("unary_unary", path, response=pb.RangeResponse).future(
-                request_of(path), timeout=20, metadata=ASKING
+            call = calls.method("unary_unary", path, response=pb.RangeResponse).future(
+                request_of(path), timeout=20, metadata=REQUIRE_LEADER
             )
-            assert (told.code(), told.details()) == NO_LEADER, path
-        assert [end(stream) for stream in open_before] == [NO_LEADER] * 3
+            assert (call.code(), call.details()) == NO_LEADER, path
+        assert [final_status(stream) for stream in open_before] == [NO_LEADER] * 3
         assert member.calls.range(b"n/1", serializable=True).count == 1
 
 
 def log_end(member):
-    """(term, entry), as a member that runs alone tells it."""
+    """Starts the member without a quorum, and returns the term and index of the last log entry from its status."""
     member.start()
-    status = wait_for(lambda: (found := member.status()) is not None and found.errors and found, "its errors")
+    status = wait_for(
+        lambda: (current := member.status()) is not None and current.errors and current, "a status error"
+    )
     member.kill()
-    found = re.search(r"its log ends at term (\d+), entry (\d+)", " ".join(status.errors))
-    assert found is not None, status.errors
-    return int(found[1]), int(found[2])
+    match = re.search(r"its log ends at term (\d+), entry (\d+)", " ".join(status.errors))
+    assert match is not None, status.errors
+    return int(match[1]), int(match[2])
 
 
 @pytest.mark.deep
-def test_the_latest_log_has_what_was_acknowledged_and_not_the_longest():
+def test_acknowledged_writes_are_in_the_log_with_the_highest_term_not_in_the_longest():
     with running_cluster(size=3) as cluster:
-        former = cluster.leader()
-        others = [member for member in cluster.members if member is not former]
+        former_leader = cluster.leader()
+        others = [member for member in cluster.members if member is not former_leader]
         for member in others:
             member.kill()
         with contextlib.suppress(grpc.RpcError):
-            former.calls.put_all([(b"lost", b"")] * 100, timeout_s=0.3)
-        former.kill()
+            former_leader.calls.put_all([(b"lost", b"")] * 100, timeout_s=0.3)
+        former_leader.kill()
         for member in others:
             member.start()
         cluster.wait_ready()
@@ -116,7 +127,7 @@ def test_the_latest_log_has_what_was_acknowledged_and_not_the_longest():
         for member in others:
             member.kill()
         ends = {member.name: log_end(member) for member in cluster.members}
-        assert max(cluster.members, key=lambda each: ends[each.name][1]) is former, ends
-        latest = max(cluster.members, key=lambda each: ends[each.name])
+        assert max(cluster.members, key=lambda member: ends[member.name][1]) is former_leader, ends
+        latest = max(cluster.members, key=lambda member: ends[member.name])
         latest.serve("--force-new-cluster")
         assert latest.calls.range(b"kept").kvs[0].value == b"x"

@@ -1,4 +1,4 @@
-"""Limits of a connection that flags set, on a real member."""
+"""Per-connection limits that are set by flags, tested on a real member."""
 
 import socket
 
@@ -7,8 +7,9 @@ from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import port_of
 
 
-def pinged(member, count):
-    """(streams it allows, pings it answered, what it said when it sent us away) of so many pings at once."""
+def send_pings(member, count):
+    """Sends `count` pings in one write. Returns the member's limit of concurrent streams, the number of acknowledged
+    pings, and the debug data of its GOAWAY frame ("" if it sent none)."""
     with socket.create_connection(("127.0.0.1", port_of(member.endpoint)), timeout=20) as sock:
         pings = h2.frame(h2.PING, 0, 0, b"12345678") * count
         sock.sendall(h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0) + pings)
@@ -29,9 +30,9 @@ def pinged(member, count):
 def test_client_that_pings_too_often_is_disconnected():
     with running_cluster() as cluster:
         (member,) = cluster.members
-        streams, answered, told = pinged(member, 10)
-        assert (streams, told) == (10_000, "too_many_pings") and answered < 10
+        streams, answered, goaway_reason = send_pings(member, 10)
+        assert (streams, goaway_reason) == (10_000, "too_many_pings") and answered < 10
         member.stop()
         member.serve("--grpc-keepalive-min-time=0s", "--max-concurrent-streams=7")
-        assert pinged(member, 10) == (7, 10, "")
+        assert send_pings(member, 10) == (7, 10, "")
         assert not any("keepalive" in line["msg"] for line in member.log_lines() if line["level"] == "warn")

@@ -1,4 +1,4 @@
-"""Members as processes: starting, stopping, refusing, and what an operator sees."""
+"""Member processes: startup, shutdown, invalid configurations, and the messages that an operator sees."""
 
 import json
 import os
@@ -33,7 +33,7 @@ def test_member_logs_readiness_and_stops_on_sigterm():
                 wait_for(lambda m=member, text=line: m.has_logged(text), f"{member.name}: {line}")
         cluster.leader().calls.put(b"a", b"b")
         leader = cluster.leader()
-        assert leader.stop() == -signal.SIGTERM  # ended by the signal itself, as etcd is
+        assert leader.stop() == -signal.SIGTERM  # like etcd, the process is terminated by the signal
         survivor = cluster.running[0]
         assert survivor.calls.range(b"a").kvs[0].value == b"b"
         leader.serve()
@@ -70,21 +70,29 @@ def test_single_member_keeps_acknowledged_writes_after_sigkill():
 )
 def test_invalid_flags_are_reported_and_change_no_data(tmp_path, flags, status, text):
     client, peer = free_ports(2)
-    where = [] if flags[0].startswith("--listen") else [f"--listen-client-urls=http://127.0.0.1:{client}"]
-    done = run_kvstore(
-        "--data-dir", str(tmp_path / "d"), f"--listen-peer-urls=http://127.0.0.1:{peer}", *where, *flags
+    listen_flags = (
+        [] if flags[0].startswith("--listen") else [f"--listen-client-urls=http://127.0.0.1:{client}"]
     )
-    assert done.returncode == status, done.stderr
-    assert text in done.stderr
+    result = run_kvstore(
+        "--data-dir",
+        str(tmp_path / "d"),
+        f"--listen-peer-urls=http://127.0.0.1:{peer}",
+        *listen_flags,
+        *flags,
+    )
+    assert result.returncode == status, result.stderr
+    assert text in result.stderr
     assert not (tmp_path / "d" / "member").exists()
 
 
 def test_port_in_use_is_reported(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        done = run_kvstore("--data-dir", str(tmp_path / "d"), f"--listen-client-urls=http://127.0.0.1:{port}")
-    assert done.returncode == 1
-    assert f"listen tcp 127.0.0.1:{port}: bind: Address already in use" in done.stderr
+        result = run_kvstore(
+            "--data-dir", str(tmp_path / "d"), f"--listen-client-urls=http://127.0.0.1:{port}"
+        )
+    assert result.returncode == 1
+    assert f"listen tcp 127.0.0.1:{port}: bind: Address already in use" in result.stderr
     assert not (tmp_path / "d").exists()
 
 
@@ -94,16 +102,16 @@ def test_member_restarts_with_other_flags(tmp_path):
     with running_cluster() as cluster:
         (member,) = cluster.members
         member.calls.put(b"a", b"b")
-        done = run_kvstore("--data-dir", str(member.data_dir), "--listen-client-urls=http://127.0.0.1:0")
-        assert done.returncode == 1
-        assert "is in use by another member" in done.stderr
+        result = run_kvstore("--data-dir", str(member.data_dir), "--listen-client-urls=http://127.0.0.1:0")
+        assert result.returncode == 1
+        assert "is in use by another member" in result.stderr
         member.stop()
         (port,) = free_ports(1)
         url = f"http://127.0.0.1:{port}"
         peers = [f"--listen-peer-urls={url}", f"--initial-advertise-peer-urls={url}"]
         clients = f"--listen-client-urls=http://{member.endpoint},unix://{tmp_path}/clients.sock"
-        first = [f"--initial-cluster=gone={url}", "--initial-cluster-token=other"]
-        member.serve(*peers, clients, "--name=other", *first)
+        bootstrap_flags = [f"--initial-cluster=gone={url}", "--initial-cluster-token=other"]
+        member.serve(*peers, clients, "--name=other", *bootstrap_flags)
         with socket.socket(socket.AF_UNIX) as client:
             client.connect(f"{tmp_path}/clients.sock")
             client.sendall(b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -143,9 +151,9 @@ def test_etcds_version_lines_and_help():
     assert version.stdout.startswith("etcd Version: 3.5.")
     names = [line.partition(":")[0] for line in version.stdout.splitlines()]
     assert names == ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]
-    shown = run_kvstore("--help")
-    assert shown.returncode == 0
-    assert "--initial-cluster" in shown.stdout
+    usage = run_kvstore("--help")
+    assert usage.returncode == 0
+    assert "--initial-cluster" in usage.stdout
 
 
 def test_flag_without_effect_is_logged_once():
@@ -163,9 +171,9 @@ def test_separate_http_port():
         member.calls.put(b"k", b"v")
         for path in ("/health", "/version", "/metrics"):
             assert fetch(f"http://127.0.0.1:{port}{path}")[0] == 200
-            assert fetch(f"http://{member.endpoint}{path}")[0] == 0  # it hangs up
-        _, found = fetch(f"http://127.0.0.1:{port}/v3/kv/range", b'{"key":"aw=="}')
-        assert json.loads(found)["kvs"][0]["value"] == "dg=="
+            assert fetch(f"http://{member.endpoint}{path}")[0] == 0  # the gRPC port closes the connection
+        _, body = fetch(f"http://127.0.0.1:{port}/v3/kv/range", b'{"key":"aw=="}')
+        assert json.loads(body)["kvs"][0]["value"] == "dg=="
         http = Calls(f"127.0.0.1:{port}")
         with pytest.raises(grpc.RpcError, match="UNIMPLEMENTED"):
             http.range(b"k")

@@ -1,4 +1,4 @@
-"""Members that are added, promoted, replaced and removed, with etcdctl where it can, and killed at every step."""
+"""Adds, promotes, replaces and removes members, with etcdctl where possible, and kills them at every step."""
 
 import asyncio
 import re
@@ -24,21 +24,23 @@ def etcdctl(cluster, *words):
     return subprocess.run(command, capture_output=True, text=True, timeout=30)
 
 
-def done(cluster, *words):
-    """Runs etcdctl, and repeats the command until it succeeds, because members may refuse it temporarily."""
-    tried = []
+def retry_etcdctl(cluster, *words):
+    """Repeats an etcdctl command until it succeeds, because members may reject it temporarily. Returns its output."""
+    attempts = []
 
     def attempt():
-        tried.append(etcdctl(cluster, *words))
-        return tried[-1].returncode == 0
+        attempts.append(etcdctl(cluster, *words))
+        return attempts[-1].returncode == 0
 
-    wait_for(attempt, lambda: f"etcdctl {' '.join(words)}: {tried[-1].stderr}")
-    return tried[-1].stdout
+    wait_for(attempt, lambda: f"etcdctl {' '.join(words)}: {attempts[-1].stderr}")
+    return attempts[-1].stdout
 
 
 def add(cluster, member, *flags, url="", state="existing"):
-    """Adds a member as etcd's guide has it. It is not started yet. Returns what etcdctl has printed."""
-    printed = done(cluster, "member", "add", member.name, f"--peer-urls={url or member.peer_url}", *flags)
+    """Adds a member as described in etcd's guide, without starting it. Returns the output of etcdctl."""
+    printed = retry_etcdctl(
+        cluster, "member", "add", member.name, f"--peer-urls={url or member.peer_url}", *flags
+    )
     member.join(printed, state)
     return printed
 
@@ -47,24 +49,24 @@ def grow(cluster, member):
     """Adds a member, and kills it while it joins, after it has joined, and after its promotion."""
     (member_id,) = re.findall(r"Member\s+([0-9a-f]+) added", add(cluster, member, "--learner"))
     cluster.members.append(member)
-    for after_s in (0.25, 0.5, 0.8):  # importing, bootstrapping, catching up
+    for after_s in (0.25, 0.5, 0.8):  # roughly during imports, bootstrap and catch-up
         member.start()
         time.sleep(after_s)
         member.kill()
     refused = etcdctl(cluster, "member", "promote", member_id)
     assert refused.returncode != 0 or member.has_logged("ready to serve client requests")
     member.start()
-    done(cluster, "member", "promote", member_id)
-    if len(cluster.members) > 2:  # of two voters none can be missed
+    retry_etcdctl(cluster, "member", "promote", member_id)
+    if len(cluster.members) > 2:  # a cluster of two voters cannot tolerate a failure
         member.kill()
         member.start()
     wait_for(member.is_voter, f"{member.name} votes")
 
 
 def listed(cluster):
-    """Peer URL to id, name and whether it is a learner."""
+    """Returns the member list as a map from peer URL to (ID, name, is learner)."""
     members = cluster.running[0].calls.members()
-    return {each.peerURLs[0]: (f"{each.ID:x}", each.name, each.isLearner) for each in members}
+    return {member.peerURLs[0]: (f"{member.ID:x}", member.name, member.isLearner) for member in members}
 
 
 def voters(cluster):
@@ -80,26 +82,26 @@ def test_cluster_grows_and_shrinks_under_load(tmp_path):
     with running_cluster() as cluster:
         founder, leader = cluster.members[0], joining[1]
         endpoints = [*cluster.endpoints, *(member.endpoint for member in joining)]
-        with checking_guarantees(endpoints, "--for=30s") as found:
+        with checking_guarantees(endpoints, "--for=30s") as checker:
             for member in joining:
                 grow(cluster, member)
                 assert voters(cluster) == {member.name for member in cluster.members}
             if cluster.leader() is not leader:
-                done(cluster, "move-leader", listed(cluster)[leader.peer_url][0])
+                retry_etcdctl(cluster, "move-leader", listed(cluster)[leader.peer_url][0])
             assert cluster.leader() is leader
             for member in (leader, founder):
-                done(cluster, "member", "remove", listed(cluster)[member.peer_url][0])
+                retry_etcdctl(cluster, "member", "remove", listed(cluster)[member.peer_url][0])
                 assert member.wait_exit() == 0
                 assert member.has_logged("server error")
                 cluster.members.remove(member)
             assert voters(cluster) == {"m2", "m4", "m5"}
-        assert found.status == 0, found.output
+        assert checker.status == 0, checker.output
         assert len(cluster.hashes()) == 1
 
 
 def test_reconfiguration_steps_of_etcds_guide(tmp_path):
-    """Grown from one member, with a wrong URL, two additions at once and a death on the way; a failed member
-    replaced, the leader removed, down to one again. After every step a write is taken."""
+    """Grows a cluster from one member, replaces a failed member, and shrinks the cluster to one member again. The
+    cluster must accept writes after every step."""
     with running_cluster() as cluster:
         first = cluster.members[0]
         first.stop()
@@ -107,29 +109,29 @@ def test_reconfiguration_steps_of_etcds_guide(tmp_path):
         first.serve()
 
         def step(*words):
-            done(cluster, *words)
-            done(cluster, "put", "k", " ".join(words))
+            retry_etcdctl(cluster, *words)
+            retry_etcdctl(cluster, "put", "k", " ".join(words))
 
         def id_of(member):
             return listed(cluster)[member.peer_url][0]
 
-        # Added with a URL that leads nowhere: removed, and added again.
+        # Add a member with an unreachable peer URL, and remove it.
         second, third, fourth = (new_member(name, tmp_path) for name in ("m2", "m3", "m4"))
         add(cluster, second, url="http://127.0.0.1:1")
-        done(cluster, "put", "k", "nobody is waited for")
+        retry_etcdctl(cluster, "put", "k", "nobody is waited for")
         member_id, name, is_learner = listed(cluster)["http://127.0.0.1:1"]
-        assert (name, is_learner) == ("", False)  # unstarted, as etcd lists it
+        assert (name, is_learner) == ("", False)  # etcd lists an unstarted member this way
         step("member", "remove", member_id)
-        # Two at once, started in the other order, one as if it founded a cluster.
+        # Add two members, and start them in reverse order. One has --initial-cluster-state=new.
         add(cluster, second, state="new")
         add(cluster, third)
         for member in (third, second):
-            done(cluster, "put", "k", "v")
+            retry_etcdctl(cluster, "put", "k", "v")
             cluster.members.append(member)
             member.start()
         for member in (second, third):
             wait_for(member.is_voter, f"{member.name} votes")
-        # The first gets its disk back as it was when it was alone: it must not lead a second cluster.
+        # Give the first member the data directory that it had as a single member. It must not lead a second cluster.
         first.stop()
         first.data_dir.rename(tmp_path / "kept")
         (tmp_path / "copy").rename(first.data_dir)
@@ -139,17 +141,17 @@ def test_reconfiguration_steps_of_etcds_guide(tmp_path):
         shutil.rmtree(first.data_dir)
         (tmp_path / "kept").rename(first.data_dir)
         first.serve()
-        # One fails. Its successor is added first, and the failed one removed then.
+        # Replace a failed member: add the replacement first, and then remove the failed member.
         third.kill()
         cluster.members.remove(third)
         add(cluster, fourth)
         cluster.members.append(fourth)
         fourth.start()
         wait_for(lambda: (s := fourth.status()) is not None and s.leader, "m4 has joined")
-        assert not fourth.is_voter()  # of four voters, all three that run would be needed
+        assert not fourth.is_voter()  # with four voters, a quorum would need all three running members
         step("member", "remove", id_of(third))
         wait_for(fourth.is_voter, "m4 votes")
-        # The one that was removed comes back: with its directory, and with an empty one.
+        # Restart the removed member, first with its data directory and then with an empty one.
         third.start()
         assert third.wait_exit() == 0
         assert any("permanently removed" in line.get("error", "") for line in third.log_lines())
@@ -157,7 +159,7 @@ def test_reconfiguration_steps_of_etcds_guide(tmp_path):
         third.start()
         assert third.wait_exit() == 1
         assert "add it first" in third.log_path.read_text().splitlines()[-1]
-        # The leader goes, then all but one; the last stays.
+        # Remove the leader until one member remains. The last member cannot be removed.
         while len(cluster.members) > 1:
             leader = cluster.leader()
             step("member", "remove", id_of(leader))
@@ -166,11 +168,11 @@ def test_reconfiguration_steps_of_etcds_guide(tmp_path):
         (last,) = cluster.members
         refused = etcdctl(cluster, "member", "remove", id_of(last))
         assert "not enough started members" in refused.stderr
-        done(cluster, "put", "k", "v")
+        retry_etcdctl(cluster, "put", "k", "v")
 
 
 def test_a_member_joins_a_cluster_that_is_slow_to_answer(tmp_path):
-    """The only one to ask is stopped while the new one starts, for longer than a connection may take."""
+    """The only existing member is paused for longer than the connection timeout while the new member starts."""
     member = new_member("m2", tmp_path)
     with running_cluster() as cluster:
         (first,) = cluster.members
@@ -180,7 +182,7 @@ def test_a_member_joins_a_cluster_that_is_slow_to_answer(tmp_path):
         try:
             member.start()
             wait_for(
-                lambda: member.has_logged("waiting for a member of the cluster to respond"), "it asks again"
+                lambda: member.has_logged("waiting for a member of the cluster to respond"), "m2 retries"
             )
         finally:
             first.resume()
@@ -204,7 +206,7 @@ def test_force_new_cluster_after_losing_the_majority(tmp_path):
         assert voters(cluster) == {"m1", "m4"}
 
 
-def test_no_promotion_succeeds_that_is_taken_back(tmp_path):
+def test_promotion_of_an_unresponsive_learner_fails_until_it_resumes(tmp_path):
     with running_cluster() as cluster:
         member = new_member("m2", tmp_path)
         (member_id,) = re.findall(r"Member\s+([0-9a-f]+) added", add(cluster, member, "--learner"))
@@ -215,7 +217,7 @@ def test_no_promotion_succeeds_that_is_taken_back(tmp_path):
         refused = etcdctl(cluster, "member", "promote", member_id)
         member.resume()
         assert refused.returncode != 0
-        done(cluster, "member", "promote", member_id)
+        retry_etcdctl(cluster, "member", "promote", member_id)
         wait_for(member.is_voter, "m2 votes")
 
 
@@ -232,13 +234,13 @@ def is_ready(member):
     return fetch(f"http://{member.endpoint}/readyz")[0] == 200
 
 
-def serialized(member, key):
+def read_local(member, key):
     """Returns the values in the member's local state, without contacting the leader."""
-    return [each.value for each in member.calls.range(key, serializable=True).kvs]
+    return [kv.value for kv in member.calls.range(key, serializable=True).kvs]
 
 
 def test_a_read_only_member_shares_the_port_of_another(tmp_path):
-    """It takes some of the connections, and answers as that one does."""
+    """The read-only member accepts some of the connections, and returns the same results as the voter."""
     with running_cluster(flags=["--socket-reuse-port"]) as cluster:
         voter, reader = cluster.members[0], new_member("r1", tmp_path, ["--socket-reuse-port"])
         add_reader(cluster, reader)
@@ -251,9 +253,9 @@ def test_a_read_only_member_shares_the_port_of_another(tmp_path):
             with SyncClient(voter.endpoint) as client:
                 client.put("k", str(number))
             with SyncClient(voter.endpoint) as client:
-                found = client.get("k")
-            assert found.kvs[0].value == str(number).encode()
-            answered_by.add(found.header.member_id)
+                response = client.get("k")
+            assert response.kvs[0].value == str(number).encode()
+            answered_by.add(response.header.member_id)
         assert len(answered_by) == 2
 
 
@@ -268,15 +270,15 @@ async def test_read_only_members_serve_without_the_cluster(tmp_path):
             wait_for(lambda: is_ready(member), f"{member.name} is ready")  # noqa: B023
         async with Client([first.endpoint]) as client, client.watch("k") as watch:
             await watch.created()
-            await client.put("k", "new")  # which it passes on
+            await client.put("k", "new")  # the read-only member forwards the write
             assert (await watch.next(10)).events[0].kv.value == b"new"
         first.kill()
-        voter.calls.put(b"k", b"newest")  # waits for nobody
-        wait_for(lambda: serialized(second, b"k") == [b"newest"], "r2 follows")
+        voter.calls.put(b"k", b"newest")  # the write does not wait for read-only members
+        wait_for(lambda: read_local(second, b"k") == [b"newest"], "r2 follows")
         async with Client([second.endpoint]) as client, client.watch("k") as watch:
             await watch.created()
             voter.kill()
-            assert serialized(second, b"k") == [b"newest"]
+            assert read_local(second, b"k") == [b"newest"]
             voter.start()
             wait_for(voter.status, "the cluster is back")
             voter.calls.put(b"k", b"back")
@@ -284,31 +286,34 @@ async def test_read_only_members_serve_without_the_cluster(tmp_path):
 
 
 def test_founder_that_lost_its_disk_rejoins_with_the_same_flags():
-    """In Kubernetes, the flags of a pod cannot be changed for a single start. When it starts, no other member is there
-    to refuse it. etcd asks only then; here each refuses it at every connection, too."""
+    """In Kubernetes, the flags of a pod cannot be changed for a single start.
+
+    The member first starts while no other member is running to reject it. etcd checks only at startup, whereas
+    kvstore members also check on every peer connection."""
     with running_cluster(size=3) as cluster:
-        done(cluster, "put", "k", "v")
+        retry_etcdctl(cluster, "put", "k", "v")
         *others, lost = cluster.members
         member_id, _, _ = listed(cluster)[lost.peer_url]
         for member in cluster.members:
-            wait_for(lambda: is_ready(member), f"{member.name} has told that it has started")  # noqa: B023
+            wait_for(lambda: is_ready(member), f"{member.name} is ready")  # noqa: B023
         cluster.wait_equal()
         for member in cluster.members:
             member.kill()
         shutil.rmtree(lost.data_dir)
         lost.start()
-        wait_for(lost.status, "the one without its data answers")
+        wait_for(lost.status, "the member without data responds")
         for member in others:
             member.start()
-        assert lost.wait_exit() == 1  # its old votes count still
-        # Either a member refuses it, or it sees in the log that it had written before: what comes first.
+        assert lost.wait_exit() == 1  # it must not take part, because it has forgotten its votes
+        # Either a peer rejects the member, or the member finds its own earlier entries in the log, whichever happens
+        # first.
         reason = lost.log_lines()[-1]["error"]
         assert "has already been bootstrapped" in reason or "is an older copy" in reason
         shutil.rmtree(lost.data_dir)
-        lost.start()  # while the others are there
+        lost.start()  # this time the other members are running
         assert lost.wait_exit() == 1
         assert "add it as a new one" in lost.log_lines()[-1]["error"]
-        done(cluster, "member", "remove", member_id)
-        done(cluster, "member", "add", lost.name, f"--peer-urls={lost.peer_url}")
+        retry_etcdctl(cluster, "member", "remove", member_id)
+        retry_etcdctl(cluster, "member", "add", lost.name, f"--peer-urls={lost.peer_url}")
         lost.serve()
         assert lost.calls.range(b"k").kvs[0].value == b"v"

@@ -45,12 +45,12 @@ def limited_cluster(size, limited=("m1", "m2", "m3")):
         assert not killed, f"out of memory: {killed}"
 
 
-def write(endpoints, writers, each, value_bytes):
-    """Runs concurrent writers, each with a connection of its own. Every write must succeed."""
+def write(endpoints, writers, keys_per_writer, value_bytes):
+    """Runs concurrent writers, each on a separate connection. Every write must succeed."""
 
     async def writer(number):
         async with Client(endpoints[number % len(endpoints)], timeout_s=60) as client:
-            for key in range(each):
+            for key in range(keys_per_writer):
                 await client.put(f"k/{number:03}/{key:03}", bytes(value_bytes))
 
     async def all_writers():
@@ -172,7 +172,7 @@ def test_generated_transactions_over_200_mb():
             revision = refill({kv.key for kv in intact.kvs})
             first.calls.compact(revision - 2)
         print(outcomes)
-        # Most must be applied, and some of those must ask for more than the member can return.
+        # Most transactions must succeed, and some must ask for more data than the member can return.
         assert outcomes["ok"] > 500 and outcomes["etcdserver: request timed out"] > 10, outcomes
         assert len(cluster.hashes()) == 1
 

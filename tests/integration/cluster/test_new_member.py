@@ -46,7 +46,7 @@ def test_a_member_that_starts_late_waits_for_the_data_and_then_needs_no_quorum(t
     members = first, second, late = [new_member(name, tmp_path, QUICK_ELECTIONS) for name in "abc"]
     try:
         for member in members:
-            member.set_flag("initial-cluster", ",".join(f"{each.name}={each.peer_url}" for each in members))
+            member.set_flag("initial-cluster", ",".join(f"{peer.name}={peer.peer_url}" for peer in members))
         first.start()
         second.serve()
         second.calls.put(b"k", b"v")

@@ -1,4 +1,4 @@
-"""A leader that is stopped where it stands, and goes on when another has taken its place (etcd issue 20418)."""
+"""A paused leader resumes after another member has been elected (etcd issue 20418)."""
 
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -10,21 +10,21 @@ from tools.launcher.ports import port_of
 from tools.launcher.waiting import wait_for
 
 READS = 50
-READ_BYTES = 26  # at least: two frames' headers, the message's prefix, a key of one byte
+READ_BYTES = 26  # minimum size of a read: two frame headers, the message prefix and a one-byte key
 
 
 def test_paused_leader_returns_no_stale_read():
-    """The reads reach its sockets while it is stopped, after the write was acknowledged elsewhere: they are the first
-    it sees when it goes on, and nothing has told it by then that it leads no more."""
+    """The reads reach the paused leader's socket after the new leader has acknowledged a write. They are the first
+    input that the old leader sees when it resumes, before it learns that it has lost its leadership."""
     with running_cluster(size=3) as cluster, ThreadPoolExecutor(READS) as pool:
         for number in range(3):
             paused = cluster.leader()
             others = [member for member in cluster.members if member is not paused]
             cluster.members[number].calls.put(b"k", b"old %d" % number)
-            assert paused.calls.range(b"k").kvs[0].value == b"old %d" % number  # its connection is up
+            assert paused.calls.range(b"k").kvs[0].value == b"old %d" % number  # also opens the connection
             paused.pause()
             try:
-                wait_for(lambda: written(others, b"new %d" % number), "a write without it")  # noqa: B023
+                wait_for(lambda: try_put(others, b"new %d" % number), "a new leader")  # noqa: B023
                 reads = [pool.submit(paused.calls.range, b"k", 20.0) for _ in range(READS)]
                 wait_for(
                     lambda p=paused: unread_bytes(port_of(p.endpoint)) >= READS * READ_BYTES, "the reads"
@@ -33,13 +33,13 @@ def test_paused_leader_returns_no_stale_read():
                 paused.resume()
             values = {read.result().kvs[0].value for read in reads if read.exception() is None}
             assert values <= {b"new %d" % number}, values
-            refused = [read.exception() for read in reads if read.exception() is not None]
-            assert all(isinstance(each, grpc.RpcError) for each in refused), refused
+            errors = [read.exception() for read in reads if read.exception() is not None]
+            assert all(isinstance(error, grpc.RpcError) for error in errors), errors
             cluster.wait_ready()
             assert paused.calls.range(b"k").kvs[0].value == b"new %d" % number
 
 
-def written(others, value):
+def try_put(others, value):
     try:
         others[0].calls.put(b"k", value, timeout_s=5.0)
     except grpc.RpcError:
@@ -48,10 +48,10 @@ def written(others, value):
 
 
 def unread_bytes(port):
-    """The number of bytes that the kernel has received for this port of 127.0.0.1 and that were not read yet."""
-    found = 0
+    """Returns the number of bytes that the kernel has received for this local port and that have not been read yet."""
+    total = 0
     for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
         fields = line.split()
         if int(fields[1].rpartition(":")[2], 16) == port:
-            found += int(fields[4].rpartition(":")[2], 16)
-    return found
+            total += int(fields[4].rpartition(":")[2], 16)
+    return total

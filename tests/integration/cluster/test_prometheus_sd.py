@@ -45,7 +45,7 @@ def test_instances_are_listed_and_filtered(endpoint):
     many = [Instance("web2", f"i{number}", "127.0.0.1:2") for number in range(PAGE_KEYS + 100)]
     with Client(endpoint) as client:
         for first in range(0, len(many), 100):
-            client.txn([], [Op.put(one.key, encode(one)) for one in many[first : first + 100]])
+            client.txn([], [Op.put(instance.key, encode(instance)) for instance in many[first : first + 100]])
         client.put(WEB.key, encode(WEB))
         client.put(drain_key(WEB.key), b"{}")
         client.put(WEB.key + b"-invalid", b"not JSON")
@@ -54,7 +54,7 @@ def test_instances_are_listed_and_filtered(endpoint):
     assert targets(endpoint, "?service=web") == (200, [{"targets": [WEB.address], "labels": labels}])
     for query in ("", "?service=web&service=web2&service=web"):
         listed = [group["labels"]["instance"] for group in targets(endpoint, query)[1]]
-        assert sorted(listed) == sorted(one.id for one in (WEB, *many))
+        assert sorted(listed) == sorted(instance.id for instance in (WEB, *many))
     assert [targets(endpoint, query)[0] for query in ("?service=a/b", "?service=", "?servce=web")] == [
         400
     ] * 3
@@ -68,9 +68,8 @@ def test_browser_needs_a_trusted_host_name(endpoint):
 
 
 def test_permissions_apply(endpoint):
-    assert (
-        targets(endpoint, login="app:a")[0] == 200
-    )  # Prometheus can be configured before authentication is enabled
+    # Prometheus can be configured before authentication is enabled.
+    assert targets(endpoint, login="app:a")[0] == 200
     kvctl(endpoint, "user add root:r", "user grant-role root root", "user add app:a", "role add app")
     kvctl(
         endpoint, "role grant-permission app read /kvstore/services/web/ --prefix", "user grant-role app app"

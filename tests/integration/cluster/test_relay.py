@@ -1,4 +1,4 @@
-"""`kvstore grpc-proxy start` with real members: what thousands of clients rely on when a member goes away."""
+"""`kvstore grpc-proxy start` with real members: watches, reads and leases when a member or the relay fails."""
 
 import asyncio
 import contextlib
@@ -22,22 +22,22 @@ LIMIT_S = 30.0
 
 @contextlib.asynccontextmanager
 async def hints(announcer, listeners):
-    """Announces an instance once all listeners are connected, and returns the hints that each one receives."""
-    heard = []
+    """Announces an instance once all listeners are connected, and yields the keys of the hints that they received."""
+    received = []
     listening = [
-        asyncio.create_task(receive_hints(client, b"s/", lambda hint: heard.append(hint.key)))
+        asyncio.create_task(receive_hints(client, b"s/", lambda hint: received.append(hint.key)))
         for client in listeners
     ]
     endpoint = announcer.caller.choice.pinned
     await announcer.caller.connect(endpoint, LIMIT_S)
     announcing = announcer.caller.open_stream(endpoint, ANNOUNCE)
     async with asyncio.timeout(LIMIT_S):
-        while len(heard) < len(listeners):
-            heard.clear()
+        while len(received) < len(listeners):
+            received.clear()
             await announcing.write(AnnounceRequest(announce=Announcement(key=b"s/a", lease_id=1)))
             await announcing.read(LIMIT_S)
             await asyncio.sleep(0.1)
-    yield heard
+    yield received
     for task in listening:
         task.cancel()
     await announcing.close()
@@ -62,7 +62,9 @@ async def test_watches_share_one_upstream_watch_and_survive_the_leader(cluster, 
 
         leader = cluster.leader()
         leader.kill()
-        async with Client([one.endpoint for one in cluster.members if one is not leader]) as survivors:
+        async with Client(
+            [member.endpoint for member in cluster.members if member is not leader]
+        ) as survivors:
             for number in range(1, 30):
                 await survivors.put(f"k{number}", str(number))
         late = client.watch("k", prefix=True, start_revision=first)
@@ -85,9 +87,9 @@ async def test_serializable_reads_continue_without_the_cluster(cluster, tmp_path
             await client.get("service/", prefix=True, serializable=True)
         await client.put("service/b", "2")
 
-        found, deadline = 0, asyncio.get_running_loop().time() + 20
-        while found < 2 or not relay.metric("copy_reads_total"):
-            found = len((await client.get("service/", prefix=True, serializable=True)).kvs)
+        key_count, deadline = 0, asyncio.get_running_loop().time() + 20
+        while key_count < 2 or not relay.metric("copy_reads_total"):
+            key_count = len((await client.get("service/", prefix=True, serializable=True)).kvs)
             assert asyncio.get_running_loop().time() < deadline, "the range is copied"
         endpoint = client.caller.choice.pinned
         stream = client.caller.open_stream(endpoint, WATCH, require_leader=True)
@@ -95,8 +97,8 @@ async def test_serializable_reads_continue_without_the_cluster(cluster, tmp_path
         assert (await stream.read(20)).created
         for member in cluster.members:
             member.kill()
-        known = await client.get("service/", prefix=True, serializable=True)
-        assert [kv.value for kv in known.kvs] == [b"1", b"2"]
+        cached = await client.get("service/", prefix=True, serializable=True)
+        assert [kv.value for kv in cached.kvs] == [b"1", b"2"]
         with pytest.raises(NoLeader):
             await stream.read(20)
         assert relay.metric("lost_seconds") > 0
@@ -115,8 +117,8 @@ async def test_leases_namespaces_and_the_list_of_relays(cluster, tmp_path):
             await asyncio.sleep(3)
             assert not lease.lost.is_set()
         assert not (await direct.get("team/k")).kvs
-        async with hints(client, [client]) as heard:
-            assert heard[0] == b"s/a" and (await direct.get("team/s/a")).kvs
+        async with hints(client, [client]) as received:
+            assert received[0] == b"s/a" and (await direct.get("team/s/a")).kvs
         urls = {url for member in await client.members() for url in member.client_urls}
         assert urls == {relay.endpoint for relay in relays}
     for relay in relays:
@@ -124,7 +126,7 @@ async def test_leases_namespaces_and_the_list_of_relays(cluster, tmp_path):
 
 
 async def test_watches_and_reads_survive_every_fault_of_their_relay(tmp_path):
-    """A gateway connects it with the cluster, and passes over a member that is not there."""
+    """The relay reaches the cluster through a gateway, which must skip an unreachable endpoint."""
     with running_cluster() as cluster:
         link = Gateway(tmp_path, f"127.0.0.1:{free_ports(1)[0]}", f"http://{cluster.endpoints[0]}")
         relay = Relay(tmp_path, [link.endpoint])
@@ -137,41 +139,41 @@ async def test_watches_and_reads_survive_every_fault_of_their_relay(tmp_path):
                 return [(await direct.put(key, "")).revision for key in keys][-1]
 
             async def read():
-                found = await client.get("k", prefix=True, serializable=True)
-                return [kv.key.decode() for kv in found.kvs]
+                response = await client.get("k", prefix=True, serializable=True)
+                return [kv.key.decode() for kv in response.kvs]
 
-            async def hear(count):
-                heard = []
-                while len(heard) < count:
-                    heard += [event.kv.key.decode() for event in (await watch.next(LIMIT_S)).events]
-                return heard
+            async def next_keys(count):
+                received = []
+                while len(received) < count:
+                    received += [event.kv.key.decode() for event in (await watch.next(LIMIT_S)).events]
+                return received
 
             async def is_cached():
                 await read()
                 return bool(relay.metric("copied_bytes"))
 
-            async def is_old():
+            async def reports_stale_reads():
                 return "serializable reads are" in await asyncio.to_thread(relay.page, "/health")
 
             watch = client.watch("k", prefix=True)
             await watch.created()
             await write("k1")
-            assert await hear(1) == ["k1"]
+            assert await next_keys(1) == ["k1"]
             await until(is_cached)
 
             link.kill()
             await write("k2", "k3")
-            await until(is_old)
+            await until(reports_stale_reads)
             assert await read() == ["k1"]
             link.start()
-            assert await hear(2) == ["k2", "k3"]
+            assert await next_keys(2) == ["k2", "k3"]
             assert await read() == ["k1", "k2", "k3"]
 
             relay.kill()
             await write("k4")
             relay.start()
             await write("k5")
-            assert await hear(2) == ["k4", "k5"]
+            assert await next_keys(2) == ["k4", "k5"]
             await until(is_cached)
 
             link.kill()
@@ -179,9 +181,9 @@ async def test_watches_and_reads_survive_every_fault_of_their_relay(tmp_path):
             await write("k8")
             link.start()
             with pytest.raises(Compacted):
-                await hear(1)
+                await next_keys(1)
             assert await read() == [f"k{number}" for number in range(1, 9)]
-        assert link.stop() == 0  # with the relay's connection
+        assert link.stop() == 0  # the gateway stops although the relay is still connected
         assert "Traceback" not in link.log_tail()
         relay.close()
 
@@ -192,9 +194,9 @@ async def test_clients_share_one_stream_of_hints(tmp_path):
         async with (
             Client(relay.endpoint) as client,
             Client(cluster.endpoints) as direct,
-            hints(direct, [client] * 3) as heard,
+            hints(direct, [client] * 3) as received,
         ):
-            assert heard == [b"s/a"] * 3
+            assert received == [b"s/a"] * 3
             _, page = await asyncio.to_thread(fetch, f"http://{cluster.endpoints[0]}/metrics")
             started = re.search(r'grpc_server_started_total{.*grpc_method="Hints".*} (\S+)', page)
             assert started is not None and float(started[1]) == 1

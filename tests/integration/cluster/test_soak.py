@@ -1,4 +1,4 @@
-"""The soak, for real and short: the mixed load runs on three members, and there is a slope for each of them."""
+"""A short run of the soak benchmark: a mixed load on three members yields a memory growth rate for each member."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from benchmarks.reports.figures import KVSTORE
 async def test_soak_reports_the_memory_growth_of_each_member():
     samples = await soak(KVSTORE, hours=600 / 3600, rate=1, virtual=True)
     assert samples.operations == 600
-    found = slopes(samples)
-    assert set(found) == {(name, kind) for name in ("m1", "m2", "m3") for kind in UNITS}
+    growth = slopes(samples)
+    assert set(growth) == {(name, kind) for name in ("m1", "m2", "m3") for kind in UNITS}
     for name in ("m1", "m2", "m3"):
-        assert 0 < found[name, "own"][0] < found[name, "resident"][0]
+        assert 0 < growth[name, "own"][0] < growth[name, "resident"][0]

@@ -1,4 +1,4 @@
-"""Real members over TLS: among themselves, and while their files change."""
+"""Real members with TLS: peer connections, and certificates that are replaced at run time."""
 
 import asyncio
 import re
@@ -25,8 +25,8 @@ def authority(tmp_path_factory):
     return Authority(tmp_path_factory.mktemp("ca"))
 
 
-def shown(port):
-    """The serial number of the certificate that a handshake is answered with now."""
+def served_serial(port):
+    """Returns the serial number of the certificate that the server on this port currently presents."""
     pem = ssl.get_server_certificate(("127.0.0.1", port), timeout=10)
     return x509.load_pem_x509_certificate(pem.encode()).serial_number
 
@@ -46,19 +46,21 @@ def test_cluster_with_peer_tls_survives_a_kill(authority):
         cluster.wait_equal()
         assert leader.calls.range(b"during", serializable=True).kvs[0].value == b"59"
         assert len(cluster.hashes()) == 1
-        plain = rest[0].log_lines()
-        refused = [line for line in plain if line["msg"].startswith("rejected")]
-        assert not refused, "members are no strangers to one another"
+        lines = rest[0].log_lines()
+        refused = [line for line in lines if line["msg"].startswith("rejected")]
+        assert not refused, "a member rejected a connection from a peer"
         with socket.create_connection(("127.0.0.1", port_of(leader.peer_url))) as stranger:
             stranger.sendall(b"not a member" * 20)
-            wait_for(lambda: leader.has_logged("rejected connection on peer endpoint"), "a line about it")
+            wait_for(
+                lambda: leader.has_logged("rejected connection on peer endpoint"), "the rejection is logged"
+            )
         leader.calls.put(b"after", b"1")
 
 
 @pytest.mark.deep
 def test_members_switch_to_tls_one_by_one(authority):
-    """The steps of etcd's guide for each member: set the new peer URL with etcdctl, and restart the member with
-    certificates. Then the same with a wrong URL. The cluster has a majority for writes all the time."""
+    """Follows etcd's guide for each member: set the new peer URL with etcdctl, and restart the member with
+    certificates. Then repeats the steps with a wrong URL. The cluster keeps its quorum throughout."""
     peers = authority.issue("moving")
     flags = [*peers.flags("peer-"), f"--peer-trusted-ca-file={authority.cert}"]
     with running_cluster(size=3, flags=QUICK_ELECTIONS) as cluster:
@@ -69,29 +71,29 @@ def test_members_switch_to_tls_one_by_one(authority):
             cluster.members[0 if member is not cluster.members[0] else 1].calls.put(b"without", b"")
             member.serve(f"--listen-peer-urls={url}", *flags)
             member.calls.put(b"moved", member.name.encode())
-        [nowhere] = free_ports(1)
+        [unused_port] = free_ports(1)
         lost = cluster.members[2]
-        update_peer_url(cluster, lost, f"https://127.0.0.1:{nowhere}")
+        update_peer_url(cluster, lost, f"https://127.0.0.1:{unused_port}")
         lost.stop()
         lost.serve(f"--listen-peer-urls={lost.peer_url.replace('http:', 'https:')}", *flags)
-        cluster.members[0].kill()  # the two that are left need each other
+        cluster.members[0].kill()  # a quorum requires both remaining members
         lost.calls.put(b"moved", b"all")
         assert cluster.members[1].calls.range(b"moved").kvs[0].value == b"all"
 
 
 def test_expiry_is_reported_and_follows_a_renewal_without_a_handshake(tmp_path):
-    lasting, ending = Authority(tmp_path, "lasting", days=90), Authority(tmp_path, "ending", days=10)
-    server, peer = lasting.issue("server", cn="m1", expired=True), lasting.issue("peer")
+    long_lived, expiring = Authority(tmp_path, "lasting", days=90), Authority(tmp_path, "ending", days=10)
+    server, peer = long_lived.issue("server", cn="m1", expired=True), long_lived.issue("peer")
     bundle = tmp_path / "bundle.pem"
-    bundle.write_bytes(lasting.cert.read_bytes() + ending.cert.read_bytes())
+    bundle.write_bytes(long_lived.cert.read_bytes() + expiring.cert.read_bytes())
     flags = [*server.flags(), *peer.flags("peer-"), f"--peer-trusted-ca-file={bundle}"]
     with running_cluster(flags=flags, scheme="https", prepare=Member.add_tls_port) as cluster:
         (member,) = cluster.members
 
         def days_left(side, kind, file):
             metric = "kvstore_certificate_expiration_timestamp_seconds"
-            ends = scrape(cluster.endpoints[0]).value(metric, side=side, kind=kind, file=str(file))
-            return round((ends - time.time()) / 86400)
+            expires_at = scrape(cluster.endpoints[0]).value(metric, side=side, kind=kind, file=str(file))
+            return round((expires_at - time.time()) / 86400)
 
         assert days_left("client", "certificate", server.cert) == -1
         assert days_left("peer", "certificate", peer.cert) == 90
@@ -101,7 +103,7 @@ def test_expiry_is_reported_and_follows_a_renewal_without_a_handshake(tmp_path):
             ("error", "TLS certificate has expired", str(server.cert), "m1"),
             ("warn", "trusted CA certificate expires soon", str(bundle), "ending"),
         ]
-        bundle.write_bytes(lasting.cert.read_bytes())
+        bundle.write_bytes(long_lived.cert.read_bytes())
         server.cert.write_bytes(peer.cert.read_bytes())  # does not match the key, so it is not loaded
         wait_for(lambda: days_left("peer", "ca", bundle) == 90, "the new date of the CA")
         assert days_left("client", "certificate", server.cert) == -1
@@ -111,8 +113,8 @@ def update_peer_url(cluster, member, url):
     member_id = f"{member.calls.status().header.member_id:x}"
     words = ["member", "update", member_id, f"--peer-urls={url}"]
     command = [program_path("etcdctl"), f"--endpoints={','.join(cluster.endpoints)}", *words]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=30)
-    assert done.returncode == 0, done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=30)
+    assert result.returncode == 0, result.stderr
 
 
 async def test_certificates_are_replaced_during_a_watch(authority, tmp_path):
@@ -123,39 +125,43 @@ async def test_certificates_are_replaced_during_a_watch(authority, tmp_path):
     cert.write_bytes(first.cert.read_bytes())
     key.write_bytes(first.key.read_bytes())
     flags = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={ca}", "--client-cert-auth"]
-    named = Tls(str(authority.cert), str(alice.cert), str(alice.key))
+    alice_tls = Tls(str(authority.cert), str(alice.cert), str(alice.key))
     with running_cluster(flags=flags, prepare=Member.add_tls_port) as cluster:
         (member,) = cluster.members
-        secure = member.tls_port
+        tls_port = member.tls_port
         async with (
-            Client(f"https://127.0.0.1:{secure}", tls=named) as client,
+            Client(f"https://127.0.0.1:{tls_port}", tls=alice_tls) as client,
             client.watch("k", start_revision=1) as watch,
             asyncio.timeout(30),
         ):
             await client.put("k", "under the first")
             assert (await anext(watch)).events[0].kv.value == b"under the first"
-            assert await asyncio.to_thread(shown, secure) == first.serial
-            key.write_bytes(second.key.read_bytes())  # for a moment the two do not fit
-            assert await asyncio.to_thread(shown, secure) == first.serial
+            assert await asyncio.to_thread(served_serial, tls_port) == first.serial
+            key.write_bytes(second.key.read_bytes())  # the key temporarily does not match the certificate
+            assert await asyncio.to_thread(served_serial, tls_port) == first.serial
             cert.write_bytes(second.cert.read_bytes())
-            assert await asyncio.to_thread(shown, secure) == second.serial
+            assert await asyncio.to_thread(served_serial, tls_port) == second.serial
             stranger = Authority(tmp_path / "stranger", "stranger")
             ca.write_bytes(stranger.cert.read_bytes())
-            async with Client(f"https://127.0.0.1:{secure}", tls=named, wait_for_endpoints=False) as other:
+            async with Client(
+                f"https://127.0.0.1:{tls_port}", tls=alice_tls, wait_for_endpoints=False
+            ) as other:
                 with pytest.raises(Exception, match="does not accept this client"):
                     await other.get("k")
             await client.put("k", "still there")
             assert (await anext(watch)).events[0].kv.value == b"still there"
-        told = [line for line in member.log_lines() if re.search("TLS (files|certificates)", line["msg"])]
-        assert [line["level"] for line in told] == ["error", "info", "info"]
-        assert "does not match public key" in told[0]["error"]
+        tls_lines = [
+            line for line in member.log_lines() if re.search("TLS (files|certificates)", line["msg"])
+        ]
+        assert [line["level"] for line in tls_lines] == ["error", "info", "info"]
+        assert "does not match public key" in tls_lines[0]["error"]
 
 
 async def test_a_password_takes_precedence_over_a_certificate(authority):
-    """Also if nobody was asked when the client began."""
-    server, own = authority.issue("server"), authority.issue("client", cn="root", hosts=())
+    """The password also applies to a client that connected before authentication was enabled."""
+    server, client_pair = authority.issue("server"), authority.issue("client", cn="root", hosts=())
     flags = [*server.flags(""), f"--trusted-ca-file={authority.cert}", "--client-cert-auth"]
-    tls = Tls(str(authority.cert), str(own.cert), str(own.key))
+    tls = Tls(str(authority.cert), str(client_pair.cert), str(client_pair.key))
     with running_cluster(flags=flags, prepare=Member.add_tls_port) as cluster:
         url = f"https://127.0.0.1:{cluster.members[0].tls_port}"
         async with (
@@ -183,15 +189,17 @@ async def test_auto_tls():
     flags = ["--auto-tls", f"--listen-metrics-urls=https://127.0.0.1:{metrics}", "--peer-auto-tls"]
     with running_cluster(flags=flags, scheme="https", prepare=Member.add_tls_port) as cluster:
         (member,) = cluster.members
-        secure = member.tls_port
+        tls_port = member.tls_port
         pinned = Tls(str(member.data_dir / "fixtures" / "client" / "cert.pem"))
-        async with Client(f"https://localhost:{secure}", tls=pinned) as client:
+        async with Client(f"https://localhost:{tls_port}", tls=pinned) as client:
             await client.put("k", "v")
         trusted = client_context(pinned.ca_file)
         url = f"https://localhost:{metrics}/metrics"
         page = await asyncio.to_thread(urllib.request.urlopen, url, timeout=10, context=trusted)
         assert b"etcd_server_has_leader 1" in page.read()
-        serials = shown(secure), shown(port_of(member.peer_url))
+        serials = served_serial(tls_port), served_serial(port_of(member.peer_url))
         member.stop()
         member.serve()
-        assert (shown(secure), shown(port_of(member.peer_url))) == serials, "kept over a restart"
+        assert (served_serial(tls_port), served_serial(port_of(member.peer_url))) == serials, (
+            "the certificates changed on restart"
+        )

@@ -1,4 +1,4 @@
-"""KVSTORE_TRACE on real members: a put's whole way is in their files, and nothing is without the variable."""
+"""KVSTORE_TRACE on real members: the trace files record every stage of a put, and tracing is off by default."""
 
 import asyncio
 import subprocess
@@ -35,14 +35,14 @@ async def test_trace_has_every_stage_of_every_put(tmp_path):
     for member in cluster.members:
         text = Path(path_of(str(tmp_path), member.name)).read_text(encoding="ascii")
         members.append(trace.read(text.splitlines(keepends=True)))
-    found = trace.combine(members)
-    assert len(found) == PUTS
-    for way in found:
-        stamps = [way[stage] for stage in trace.STAGES]
+    traced_puts = trace.combine(members)
+    assert len(traced_puts) == PUTS
+    for put in traced_puts:
+        stamps = [put[stage] for stage in trace.STAGES]
         assert stamps == sorted(stamps)
-        assert way["synced"] > way["appended"]
-    # The last may be under way when the watcher goes.
-    assert sum("watched" in way for way in found) >= PUTS - 1
+        assert put["synced"] > put["appended"]
+    # The event of the last put may still be in flight when the watcher closes.
+    assert sum("watched" in put for put in traced_puts) >= PUTS - 1
 
 
 def test_tracer_is_not_imported_unless_enabled():
@@ -53,10 +53,10 @@ def test_tracer_is_not_imported_unless_enabled():
 
 def test_unwritable_trace_file_is_reported(tmp_path):
     path = tmp_path / "missing" / "file"
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "kvstore", f"--data-dir={tmp_path / 'data'}", "--listen-peer-urls=http://127.0.0.1:0",
          "--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:1"],
         env={"KVSTORE_TRACE": str(path), "PATH": ""}, capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
-    assert done.returncode == 1
-    assert f"KVSTORE_TRACE: {path}: No such file or directory" in done.stdout + done.stderr
+    assert result.returncode == 1
+    assert f"KVSTORE_TRACE: {path}: No such file or directory" in result.stdout + result.stderr

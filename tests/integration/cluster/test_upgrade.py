@@ -1,4 +1,4 @@
-"""Members of different versions: what a member does about something that a newer one wrote."""
+"""Mixed-version clusters: how a member handles data that a newer version wrote."""
 
 import sys
 from dataclasses import replace
@@ -18,56 +18,58 @@ from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import KVSTORE
 from tools.launcher.waiting import wait_for
 
-NEWER = 250
+UNKNOWN_KIND = 250
 OLDER = (sys.executable, "-m", "tests.integration.cluster.older")
 
 
 def test_member_stops_at_an_unknown_command_at_every_start():
-    """It says what to do, and serves nothing of the entry; what was acknowledged before stays readable to the
-    version that knows the command, which here is this one with the entry's command replaced."""
+    """The member exits with an error that tells the operator what to do, and does so again after a restart."""
     with running_cluster() as cluster:
         (member,) = cluster.members
         member.calls.put(b"k", b"before")
         member.stop()
         put = (Kind.PUT, PutRequest(key=b"k", value=b"of the same entry").SerializeToString())
-        append(member.data_dir, encode_batch([put, (NEWER, b"")], origin=99, incarnation=1, sequence=1))
+        append_entry(
+            member.data_dir, encode_batch([put, (UNKNOWN_KIND, b"")], origin=99, incarnation=1, sequence=1)
+        )
         for _ in range(2):
             member.start()
             assert member.wait_exit() == 1
             last = member.log_path.read_text().splitlines()[-1]
-            assert f"holds a command of kind {NEWER}, which kvstore" in last, last
+            assert f"holds a command of kind {UNKNOWN_KIND}, which kvstore" in last, last
             assert "Start this member with the version that the others run" in last, last
             assert "traceback" not in last
 
 
 def test_new_commands_are_allowed_when_the_last_member_is_upgraded():
-    """Until all members are upgraded, each refuses new commands and names the older members, and none stops. In the end
-    all members know the version of all others. From then on changes have names."""
+    """Until all members are upgraded, each upgraded member rejects new commands and names the older members, and no
+    member exits. Afterwards, all members accept new commands and record the author of each change."""
     with running_cluster(size=3, prepare=lambda member: setattr(member, "program", OLDER)) as cluster:
         for upgraded in cluster.members:
-            ids = {each: each.status().header.member_id for each in cluster.members}
+            ids = {peer: peer.status().header.member_id for peer in cluster.members}
             upgraded.stop()
             upgraded.program = KVSTORE
             upgraded.serve()
             assert author_of_put(upgraded) == "" or upgraded is cluster.members[-1]
-            older = [each for each in cluster.members if each.program == OLDER]
+            older = [peer for peer in cluster.members if peer.program == OLDER]
             if older:
-                wait_for(lambda: refused(upgraded) == text([ids[each] for each in older]), "who is older")  # noqa: B023
+                expected = upgrade_first_message([ids[peer] for peer in older])
+                wait_for(lambda: quota_set_error(upgraded) == expected, "the error")  # noqa: B023
         for member in cluster.members:
-            wait_for(lambda: refused(member) == "", f"a quota by {member.name}")  # noqa: B023
-            wait_for(lambda: author_of_put(member) == "127.0.0.1", f"a name by {member.name}")  # noqa: B023
-        # Known not only to whoever answered: the state of each says so of all.
+            wait_for(lambda: quota_set_error(member) == "", f"a quota by {member.name}")  # noqa: B023
+            wait_for(lambda: author_of_put(member) == "127.0.0.1", f"an author at {member.name}")  # noqa: B023
+        # All members have applied the same writes.
         assert len({member.calls.range(b"k").header.revision for member in cluster.members}) == 1
 
 
 @pytest.mark.deep
 def test_older_member_refuses_a_cluster_with_unknown_state():
-    """The log no longer has the entry that it would stop at."""
+    """The log has been trimmed, so the older member never sees the unknown command itself."""
     with running_cluster(size=3, flags=["--snapshot-count=50"], prepare=shorten_log) as cluster:
-        victim = next(each for each in cluster.members if each is not cluster.leader())
+        victim = next(peer for peer in cluster.members if peer is not cluster.leader())
         victim.kill()
         leader = cluster.leader()
-        assert refused(leader) == ""
+        assert quota_set_error(leader) == ""
         put_until_trimmed(leader)
         victim.program = OLDER
         victim.start()
@@ -81,15 +83,16 @@ def test_older_member_refuses_a_cluster_with_unknown_state():
 
 @pytest.mark.deep
 def test_older_member_does_not_run_alongside_a_read_only_one():
-    """It would take that for a learner. As the leader it could give it a vote."""
+    """An older member would mistake the read-only member for a learner, and could promote it after becoming the
+    leader."""
     with running_cluster(size=3) as cluster:
-        was_there, was_away = [each for each in cluster.members if each is not cluster.leader()]
-        was_away.kill()
+        up_to_date, lagging = [peer for peer in cluster.members if peer is not cluster.leader()]
+        lagging.kill()
         added = MemberAddRequest(peerURLs=["http://127.0.0.1:1"])
         cluster.leader().calls("/kvstore.Cluster/MemberAddReadOnly", added, MemberAddResponse)
         cluster.wait_equal()
-        was_there.stop()
-        for member in (was_there, was_away):
+        up_to_date.stop()
+        for member in (up_to_date, lagging):
             member.program = OLDER
             member.start()
             assert member.wait_exit() == 1
@@ -98,13 +101,13 @@ def test_older_member_does_not_run_alongside_a_read_only_one():
 
 
 def author_of_put(member):
-    """The address that a put at this member is logged with; "" if it is logged without its author."""
+    """Puts a key at this member, and returns the client address in the audit log, or "" if no author was recorded."""
     member.calls.put(b"k")
     request = ChangesListRequest(key=b"k", limit=1)
     return member.calls("/kvstore.v1.Changes/List", request).changes[0].address
 
 
-def refused(member):
+def quota_set_error(member):
     """Tries to set a quota at this member. Returns the error message, or "" if the quota was set."""
     try:
         member.calls("/kvstore.v1.Quota/Set", QuotaSetRequest(prefix=b"k", keys_max=9))
@@ -114,13 +117,13 @@ def refused(member):
     return ""
 
 
-def text(member_ids):
+def upgrade_first_message(member_ids):
     older = ", ".join(f"{member_id:x}" for member_id in sorted(member_ids))
     return f"kvstore: upgrade all members first: {older} runs a version that does not know this"
 
 
-def append(data_dir, data):
-    """One more entry in the log of a member that does not run, as a leader would have sent it."""
+def append_entry(data_dir, data):
+    """Appends a committed entry to the log of a stopped member, as if a leader had sent it."""
     (folder,) = {path.parent for path in data_dir.rglob("*.wal")}
     wal, state = Wal.open(str(folder), RealDisk())
     last = state.entries[-1]
