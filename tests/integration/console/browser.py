@@ -1,7 +1,6 @@
-"""Chromium without a window, driven through chromedriver's HTTP API (W3C WebDriver).
+"""Drives headless Chromium through chromedriver's HTTP API (W3C WebDriver).
 
-chromium and chromedriver are found on PATH. The browser asks nobody but the pages that it is given.
-"""
+chromium and chromedriver must be on PATH. Background networking is disabled, and only loopback names resolve."""
 
 import base64
 import contextlib
@@ -36,7 +35,7 @@ TIMEOUT_S = 20.0
 
 
 class Browser:
-    """One window."""
+    """A WebDriver session with one browser window."""
 
     def __init__(self, driver, session):
         self._url = f"{driver}/session/{session}"
@@ -48,7 +47,7 @@ class Browser:
         self._call("/url", {"url": url})
 
     def run(self, script, *arguments):
-        """Runs the body of a function in the page, and returns what it returns; a promise is waited for."""
+        """Runs `script` as a function body in the page and returns its result. A returned promise is awaited."""
         return self._call("/execute/sync", {"script": script, "args": list(arguments)})
 
     def until(self, expression, *arguments, timeout_s=TIMEOUT_S):
@@ -65,23 +64,26 @@ class Browser:
         self.until("document.body.innerText.includes(arguments[0])", text, timeout_s=timeout_s)
 
     def click(self, words, within="body"):
-        """Clicks the button or link with these words as its text or label, or else the row that holds them."""
-        found = (
+        """Clicks the button or link whose text or label is `words`, or else the table row that contains `words`."""
+        element = (
             "((all, words) => all.find(each => each.matches('button, a') && (each.innerText.trim() === words"
             " || each.getAttribute('aria-label') === words))"
             " ?? all.find(each => each.role === 'row' && each.innerText.split('\\n').includes(words)))"
             "([...document.querySelectorAll(arguments[1] + ' :is(button, a, [role=row])')]"
             ".filter(each => each.checkVisibility()), arguments[0])"
         )
-        self.until(f"Boolean({found})", words, within)
-        self.run(f"{found}.click()", words, within)
+        self.until(f"Boolean({element})", words, within)
+        self.run(f"{element}.click()", words, within)
 
     def fill(self, field, text):
-        """Writes into the field with this name or label, in place of what is there."""
-        found = "document.querySelector(`[name=${CSS.escape(arguments[0])}], [aria-label=${CSS.escape(arguments[0])}]`)"
-        self.until(f"Boolean({found})", field)
+        """Replaces the contents of the form field that has this name or label."""
+        element = (
+            "document.querySelector(`[name=${CSS.escape(arguments[0])}], "
+            "[aria-label=${CSS.escape(arguments[0])}]`)"
+        )
+        self.until(f"Boolean({element})", field)
         self.run(
-            f"const field = {found}; field.focus(); field.value = arguments[1];"
+            f"const field = {element}; field.focus(); field.value = arguments[1];"
             "field.dispatchEvent(new Event('input', {bubbles: true}));"
             "field.dispatchEvent(new Event('change', {bubbles: true}))",
             field,
@@ -89,7 +91,7 @@ class Browser:
         )
 
     def press(self, key):
-        """One key for whatever has the focus: a character, or a code of WebDriver such as "\\ue007" for Enter."""
+        """Presses a key in the focused element. `key` is a character or a WebDriver code such as "\\ue007" (Enter)."""
         actions = [{"type": "keyDown", "value": key}, {"type": "keyUp", "value": key}]
         self._call("/actions", {"actions": [{"type": "key", "id": "keyboard", "actions": actions}]})
 
@@ -97,7 +99,7 @@ class Browser:
         return self._call("/goog/cdp/execute", {"cmd": command, "params": parameters})
 
     def size(self, width, height, *, scale=1):
-        """Sets the size of the page in CSS pixels. scale: screenshot pixels for each of them."""
+        """Sets the size of the page in CSS pixels. `scale` is the device pixel ratio."""
         self.devtools(
             "Emulation.setDeviceMetricsOverride",
             width=width,
@@ -107,7 +109,7 @@ class Browser:
         )
 
     def theme(self, name):
-        """dark or light, as the system says it."""
+        """Emulates the system's preferred color scheme, "dark" or "light"."""
         features = [{"name": "prefers-color-scheme", "value": name}]
         self.devtools("Emulation.setEmulatedMedia", features=features)
 
@@ -115,7 +117,7 @@ class Browser:
         path.write_bytes(base64.b64decode(self._call("/screenshot", method="GET")))
 
     def complaints(self):
-        """The errors and warnings in the browser's log since the last call."""
+        """Returns the errors and warnings that the browser has logged since the last call."""
         entries = self._call("/se/log", {"type": "browser"})
         return [entry["message"] for entry in entries if entry["level"] in ("SEVERE", "WARNING")]
 
@@ -130,12 +132,12 @@ def call(url, body=None, method="POST"):
 
 class _Files(http.server.SimpleHTTPRequestHandler):
     def log_message(self, *_):
-        """Says nothing of requests."""
+        """Suppresses the request log."""
 
 
 @contextlib.contextmanager
 def serving(folder):
-    """The files of a folder, as a site of its own. Yields its address."""
+    """Serves the files of a directory over HTTP on a separate origin, and yields the URL."""
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), partial(_Files, directory=folder)) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_address[1]}/"
@@ -144,7 +146,7 @@ def serving(folder):
 
 @contextlib.contextmanager
 def chromium(extra=(), preferences=None):
-    """A browser that remembers nothing, for as long as the context lasts."""
+    """Yields a Browser with an empty temporary profile. `extra` has additional Chromium flags."""
     program, driver = require_program("chromium"), require_program("chromedriver")
     is_root = hasattr(os, "geteuid") and os.geteuid() == 0
     flags = [*FLAGS, *extra, *(["--no-sandbox"] if is_root else [])]
@@ -170,5 +172,6 @@ def chromium(extra=(), preferences=None):
                 with contextlib.suppress(ValueError, AssertionError):
                     call(f"{url}/session/{session}", method="DELETE")
             with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)  # chromedriver, and a browser that it left behind
+                # kills chromedriver and any browser that it left behind
+                os.killpg(process.pid, signal.SIGKILL)
             process.wait()

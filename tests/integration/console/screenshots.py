@@ -1,4 +1,6 @@
-"""python -m tests.integration.console.screenshots DIR: pictures of every page, in both themes and as on a phone."""
+"""Takes screenshots of every console page, in both themes and at desktop and phone sizes.
+
+Usage: python -m tests.integration.console.screenshots DIR"""
 
 import base64
 import json
@@ -35,7 +37,8 @@ def main(directory):
         report_routes(cluster.members[0])
         add_users(cluster.members[0])
         earlier = json.dumps({"text": "Winter sale", "until": None}).encode()
-        calls.put(b"/shop/config/storefront/banner", earlier)  # after the rest: changes have names by now
+        # This put comes after the other setup, because by then the cluster records the author of each change.
+        calls.put(b"/shop/config/storefront/banner", earlier)
         calls.put_all(sample_shop.settings())
         with chromium() as browser:
             browser.open(f"http://{cluster.endpoints[0]}/console")
@@ -43,25 +46,25 @@ def main(directory):
 
 
 def report_routes(member):
-    """Reports the times from ready to routed of all instances, like three proxies."""
+    """Reports ready-to-routed times for the 60 newest instances, as three proxies would."""
     random = Random(3)
-    found = member.calls.range(ROOT.encode(), range_end=b"/kvstore/services0")
+    response = member.calls.range(ROOT.encode(), range_end=b"/kvstore/services0")
     instances = [
         decode(kv.key, kv.value)
-        for kv in found.kvs
+        for kv in response.kvs
         if drained_key(kv.key) is None and sharing_service(kv.key) is None
     ]
     for _ in range(3):
         routed = [
             {
-                "key": base64.b64encode(one.key).decode(),
-                "since_ms": one.since_ms,
+                "key": base64.b64encode(instance.key).decode(),
+                "since_ms": instance.since_ms,
                 "after_ms": random.uniform(1.4, 4),
             }
-            for one in sorted(instances, key=lambda one: one.since_ms)[-60:]
+            for instance in sorted(instances, key=lambda instance: instance.since_ms)[-60:]
         ]
-        told = json.dumps({"router": "proxy", "instances": routed}).encode()
-        assert fetch(f"http://{member.endpoint}/v3/overview/routed", told)[0] == 200
+        report = json.dumps({"router": "proxy", "instances": routed}).encode()
+        assert fetch(f"http://{member.endpoint}/v3/overview/routed", report)[0] == 200
 
 
 def add_users(member):
@@ -73,20 +76,21 @@ def add_users(member):
     for user, roles in sample_shop.USERS.items():
         commands.append(["user", "add", f"{user}:made up"])
         commands += [["user", "grant-role", user, role] for role in roles]
-    for words in commands:
-        assert run_kvctl([f"--endpoints={member.endpoint}", *words])[0] == 0, words
+    for expected_text in commands:
+        assert run_kvctl([f"--endpoints={member.endpoint}", *expected_text])[0] == 0, expected_text
 
 
 def take_all(browser, directory):
     for width, height, name in ((1440, 900, ""), (390, 844, "-phone")):
         browser.size(width, height, scale=2 if name else 1)
-        for page, (place, words) in PAGES.items():
-            browser.run("location.hash = arguments[0]", place)
-            browser.see(words)
+        for page, (fragment, expected_text) in PAGES.items():
+            browser.run("location.hash = arguments[0]", fragment)
+            browser.see(expected_text)
             browser.run("return new Promise(done => setTimeout(done, 400))")
             for theme in ("light", "dark"):
                 browser.theme(theme)
-                browser.run("return new Promise(done => setTimeout(done, 200))")  # colours change gently
+                # waits for the color transition
+                browser.run("return new Promise(done => setTimeout(done, 200))")
                 browser.screenshot(directory / f"{page}-{theme}{name}.png")
     for complaint in browser.complaints():
         print(complaint)

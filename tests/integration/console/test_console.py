@@ -37,14 +37,14 @@ async function attempts(target) {
 </script>"""
 
 
-def pair(service, address="10.9.9.9:8080"):
-    """The key and value of an instance."""
+def instance_pair(service, address="10.9.9.9:8080"):
+    """Returns the key and value of an instance."""
     instance = Instance(service=service, id=address, address=address, since_ms=1_790_000_000_000)
     return instance.key, encode(instance)
 
 
 def announce(cluster, service, address):
-    key, value = pair(service, address)
+    key, value = instance_pair(service, address)
     cluster.members[0].calls.put(key, value)
     return key
 
@@ -60,7 +60,7 @@ def test_console_shows_services_and_members_while_the_leader_dies():
         cluster.members[0].calls.put(b"/kvstore/services/web/" + HOSTILE.encode(), HOSTILE.encode())
         leader = cluster.leader()
         others = [member for member in cluster.members if member is not leader]
-        browser.open(f"http://{leader.endpoint}/")  # a browser is sent to the console
+        browser.open(f"http://{leader.endpoint}/")  # the member redirects browsers to the console
         browser.see("1 of 2 instances ready in 1 service")
         browser.see(HOSTILE)
 
@@ -79,17 +79,17 @@ def test_console_shows_services_and_members_while_the_leader_dies():
         cluster.leader()
         browser.click("Undo", ".services-instances")
         wait_for(lambda: not others[0].calls.range(drain_key(key)).kvs, "the end of the drain")
-        others[0].calls.put(*pair("web"))
+        others[0].calls.put(*instance_pair("web"))
         browser.see("10.9.9.9:8080")
 
-        kvctl(others[0].endpoint, "del", pair("web")[0].decode())
+        kvctl(others[0].endpoint, "del", instance_pair("web")[0].decode())
         browser.see("10.9.9.9:8080 gone")
         browser.open(f"http://{others[0].endpoint}/console")
-        browser.see("10.9.9.9:8080 gone")  # from the store's history
+        browser.see("10.9.9.9:8080 gone")  # the page reads this from the store's history
 
         browser.click("web / 10.0.0.5:8080", ".services-instances")
         browser.click(key.decode(), "dialog")
-        browser.see("Revision")  # on the page Keys
+        browser.see("Revision")  # the link has opened the Keys page
 
         browser.click("Cluster", "#nav")
         browser.see(f"{leader.name} cannot be reached")
@@ -100,10 +100,10 @@ def test_console_shows_services_and_members_while_the_leader_dies():
         database.with_name("state.mdb.damaged").touch()
         browser.see(f"{leader.name} has replaced a corrupt database")
         assert browser.run("return document.title") == "Cluster · kvstore"
-        refused = [
+        script_errors = [
             line for line in browser.complaints() if "Content Security Policy" in line or ".js" in line
         ]
-        assert refused == []
+        assert script_errors == []
 
 
 @pytest.mark.deep
@@ -127,7 +127,7 @@ def test_users_log_in_and_see_what_they_may_read():
         browser.click("Log in", "dialog")
         browser.see("1 of 1 instances ready in 1 service")
         assert "billing" not in browser.run("return document.body.innerText")
-        key, value = (each.decode() for each in pair("web"))
+        key, value = (part.decode() for part in instance_pair("web"))
         kvctl(cluster.endpoints[1], "--user=root:secret", "put", key, value)
         browser.see("2 of 2 instances ready in 1 service")
         browser.click("Cluster", "#nav")
@@ -146,8 +146,8 @@ def test_console_shows_versions_side_by_side():
     with running_cluster() as cluster, chromium() as browser:
         calls = cluster.members[0].calls
         for number, tag in enumerate(("v1", "v1", "v2")):
-            one = Instance("web", f"i{number}", "10.0.0.5:80", tags=("shop", tag))
-            calls.put(one.key, encode(one))
+            instance = Instance("web", f"i{number}", "10.0.0.5:80", tags=("shop", tag))
+            calls.put(instance.key, encode(instance))
         failed = Instance(
             "web", "bad", "10.0.0.5:80", tags=("shop", "v2"), state=State.FAILED, answer="status 500"
         )
@@ -171,7 +171,7 @@ def test_console_shows_check_results_and_routing_times(tmp_path):
         route = [*KVCTL, endpoints, "route", "builtin", "--service=web", f"--listen=127.0.0.1:{proxy}"]
         server = [sys.executable, "-m", "http.server", str(web), "--bind=127.0.0.1"]
         check = ["--check=/", "--interval=20ms", "--show-unready", "--flips=1", "--hold=1m"]
-        announcing = [
+        announce_command = [
             *KVCTL,
             endpoints,
             "announce",
@@ -185,7 +185,7 @@ def test_console_shows_check_results_and_routing_times(tmp_path):
         processes = [subprocess.Popen(route, cwd=tmp_path)]
         try:
             wait_for(lambda: fetch(f"http://127.0.0.1:{proxy}/")[0], "the router")
-            processes.append(subprocess.Popen(announcing, cwd=tmp_path, stderr=subprocess.DEVNULL))
+            processes.append(subprocess.Popen(announce_command, cwd=tmp_path, stderr=subprocess.DEVNULL))
             browser.see("passing")
             browser.until("/routed in [0-9.]+ ms/.test(document.body.innerText)")
         finally:
@@ -206,14 +206,14 @@ def test_console_switches_from_a_hanging_member():
         browser.see("1 of 1 instances ready")
         follower.process.send_signal(signal.SIGSTOP)
         browser.see("Switched to", timeout_s=40)
-        other.calls.put(*pair("web"))
+        other.calls.put(*instance_pair("web"))
         browser.see("2 of 2 instances ready")
 
 
 @pytest.mark.deep
 @pytest.mark.timeout(180)
 def test_pages_of_other_sites_cannot_write(tmp_path):
-    """Neither directly nor under a name that was given the member's address (DNS rebinding)."""
+    """A page can write neither across origins nor through a host name that resolves to the member (DNS rebinding)."""
     rebound = "--host-resolver-rules=MAP evil.example 127.0.0.1"
     (tmp_path / "index.html").write_text(FOREIGN_PAGE)
     with running_cluster() as cluster, serving(tmp_path) as site, chromium([rebound]) as browser:
@@ -222,8 +222,8 @@ def test_pages_of_other_sites_cannot_write(tmp_path):
         assert browser.run("return attempts(arguments[0])", member.endpoint) == ["sent", "refused", "refused"]
         browser.open(f"http://evil.example:{port_of(member.endpoint)}/console")
         put = "return fetch('/v3/kv/put', {method: 'POST', body: arguments[0]}).then(reply => reply.json())"
-        answer = browser.run(put, json.dumps({"key": "c3RvbGVu", "value": "MQ=="}))
-        assert f"--cors=http://evil.example:{port_of(member.endpoint)}" in answer["message"]
+        response = browser.run(put, json.dumps({"key": "c3RvbGVu", "value": "MQ=="}))
+        assert f"--cors=http://evil.example:{port_of(member.endpoint)}" in response["message"]
         assert not member.calls.range(b"stolen").kvs
         browser.see(f"allow them with --cors=http://evil.example:{port_of(member.endpoint)}")
 
@@ -248,7 +248,7 @@ def test_console_handles_thousands_of_instances():
 @pytest.mark.deep
 @pytest.mark.timeout(180)
 def test_console_below_a_path_of_a_reverse_proxy(tmp_path):
-    """At 1,300 pixels it shows each address whole."""
+    """The console works behind a path prefix, and at a width of 1,300 pixels it does not clip any address."""
     (port,) = free_ports(1)
     with running_cluster(size=1) as cluster, chromium() as browser:
         for number in range(10, 30):
@@ -268,8 +268,8 @@ def test_console_below_a_path_of_a_reverse_proxy(tmp_path):
                 browser.see("20 of 20 instances ready")
                 browser.until("document.querySelectorAll('[data-column=instance]').length > 3")
                 cells = "[...document.querySelectorAll('[data-column=instance]')]"
-                cut = "e => e.scrollWidth > e.clientWidth || e.scrollHeight > e.clientHeight"
-                assert browser.run(f"return {cells}.filter({cut}).length") == 0
+                is_clipped = "e => e.scrollWidth > e.clientWidth || e.scrollHeight > e.clientHeight"
+                assert browser.run(f"return {cells}.filter({is_clipped}).length") == 0
         finally:
             nginx.terminate()
             nginx.wait()

@@ -1,4 +1,4 @@
-"""The pages of the console in a real browser, with one member."""
+"""The console's Keys, Services, Cluster and Access pages in Chromium, with one member."""
 
 from dataclasses import replace
 
@@ -16,8 +16,8 @@ ENTER, DOWN, RIGHT = "\ue007", "\ue015", "\ue014"
 
 @pytest.fixture(scope="module")
 def cluster():
-    with running_cluster() as made:
-        yield made
+    with running_cluster() as running:
+        yield running
 
 
 @pytest.fixture(scope="module")
@@ -29,14 +29,15 @@ def window(cluster):
 
 @pytest.fixture
 def browser(window, cluster):
-    """The page Keys, with nothing chosen. Whatever the browser complains of fails the test."""
+    """Opens the Keys page with no key selected. The test fails if the browser logs an unexpected error or warning."""
     window.open("about:blank")
     window.open(f"http://{cluster.endpoints[0]}/console#/keys")
     window.see("Changes")
     window.complaints()
     yield window
-    refused = "status of 40"  # a revision that is compacted, or keys of others: only the store knows
-    assert [each for each in window.complaints() if refused not in each] == []
+    # A 40x status is expected for a compacted revision or a forbidden key, which the page cannot know in advance.
+    client_error = "status of 40"
+    assert [message for message in window.complaints() if client_error not in message] == []
 
 
 @pytest.fixture
@@ -50,17 +51,20 @@ def open_key(browser, key):
     browser.until("Boolean(document.querySelector('.key-head .actions button'))")
 
 
-NAMED = "[...document.querySelectorAll('.tree-name')].find(each => each.textContent === arguments[0])"
+TREE_NODE_BY_NAME = (
+    "[...document.querySelectorAll('.tree-name')].find(each => each.textContent === arguments[0])"
+)
 
 
 def in_tree(browser, name, *, click=False):
-    browser.until(f"Boolean({NAMED})", name)
+    """Waits until the key tree shows a node with this name, and optionally clicks it."""
+    browser.until(f"Boolean({TREE_NODE_BY_NAME})", name)
     if click:
-        browser.run(f"{NAMED}.click()", name)
+        browser.run(f"{TREE_NODE_BY_NAME}.click()", name)
 
 
-# The reply of the next call of a path comes once the page runs release().
-HOLD_BACK = """
+# Delays the response to the next request for the given path until the page calls release().
+DELAY_RESPONSE = """
 const ask = window.fetch;
 window.fetch = async (url, ...rest) => {
   const reply = await ask(url, ...rest);
@@ -93,8 +97,8 @@ def test_key_tree_loads_only_visible_keys(browser, calls):
     in_tree(browser, "09/", click=True)
     in_tree(browser, "0000")
     to_the_end = "const tree = document.querySelector('.tree'); tree.scrollTop = tree.scrollHeight"
-    wait_for(  # further keys are read on the way
-        lambda: browser.run(f"{to_the_end}; return Boolean({NAMED})", "0999"), "the last key"
+    wait_for(  # scrolling loads more keys
+        lambda: browser.run(f"{to_the_end}; return Boolean({TREE_NODE_BY_NAME})", "0999"), "the last key"
     )
     assert browser.run("return document.querySelectorAll('.tree-row').length") < 100
     browser.fill("Search by prefix", "/many/07/012")
@@ -102,8 +106,8 @@ def test_key_tree_loads_only_visible_keys(browser, calls):
     in_tree(browser, "/many/07/0129")
     browser.fill("Search by prefix", "")
     in_tree(browser, "09/")
-    calls.delete(b"/many/", b"/many0")  # more changes at once than are followed one by one
-    browser.until(f"!{NAMED}", "/many/")
+    calls.delete(b"/many/", b"/many0")  # too many changes for the page to apply individually
+    browser.until(f"!{TREE_NODE_BY_NAME}", "/many/")
     browser.see("Live")
 
 
@@ -113,7 +117,7 @@ def test_key_tree_follows_other_clients(browser, calls):
     in_tree(browser, "first")
     calls.put(b"/live/second/deep", b"2")
     in_tree(browser, "second/")
-    browser.see("/live/second/deep")  # among the changes
+    browser.see("/live/second/deep")  # appears in the list of changes
     calls.delete(b"/live/", b"/live0")
     browser.until("![...document.querySelectorAll('.tree-name')].some(each => each.textContent === '/live/')")
 
@@ -179,8 +183,8 @@ def test_history_includes_deletes_since_the_compaction(browser, calls):
     browser.click("Older versions")
     browser.see("The values of older versions are compacted")
     assert browser.run(f"return {titles}") == "Created,Deleted,Version 3,Version 2,Written"
-    who = "[...document.querySelectorAll('.version-head .muted')].at(-1).textContent"
-    assert "127.0.0.1 · Put" in browser.run(f"return {who}")
+    author = "[...document.querySelectorAll('.version-head .muted')].at(-1).textContent"
+    assert "127.0.0.1 · Put" in browser.run(f"return {author}")
     browser.run("document.querySelectorAll('.version details')[1].open = true")
     browser.until("document.querySelector('.diff')?.innerText.includes('second')")
     marks = "[...document.querySelectorAll('.diff-line')].map(each => each.dataset.mark).join('')"
@@ -204,7 +208,7 @@ def test_remaining_ttl_counts_down(browser, calls):
 def test_html_in_names_and_values_is_escaped(browser, calls):
     calls.put(HOSTILE, HOSTILE)
     in_tree(browser, "/odd/")
-    browser.see(HOSTILE.decode())  # among the changes
+    browser.see(HOSTILE.decode())  # appears in the list of changes
     open_key(browser, HOSTILE.decode())
     browser.until("document.querySelector('.key-value pre').textContent === arguments[0]", HOSTILE.decode())
     assert browser.run("return [document.title, document.querySelectorAll('main img').length]") == [
@@ -257,7 +261,7 @@ def test_services_show_outages_tags_and_container_names(browser, calls):
         "up", "a", "10.0.0.1:80", tags=("v7",), name="shop-1", check="/", answer="passed in 9 ms"
     )
     failed = Instance("down", "b", "10.0.0.2:80", state=State.FAILED, check="/", answer="HTTP status 500")
-    calls.put_all((one.key, encode(one)) for one in (ready, failed))
+    calls.put_all((instance.key, encode(instance)) for instance in (ready, failed))
     calls.put(b"/kvstore/services/down/c", encode(replace(failed, id="c")).replace(b'"failed"', b'"paused"'))
     browser.run("location.hash = '#/services'")
     for text in ("1 of 3 instances ready", "shop-1", "v7", "passing", "HTTP status 500"):
@@ -316,12 +320,12 @@ def test_authentication_is_turned_on_and_off(browser, calls):
     assert "secret" not in browser.run("return document.body.innerText")
 
     browser.run("document.querySelector('[title=\"Log out\"]').click()")
-    browser.run(HOLD_BACK, "/v3/auth/user/list")
+    browser.run(DELAY_RESPONSE, "/v3/auth/user/list")
     browser.run("location.hash = '#/access'")
     browser.until("Boolean(window.release)")
     fill_in_login(browser, "root", "r")
     browser.see("Turn off")
-    browser.run("window.release()")  # the refusal of a call that was made while nobody was logged in
+    browser.run("window.release()")  # delivers the late rejection of a request from before the login
     browser.click("Turn off")
     browser.click("Turn off", "dialog")
     browser.see("Authentication is off")

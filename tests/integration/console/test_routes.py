@@ -22,8 +22,8 @@ def test_routes_conflicts_and_traffic_splits(tmp_path):
             client.put(claim_key(service, parse_route(route)), CLAIM_VALUE)
         client.put("/kvstore/routes/web/NOT A HOST/", CLAIM_VALUE)
         for number in (1, 2):
-            one = Instance("web", f"i{number}", f"10.0.0.{number}:80", tags=(f"v{number}",))
-            client.put(one.key, encode(one))
+            instance = Instance("web", f"i{number}", f"10.0.0.{number}:80", tags=(f"v{number}",))
+            client.put(instance.key, encode(instance))
         browser.size(1280, 720)
         browser.open(f"http://{cluster.members[0].endpoint}/console#/services/web")
         browser.see("The route shop.example belongs to old, so web does not receive its requests.")

@@ -1,4 +1,4 @@
-"""The site in Chromium, with the simulated cluster. `make site` has built it."""
+"""The documentation site and its cluster simulator in Chromium. Run `make site` first."""
 
 from pathlib import Path
 
@@ -10,21 +10,21 @@ pytestmark = pytest.mark.deep
 
 SITE = Path(__file__).parents[3] / "build/site"
 LOAD_S = 100.0
-"""Python is compiled first, which takes a busy machine long."""
+"""The time limit for loading the simulator, in seconds. Compiling its Python code is slow on a busy host."""
 
 
 @pytest.fixture(scope="module")
 def page():
-    """The browser knows no other host than this machine, and complains of what it cannot load."""
+    """Opens the site. The browser cannot reach other hosts, and logs an error for any resource that fails to load."""
     with serving(SITE) as site, chromium() as browser:
         browser.open(site)
         yield browser
         assert browser.complaints() == []
 
 
-def ask_nobody_else(page):
-    asked = page.run("return performance.getEntriesByType('resource').map(each => new URL(each.name).host)")
-    assert set(asked) == {page.run("return location.host")}
+def assert_no_external_requests(page):
+    hosts = page.run("return performance.getEntriesByType('resource').map(each => new URL(each.name).host)")
+    assert set(hosts) == {page.run("return location.host")}
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_a_search_finds_the_right_page_first(page, term, name):
         term,
     )
     assert first.rstrip("/").rpartition("/")[2] == name
-    ask_nobody_else(page)
+    assert_no_external_requests(page)
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def simulator(page):
     page.until("document.querySelector('.member-mark')", timeout_s=LOAD_S)
     page.click("Fast")
     yield page
-    ask_nobody_else(page)
+    assert_no_external_requests(page)
 
 
 def test_an_isolated_leader_is_replaced(simulator):

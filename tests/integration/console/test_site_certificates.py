@@ -47,7 +47,8 @@ return import("/console/certificates.js").then(({ Certificates }) => cases.map((
 
 
 def random_event(generator):
-    """Returns a key and its value, or None for a deletion. Times are few, so that ties are common."""
+    """Returns a key and its value, which is None for a deletion. Few distinct times are used, so that ties are
+    common."""
     pick = generator.choice
     name, authority, times = pick(NAMES), pick(("ca1", "ca2")), generator.choices(range(0, 4000, 1000), k=2)
     key = pick(
@@ -75,7 +76,10 @@ def expected_statuses(events, now):
     if not (records.supplied or records.issued or records.orders):
         return []
     statuses = {host: records.status(host, now) for host in HOSTS if is_certifiable(host)}
-    return [[host, one.source, one.not_after_ms, one.error, one.retry_ms] for host, one in statuses.items()]
+    return [
+        [host, status.source, status.not_after_ms, status.error, status.retry_ms]
+        for host, status in statuses.items()
+    ]
 
 
 def test_the_console_follows_the_same_rules_as_kvctl():

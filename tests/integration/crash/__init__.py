@@ -1,2 +1,1 @@
-"""Crash tests of the write-ahead log: a power failure at every step of a run, with any part of what was not
-synced. And real members on disks that fail."""
+"""Crash tests: power failures at every step of the write-ahead log, and real members with disk errors or bit flips."""

@@ -1,13 +1,13 @@
-"""Lets each write and each sync of a real member fail, one at a time, and checks what it does.
+"""Makes each write and each sync of a real member fail, one at a time, and checks how the member reacts.
 
-A member starts on an empty directory, answers puts, and compacts. One of the calls that change its files fails: it
-stops with an error that names the file and says what to do. Then it is started again, on a disk that works, and must
-have every put that it had acknowledged.
+A member starts on an empty directory, serves puts, and compacts. When a system call that changes its files fails, the
+member must exit with an error that names the file and says what to do. It is then restarted on a working disk, and
+must have every put that it acknowledged.
 
-  python -m tests.integration.crash.disk_errors                       all of them; minutes
+  python -m tests.integration.crash.disk_errors                       (all calls; takes minutes)
   python -m tests.integration.crash.disk_errors --kind sync --every 5
 
-The calls are made to fail by failing_disk.c, so a C compiler is needed. Exit status 1 at a violation.
+failing_disk.c injects the failures, so a C compiler is needed. The exit status is 1 if there is a violation.
 """
 
 import contextlib
@@ -26,13 +26,13 @@ from tests.support.programs import argument_parser
 from tools.launcher.cluster import new_member
 
 KINDS = {"full": "No space left on device", "write": "Input/output error", "sync": "Input/output error"}
-"""The kinds of failing_disk.c, and what the system says."""
+"""Maps each kind of fault in failing_disk.c to the operating system's error message."""
 PUTS = 12
 START_LIMIT_S, STOP_LIMIT_S = 60.0, 5.0
 
 
 class Trials:
-    """Runs a member on an empty directory, again and again."""
+    """Runs a member repeatedly, each time on an empty data directory and with one failing system call."""
 
     def __init__(self, member, folder):
         self._member = member
@@ -40,55 +40,60 @@ class Trials:
         self._acknowledged = self._calls_served = self._fail_at = 0
 
     def run(self, kind, fail_at):
-        """fail_at: the number of the call that fails; 0: none. Returns how many calls could have failed, what is wrong,
-        and what the member said."""
+        """Runs one trial in which system call number `fail_at` fails (0 for no failure).
+
+        Returns the number of calls that could have failed, a description of the violation ("" if there is none), and
+        the member's output."""
         data = self._member.data_dir
         shutil.rmtree(data, ignore_errors=True)
         self._count.write_bytes(bytes(8))
         self._acknowledged, self._calls_served, self._fail_at = 0, 0, fail_at
-        status, output, _ = self._live(
+        status, output, _ = self._run_member(
             self._write,
             FAIL_COUNT=str(self._count),
             FAIL_FOLDER=str(data),
             FAIL_KIND=kind,
             FAIL_AT=str(fail_at),
         )
-        calls, done, problem = self._calls(), self._acknowledged, ""
+        calls, acknowledged, problem = self._calls(), self._acknowledged, ""
         if not fail_at or calls < fail_at:
-            return calls, "" if done == PUTS and status is None else "it fails on a good disk", output
+            return calls, "" if acknowledged == PUTS and status is None else "failure without a fault", output
         if status is not None:
-            problem = self._complaint(status, output, kind)
+            problem = self._check_exit(status, output, kind)
         elif self._calls_served >= fail_at:
-            problem = "it goes on"  # what it has acknowledged may be lost in a power cut
-        status, later, found = self._live(self._read)
-        if status is not None or found is None or found < done:
-            return calls, f"after the next start {found} of {done} puts are there", later
+            problem = "the member kept running"  # acknowledged writes could be lost in a power failure
+        status, restart_output, recovered = self._run_member(self._read)
+        if status is not None or recovered is None or recovered < acknowledged:
+            return calls, f"{recovered} of {acknowledged} puts survived the restart", restart_output
         return calls, problem, output
 
-    def _live(self, work, **environment):
-        """Starts the member, does the work with it, and stops it. Returns its status (None: it went on until then), its
-        output, and how many puts it has; None if it did not serve."""
+    def _run_member(self, work, **environment):
+        """Starts the member, calls `work`, and stops the member.
+
+        Returns the exit status (None if the member ran until it was stopped), the member's output, and the number of
+        puts that `work` returned (None if the member never became ready)."""
         member, puts = self._member, None
         member.log_path.write_bytes(b"")
         member.start(**environment)
-        with contextlib.suppress(AssertionError):  # it has ended
+        with contextlib.suppress(AssertionError):  # the member exited before it was ready
             member.wait_output("ready to serve client requests", START_LIMIT_S)
             puts = work(member.calls)
         status = member.stop()
         return None if status == -signal.SIGTERM else status, member.log_tail(), puts
 
-    def _complaint(self, status, output, kind):
-        words = next((line for line in reversed(output.splitlines()) if '"fatal"' in line), "")
+    def _check_exit(self, status, output, kind):
+        """Returns what is wrong with the member's exit status or fatal log line, or "" if both are as expected."""
+        fatal_line = next((line for line in reversed(output.splitlines()) if '"fatal"' in line), "")
         if status != 1:
-            return "it did not end by itself"
+            return "the member did not exit with status 1"
         if "Traceback" in output or "internal error" in output:
-            return "it shows a traceback"
-        if KINDS[kind] not in words:
-            return "its last words do not say what the system said"
-        if str(self._member.data_dir) not in words:
-            return "its last words do not name the file"
-        if "; " not in words:
-            return "its last words do not say what to do"
+            return "the member logged a traceback"
+        if KINDS[kind] not in fatal_line:
+            return "the fatal log line lacks the operating system's error"
+        if str(self._member.data_dir) not in fatal_line:
+            return "the fatal log line does not name the file"
+        if "; " not in fatal_line:
+            return "the fatal log line does not say what to do"
         return ""
 
     def _write(self, calls):
@@ -97,28 +102,28 @@ class Trials:
                 calls.put(b"k%d" % number, b"v%d" % number * 50, timeout_s=20)
                 self._acknowledged += 1
                 if number == PUTS // 2:
-                    calls.compact(3)  # stores the changes in the database, too
+                    calls.compact(3)  # also writes the changes to the database
             self._calls_served = self._calls()
             end = time.monotonic() + STOP_LIMIT_S
             while self._calls_served >= self._fail_at > 0 and time.monotonic() < end:
-                calls.put(b"more", b"")  # until it has stopped
+                calls.put(b"more", b"")  # keeps writing until the member exits
         return self._acknowledged
 
     def _calls(self):
-        """How many calls could have failed so far."""
+        """Returns the number of system calls so far that could have failed."""
         return int.from_bytes(self._count.read_bytes(), sys.byteorder)
 
     def _read(self, calls):
-        """Returns how many puts are there, from the first on."""
+        """Returns the number of consecutive puts, starting with the first, that the member has."""
         for number in range(PUTS):
-            found = calls.range(b"k%d" % number, timeout_s=20).kvs
-            if not found or found[0].value != b"v%d" % number * 50:
+            kvs = calls.range(b"k%d" % number, timeout_s=20).kvs
+            if not kvs or kvs[0].value != b"v%d" % number * 50:
                 return number
         return PUTS
 
 
 def build(folder):
-    """Compiles failing_disk.c."""
+    """Compiles failing_disk.c, and returns the path of the shared library."""
     library = folder / "failing_disk.so"
     source = Path(__file__).with_name("failing_disk.c")
     subprocess.run(["cc", "-shared", "-fPIC", "-O1", "-o", library, source, "-ldl"], check=True)
@@ -126,12 +131,12 @@ def build(folder):
 
 
 def search(kinds, first, every, verbose):
-    """Returns how many calls failed, and the number of violations."""
+    """Returns the number of injected failures and the number of violations."""
     tried = violations = 0
     with tempfile.TemporaryDirectory(prefix="kvstore-disk-") as name:
         folder = Path(name)
         member = new_member("default", folder)
-        # Its name may not begin as that of the data directory, whose files fail.
+        # The log's path must not start with that of the data directory, where the faults are injected.
         member.log_path = folder / "log"
         preload(build(folder))
         start_forked(member, "kvstore")
@@ -139,14 +144,14 @@ def search(kinds, first, every, verbose):
         for kind in kinds:
             number = first
             while True:
-                calls, problem, said = trials.run(kind, number)
+                calls, problem, output = trials.run(kind, number)
                 if calls < number:
                     print(f"{kind}: {calls} calls", flush=True)
                     break
                 tried += 1
                 violations += bool(problem)
                 if problem or verbose:
-                    last = said.strip().rpartition("\n")[2][:900]
+                    last = output.strip().rpartition("\n")[2][:900]
                     print(f"{kind} {number}: {problem or 'right'}\n  {last}", flush=True)
                 number += every
     return tried, violations
@@ -159,7 +164,7 @@ def main():
     parser.add_argument(
         "--every", type=int, default=1, metavar="N", help="only every Nth call (default: each)"
     )
-    parser.add_argument("--verbose", action="store_true", help="also print what went right")
+    parser.add_argument("--verbose", action="store_true", help="also print successful trials")
     options = parser.parse_args()
     started = time.monotonic()
     tried, violations = search(options.kind, options.first, options.every, options.verbose)

@@ -1,15 +1,17 @@
 """Flips bits in the files of real members, one at a time, while the others serve.
 
-database: of a stopped member. log: of a stopped member, every second time in a field of its format. snapshot: one that
-a member gets which was away for too long.
+There are three kinds of flips:
+- database: in the database of a stopped member.
+- log: in the write-ahead log of a stopped member. Half of these flips hit a field of the log format.
+- snapshot: in the copy of the database that a member fetches from another member.
 
-Whatever a member answers must be right, and it must have everything again: by itself, or if its log is damaged after it
-was replaced, as its last words say. A member without others gets its log back instead.
+Every response must be correct, and the member must recover all data automatically. If its log is corrupt, it may
+instead exit with the advice to replace it, and the script does so. A single member has its log restored instead.
 
   python -m tests.integration.crash.flipped_bits 1000 --clusters 4
   python -m tests.integration.crash.flipped_bits 100 --members 1 --kinds log
 
-Exit status 1 at a violation.
+The exit status is 1 if there is a violation.
 """
 
 import shutil
@@ -37,47 +39,49 @@ from tools.launcher.waiting import POLL_INTERVAL_S, wait_for
 
 VALUES = {b"k%03d" % number: b"value %d " % number * (number % 40 + 1) for number in range(150)}
 KINDS = ("database", "log", "snapshot")
-CLEAR = (
+CORRUPT_LOG_MESSAGES = (
     ("write-ahead log is corrupt", "replace this member"),
     ("the data directory is an older copy", "add it again"),
 )
-"""The error and the advice of a member whose log is corrupt."""
+"""The accepted pairs of an error and its advice, from a member that exits because its log is corrupt."""
 LIMIT_S = 30.0
 
 
 def fields_of_log(log):
-    """The offset of a byte in each field of the format (kvstore/member/wal/format.py): of the segment's head, of its
-    first frame and of one in the middle, with the types, lengths and contents of their records, and behind the last."""
-    found = {"magic": 3, "sequence": 15, "salt": 17, "CRC of the preamble": 21}
+    """Returns the offset of one byte in each field of a log segment (kvstore/member/wal/format.py), by field name.
+
+    The fields are those of the preamble, of the first, middle and last frames and their records, and the zeros after
+    the last frame."""
+    offsets = {"magic": 3, "sequence": 15, "salt": 17, "CRC of the preamble": 21}
     at, frames = PREAMBLE.size, []
     while any(head := log[at : at + HEADER.size]) and len(head) == HEADER.size:
         frames.append(at)
         at += frame_size(HEADER.unpack(head)[1])
     for start in {frames[0], frames[len(frames) // 2], frames[-1]} if frames else ():
         parts = {"magic": 1, "length": 7, "number": 15, "chain": 17, "CRC": 21}
-        found |= {f"{part} of the frame at {start}": start + offset for part, offset in parts.items()}
+        offsets |= {f"{part} of the frame at {start}": start + offset for part, offset in parts.items()}
         length, record = HEADER.unpack_from(log, start)[1], start + HEADER.size
         while record + 5 <= min(start + HEADER.size + length, len(log)):
             size = int.from_bytes(log[record + 1 : record + 5], "big")
             kind = f"of the record at {record}, type {log[record]}"
-            found |= {
+            offsets |= {
                 f"type {kind}": record,
                 f"length {kind}": record + 4,
                 f"body {kind}": record + 5 + size // 2,
             }
             record += 5 + size
         if length % 8:
-            found[f"padding of the frame at {start}"] = start + HEADER.size + length
-    found |= {"zeros behind the last frame": at + 5, "last zero": len(log) - 1}
-    # Earlier flips have changed lengths.
-    return {name: offset for name, offset in found.items() if offset < len(log)}
+            offsets[f"padding of the frame at {start}"] = start + HEADER.size + length
+    offsets |= {"zeros behind the last frame": at + 5, "last zero": len(log) - 1}
+    # An earlier flip in a length field can put offsets beyond the end of the file.
+    return {name: offset for name, offset in offsets.items() if offset < len(log)}
 
 
 class Search:
-    """In one cluster."""
+    """Flips bits in the members of one cluster, and counts the outcomes."""
 
     def __init__(self, cluster, flip_next, random):
-        """flip_next: the file FLIP of flipped_copies.py."""
+        """`flip_next` is the trigger file that flipped_copies.py reads from $FLIP."""
         self._cluster = cluster
         self._flip_next = flip_next
         self._random = random
@@ -87,36 +91,41 @@ class Search:
             cluster.members[0].calls.put(key, value)
 
     def run(self, kind, number):
-        """Flips one bit."""
+        """Flips one bit of the given kind in a random member, restarts that member, and records the outcome."""
         victim, *others = self._random.sample(self._cluster.members, len(self._cluster.members))
         other = others[0] if others else victim
         last = b"%d" % number
         for member in self._cluster.members:
-            if not member.is_running:  # a damaged copy that it made may lead LMDB beyond the file's end
+            if not member.is_running:  # a corrupt copy can make LMDB read beyond the end of the file
                 assert member.process.poll() == -signal.SIGBUS, f"{member.name} ended: {member.log_tail()}"
                 print(f"{member.name} ended by SIGBUS, and is started again", flush=True)
                 member.start()
         wait_for(
             lambda: all(member.is_voter() for member in self._cluster.members),
-            "a vote for the member that was replaced last",
+            "the last replacement to become a voter",
         )
         wait_for(lambda: _put(other, last), "a leader")
-        # The last entries of a log that nobody else has may be torn by a kill, or by a bit: nothing tells which.
-        end = self._random.choice([victim.kill, victim.stop]) if others else victim.stop
-        end()
+        # A single member is never killed, because it cannot tell a write torn by the kill from a flip in its last
+        # entries.
+        shut_down = self._random.choice([victim.kill, victim.stop]) if others else victim.stop
+        shut_down()
         log_size = victim.log_path.stat().st_size
         undo = getattr(self, f"_flip_{kind}")(victim)
         started = time.monotonic()
         outcome = self._start(victim, last)
-        said = victim.log_path.read_text()[log_size:]
-        replaced = said.count("replaced the damaged") + said.count("rebuilt from the log")
-        if kind == "log" and outcome == "ended" and any(all(map(said.__contains__, each)) for each in CLEAR):
+        output = victim.log_path.read_text()[log_size:]
+        repairs = output.count("replaced the damaged") + output.count("rebuilt from the log")
+        if (
+            kind == "log"
+            and outcome == "ended"
+            and any(all(map(output.__contains__, texts)) for texts in CORRUPT_LOG_MESSAGES)
+        ):
             if other is victim:
                 undo()
             else:
                 self._replace(victim, other, last)
             outcome = self._start(victim, last) + ", replaced"
-        elif replaced > (kind == "snapshot"):  # it has replaced its database by that
+        elif repairs > (kind == "snapshot"):  # fetching the snapshot counts as one repair
             outcome += ", mended"
         if self._flip_next.exists():
             outcome = "no snapshot"
@@ -124,17 +133,17 @@ class Search:
         if outcome.startswith("right"):
             self.longest_s = max(self.longest_s, time.monotonic() - started)
         else:
-            print(f"{kind} {number}, after {end.__name__}(): {outcome}\n{said[-2000:]}", flush=True)
+            print(f"{kind} {number}, after {shut_down.__name__}(): {outcome}\n{output[-2000:]}", flush=True)
             victim.close()  # replace the member, so that the search can continue
             self._replace(victim, other, last)
-            assert self._start(victim, last) == "right", "a new member does not get everything"
+            assert self._start(victim, last) == "right", "the replacement did not receive all data"
 
     def _flip_database(self, victim):
         (database,) = victim.data_dir.rglob("state.mdb")
         flip(database, self._random.randrange(database.stat().st_size), self._random.randrange(8))
 
     def _flip_log(self, victim):
-        """Returns a function that makes it whole again."""
+        """Flips a bit in a log segment, and returns a function that restores the segment."""
         path = self._random.choice(list(victim.data_dir.rglob("*.wal")))
         log = path.read_bytes()
         fields = list(fields_of_log(log).values())
@@ -145,13 +154,13 @@ class Search:
         return lambda: path.write_bytes(log)
 
     def _flip_snapshot(self, victim):
-        """It takes a copy of another member's state, as after a comparison."""
+        """Makes the victim fetch a copy of another member's database, and has a bit flipped in that copy."""
         (database,) = victim.data_dir.rglob("state.mdb")
         mark(str(database), DIFFERENT)
         self._flip_next.touch()
 
     def _replace(self, victim, other, last):
-        """By a new member at the same address, with an empty directory."""
+        """Replaces the victim with a new member that has the same address and an empty data directory."""
         wait_for(lambda: _put(other, last), "a leader")
         listed = other.calls("Cluster/MemberList", pb.MemberListRequest()).members
         (member_id,) = [member.ID for member in listed if victim.peer_url in member.peerURLs]
@@ -162,29 +171,29 @@ class Search:
             victim.join(victim.flag("initial-cluster"))
 
     def _start(self, victim, last):
-        """Returns right when it has everything; else what is wrong."""
+        """Starts the victim and checks its data. Returns "right", "wrong", "ended" (it exited) or "late" (timeout)."""
         victim.start()
         deadline = time.monotonic() + LIMIT_S
         while time.monotonic() < deadline:
             if not victim.is_running:
                 return "ended"
             try:
-                early = _read(victim, serializable=True)
+                local = _read(victim, serializable=True)
                 newest = victim.calls.range(b"last", timeout_s=1.0).kvs
-                found = _read(victim)
+                linearizable = _read(victim)
             except grpc.RpcError:
                 time.sleep(POLL_INTERVAL_S)
                 continue
-            is_right = early.items() <= VALUES.items() and found == VALUES and newest[0].value == last
+            is_right = local.items() <= VALUES.items() and linearizable == VALUES and newest[0].value == last
             return "right" if is_right else "wrong"
         return "late"
 
 
 def _put(member, last):
-    """Returns whether it was written."""
+    """Writes `last` to the key "last". Returns the response, or None if the put failed."""
     try:
         return member.calls.put(b"last", last)
-    except grpc.RpcError:  # no leader yet, after the last one was killed
+    except grpc.RpcError:  # no leader has been elected since the previous one was killed
         return None
 
 
@@ -193,26 +202,28 @@ def _read(member, **options):
 
 
 def search(jobs, size, seed):
-    """jobs: (kind, number) of each flip, which clusters take off its end; None: no more. Returns the outcomes, and the
-    longest time in s until a member had everything."""
+    """Runs flips in a new cluster, taking (kind, number) pairs from the end of the shared list `jobs` until it gets
+    None.
+
+    Returns the counts of the outcomes, and the longest recovery time in seconds."""
     with tempfile.TemporaryDirectory(prefix="kvstore-flip-") as name:
         flip_next = Path(name, "flip")
         prepare = partial(start_forked, program="tests.integration.crash.flipped_copies", FLIP=str(flip_next))
         with running_cluster(size=size, prepare=prepare, flags=QUICK_ELECTIONS) as cluster:
-            one = Search(cluster, flip_next, Random(seed))
+            runner = Search(cluster, flip_next, Random(seed))
             while job := jobs.pop():
-                one.run(*job)
+                runner.run(*job)
                 if not len(jobs) % 100:
                     print(f"{len(jobs)} bits left", flush=True)
-            return one.outcomes, one.longest_s
+            return runner.outcomes, runner.longest_s
 
 
 def main():
     parser = argument_parser(__doc__)
     parser.add_argument("count", type=int, nargs="?", default=30, help="bits of each kind (default: 30)")
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS)
-    parser.add_argument("--members", type=int, choices=(1, 3), default=3, help="of a cluster")
-    parser.add_argument("--clusters", type=int, default=1, help="that run beside one another")
+    parser.add_argument("--members", type=int, choices=(1, 3), default=3, help="members per cluster")
+    parser.add_argument("--clusters", type=int, default=1, help="clusters to run in parallel")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
     started, outcomes, longest_s = time.monotonic(), Counter(), 0.0
@@ -222,21 +233,22 @@ def main():
     with ThreadPoolExecutor(options.clusters) as pool:
         seeds = [f"{options.seed} {number}" for number in range(options.clusters)]
         searches = [pool.submit(search, jobs, options.members, seed) for seed in seeds]
-        for number in (signal.SIGINT, signal.SIGTERM):  # what was found is told
+        # On a signal, drop the remaining jobs and report the results so far.
+        for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: jobs.__delitem__(slice(options.clusters, None)))
         wait(searches)
-        for each in searches:
-            if problem := each.exception():
+        for future in searches:
+            if problem := future.exception():
                 traceback.print_exception(problem)
                 outcomes["a search failed"] += 1
                 continue
-            found, took_s = each.result()
-            outcomes += found
+            cluster_outcomes, took_s = future.result()
+            outcomes += cluster_outcomes
             longest_s = max(longest_s, took_s)
     for outcome, count in sorted(outcomes.items()):
         print(f"{count:6} {outcome}")
     print(
-        f"{outcomes.total()} bits in {time.monotonic() - started:.0f} s; whole again within {longest_s:.1f} s"
+        f"{outcomes.total()} bits in {time.monotonic() - started:.0f} s; recovered within {longest_s:.1f} s"
     )
     return int(any(": right" not in outcome for outcome in outcomes))
 

@@ -1,6 +1,9 @@
-"""A member with a short log (tests/integration/cluster/short_log.py) that flips a bit in the next snapshot that it
-makes, if there is a file FLIP. That may have the offset, and is deleted: python -m
-tests.integration.crash.flipped_copies, with the flags of kvstore."""
+"""Runs a member that corrupts a snapshot on demand, and has a short log (tests/integration/cluster/short_log.py).
+
+If the file named by $FLIP exists, the member flips a bit in the next snapshot that it writes and deletes that file.
+The file contains the byte offset, or is empty for a random offset.
+
+Usage: python -m tests.integration.crash.flipped_copies, with the flags of kvstore."""
 
 import os
 import random
@@ -18,13 +21,13 @@ def flip(path, offset, bit):
         damaged.write(bytes((byte ^ 1 << bit,)))
 
 
-def write(env, path, whole=snapshot.write):
-    written = whole(env, path)
-    wanted = Path(os.environ["FLIP"])
-    if wanted.exists():
-        offset = int(wanted.read_text() or random.randrange(os.path.getsize(path)))
+def write(env, path, original_write=snapshot.write):
+    written = original_write(env, path)
+    trigger = Path(os.environ["FLIP"])
+    if trigger.exists():
+        offset = int(trigger.read_text() or random.randrange(os.path.getsize(path)))
         flip(Path(path), offset, random.randrange(8))
-        wanted.unlink()
+        trigger.unlink()
     return written
 
 

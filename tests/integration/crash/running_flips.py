@@ -36,7 +36,7 @@ measured fraction in LMDB's structure is 0.002."""
 
 
 def fill(folder):
-    """Returns the newest revision."""
+    """Creates a database with two versions of each key, and returns the newest revision."""
     replica = Replica(str(folder))
     for turn in range(2):
         for number, key in enumerate(KEYS):
@@ -45,7 +45,7 @@ def fill(folder):
     return replica.machine.revision
 
 
-def questions(revision):
+def queries(revision):
     """Returns the queries for a member, as functions of the key space."""
     past = revision - len(KEYS) // 2
     return [
@@ -58,11 +58,11 @@ def questions(revision):
     ]
 
 
-def _answer(question, keyspace, reader):
+def _run_query(query, keyspace, reader):
     try:
-        return question(keyspace)
+        return query(keyspace)
     except (lmdb.Error, ValueError, IndexError):
-        reader.renew()  # an error ends LMDB's transaction
+        reader.renew()  # an error invalidates the LMDB transaction
         return None
 
 
@@ -75,7 +75,7 @@ def kind_of(page, offset):
 
 
 def structure(data):
-    """The offsets of all bytes by which LMDB finds entries: the heads of pages, and sizes and keys of entries."""
+    """Yields the offsets of all bytes that LMDB uses to find entries: page headers, node headers and keys."""
     for page in range(2 * PAGE_BYTES, len(data), PAGE_BYTES):
         if int.from_bytes(data[page + 10 : page + 12], "little") & 3:
             lower = int.from_bytes(data[page + 12 : page + 14], "little")
@@ -86,7 +86,9 @@ def structure(data):
 
 
 def search(folder, jobs):
-    """jobs: returns (offset, bit) of each flip, for the bytes of the database. Returns the outcomes by kind of page."""
+    """Runs the flips, and returns the counts of outcomes by kind of page.
+
+    `jobs` is a function that takes the contents of the database and returns the (offset, bit) of each flip."""
     revision = fill(folder)
     path, outcomes = Path(folder) / DATABASE, Counter()
     data = path.read_bytes()
@@ -101,12 +103,12 @@ def search(folder, jobs):
             finally:
                 os._exit(0)
         os.close(writing)
-        with open(reading) as told:
-            lines = told.read().splitlines()
+        with open(reading) as pipe:
+            lines = pipe.read().splitlines()
         os.waitpid(child, 0)
         path.write_bytes(data)
-        found = lines + ["crash"] * (len(lines) < len(jobs))
-        for (offset, bit), outcome in zip(jobs, found):
+        results = lines + ["crash"] * (len(lines) < len(jobs))
+        for (offset, bit), outcome in zip(jobs, results):
             page = offset // PAGE_BYTES * PAGE_BYTES
             kind = kind_of(data[page : page + PAGE_BYTES], offset - page)
             if outcome.startswith("wrong"):
@@ -114,7 +116,7 @@ def search(folder, jobs):
                 flipped = data[:offset] + bytes((data[offset] ^ 1 << bit,)) + data[offset + 1 :]
                 outcome = "late" if offset in pointers and is_rejected(flipped) else "wrong"
             outcomes[kind, outcome] += 1
-        del jobs[: len(found)]
+        del jobs[: len(results)]
     return outcomes
 
 
@@ -126,26 +128,31 @@ def is_rejected(data):
         return bool(asyncio.run(find_corruption(str(path), is_in_use=False)))
 
 
-def _flip_all(path, data, revision, jobs, told):
+def _flip_all(path, data, revision, jobs, pipe):
+    """Runs in a child process, which a flip may crash. Writes one line with the outcome of each flip to `pipe`."""
     env = open_environment(str(path), map_bytes=MAP_BYTES, sync=False, read_only=True)
     reader = Reader(env, open_tables(env, create=False))
     file = os.open(path, os.O_RDWR)
-    asked = questions(revision)
-    right = None
+    all_queries = queries(revision)
+    expected = None
     for offset, bit in [(0, None), *jobs]:
-        if right is not None:
+        if expected is not None:
             os.pwrite(file, bytes((data[offset] ^ 1 << bit,)), offset)
         reader.renew()
         keyspace = Keyspace(reader, WriteBuffer(), revision=revision, compact_revision=0)
-        found = [_answer(question, keyspace, reader) for question in asked]
-        if right is None:
-            assert None not in found, found.index(None)
-            right = found
+        results = [_run_query(query, keyspace, reader) for query in all_queries]
+        if expected is None:
+            assert None not in results, results.index(None)
+            expected = results
             continue
         os.pwrite(file, data[offset : offset + 1], offset)
-        wrong = [n for n, (one, other) in enumerate(zip(found, right)) if one is not None and one != other]
-        outcome = f"wrong: {wrong[:5]}" if wrong else "error" if None in found else "right"
-        os.write(told, outcome.encode() + b"\n")
+        wrong = [
+            n
+            for n, (result, correct) in enumerate(zip(results, expected))
+            if result is not None and result != correct
+        ]
+        outcome = f"wrong: {wrong[:5]}" if wrong else "error" if None in results else "right"
+        os.write(pipe, outcome.encode() + b"\n")
 
 
 def main():
@@ -153,7 +160,9 @@ def main():
         prog="python -m tests.integration.crash.running_flips", description=__doc__
     )
     parser.add_argument("count", type=int, nargs="?", default=500, help="bits (default: 500)")
-    parser.add_argument("--structure", action="store_true", help="only where LMDB finds entries by it")
+    parser.add_argument(
+        "--structure", action="store_true", help="flip only bytes that LMDB uses to find entries"
+    )
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
     random = Random(options.seed)
