@@ -1,5 +1,4 @@
-"""kvstore.v1.Readiness on real members: streams that break, members and leaders that die. Who wants the name of another
-is in tests/integration/routing/test_announce_states.py."""
+"""The kvstore.v1.Readiness service on real members, with broken streams and killed members and leaders."""
 
 import grpc
 import pytest
@@ -16,12 +15,12 @@ WITHDRAWN = AnnounceResponse.WITHDRAWN
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with running_cluster(size=3, directory=tmp_path_factory.mktemp("announce")) as made:
-        yield made
+    with running_cluster(size=3, directory=tmp_path_factory.mktemp("announce")) as running:
+        yield running
 
 
 class Announcer:
-    """One stream to one member."""
+    """An Announce stream to one member, on a separate connection."""
 
     def __init__(self, member):
         self._calls = Calls(member.endpoint)
@@ -31,42 +30,42 @@ class Announcer:
         request = Announcement(key=key, value=b"v", lease_id=lease, ttl_ms=ttl_ms, grace_ms=grace_ms)
         return self.ask(AnnounceRequest(announce=request))
 
-    def break_off(self):
+    def disconnect(self):
         """Closes the connection without a withdrawal, like the kernel when a process is killed."""
         self._calls.close()
 
 
 def stored(member, key):
-    found = member.calls.range(key)
-    return found.kvs[0] if found.kvs else None
+    response = member.calls.range(key)
+    return response.kvs[0] if response.kvs else None
 
 
 def test_instance_is_announced_renewed_and_withdrawn(cluster):
     announcer, key = Announcer(cluster.members[0]), b"plain"
-    told = announcer.announce(key, 101, grace_ms=500)
-    assert (told.kind, told.lease_id, told.ttl_ms) == (ANNOUNCED, 101, LONG_MS)
+    response = announcer.announce(key, 101, grace_ms=500)
+    assert (response.kind, response.lease_id, response.ttl_ms) == (ANNOUNCED, 101, LONG_MS)
     for member in cluster.members:
-        found = stored(member, key)
-        assert (found.mod_revision, found.lease, found.value) == (told.header.revision, 101, b"v")
+        kv = stored(member, key)
+        assert (kv.mod_revision, kv.lease, kv.value) == (response.header.revision, 101, b"v")
     assert announcer.ask(AnnounceRequest(keep_alive=KeepAlive())).kind == RENEWED
-    gone = announcer.ask(AnnounceRequest(withdraw=Withdraw()))
-    assert (gone.kind, gone.header.revision) == (WITHDRAWN, told.header.revision + 1)
+    withdrawal = announcer.ask(AnnounceRequest(withdraw=Withdraw()))
+    assert (withdrawal.kind, withdrawal.header.revision) == (WITHDRAWN, response.header.revision + 1)
     assert stored(cluster.members[2], key) is None
-    announcer.break_off()
+    announcer.disconnect()
 
 
 def test_instance_of_a_broken_stream_is_withdrawn_after_its_grace_period(cluster):
     leader = cluster.leader()
-    member = next(each for each in cluster.members if each is not leader)
-    announcer, at_once = Announcer(member), Announcer(member)
+    member = next(peer for peer in cluster.members if peer is not leader)
+    announcer, without_grace = Announcer(member), Announcer(member)
     announcer.announce(b"graceful", 201, grace_ms=3000)
-    at_once.announce(b"at once", 202, grace_ms=0)
-    announcer.break_off()
-    at_once.break_off()
-    wait_for(lambda: stored(member, b"at once") is None, "one without a grace is gone")
+    without_grace.announce(b"at once", 202, grace_ms=0)
+    announcer.disconnect()
+    without_grace.disconnect()
+    wait_for(lambda: stored(member, b"at once") is None, "the withdrawal without a grace period")
     assert stored(member, b"graceful") is not None
     leader.kill()
-    wait_for(lambda: stored(member, b"graceful") is None, "the new leader lets it go", 10.0)
+    wait_for(lambda: stored(member, b"graceful") is None, "the withdrawal by the new leader", 10.0)
     leader.serve()
 
 
@@ -74,12 +73,12 @@ def test_announcer_that_reconnects_in_time_keeps_its_instance(cluster):
     first, second, third = cluster.members
     revision = (announcer := Announcer(first)).announce(b"moving", 301, grace_ms=500).header.revision
     first.kill()
-    wait_for(lambda: second.status() is not None and cluster.leader() is not first, "another leads")
-    announcer.break_off()
-    told = Announcer(second).announce(b"moving", 301, grace_ms=500)
-    assert told.header.revision == revision, "nothing was written"
-    found = stored(third, b"moving")
-    assert found is not None and found.mod_revision == revision
+    wait_for(lambda: second.status() is not None and cluster.leader() is not first, "a new leader")
+    announcer.disconnect()
+    response = Announcer(second).announce(b"moving", 301, grace_ms=500)
+    assert response.header.revision == revision, "the reconnect caused a write"
+    kv = stored(third, b"moving")
+    assert kv is not None and kv.mod_revision == revision
     first.serve()
 
 
@@ -98,7 +97,7 @@ def test_announcer_that_reconnects_in_time_keeps_its_instance(cluster):
         ),
     ],
 )
-def test_invalid_announcements_are_refused(cluster, wrong, text):
+def test_invalid_announcements_are_refused(cluster, invalid, text):
     with pytest.raises(grpc.RpcError) as refused:
-        Announcer(cluster.members[0]).ask(AnnounceRequest(announce=wrong))
+        Announcer(cluster.members[0]).ask(AnnounceRequest(announce=invalid))
     assert (refused.value.code(), refused.value.details()) == (grpc.StatusCode.INVALID_ARGUMENT, text)

@@ -31,7 +31,7 @@ from tools.launcher.waiting import wait_for
 
 MAX_REQUEST_BYTES = 100_000
 MAX_TXN_OPS = 50
-"""Both limits are below the defaults, so that the command has to find them."""
+"""Both limits are below the defaults, so that the command has to discover them."""
 LIMITS = (f"--max-request-bytes={MAX_REQUEST_BYTES}", f"--max-txn-ops={MAX_TXN_OPS}")
 SEEDS_PER_STORE = 12
 
@@ -84,7 +84,7 @@ def store(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def original(store):
-    """A revision at which lost/ has 300 keys and few/ has three."""
+    """Returns an archived revision at which lost/ has 300 keys and few/ has three."""
     store.fill("lost/", 300)
     store.fill("few/", 3)
     return store.archived()
@@ -92,7 +92,7 @@ def original(store):
 
 @pytest.fixture
 def lost(store, original):
-    """The same revision, after those keys have been deleted."""
+    """Deletes the keys under lost/ and few/, and returns the archived revision that still has them."""
     store.client.delete("lost/", prefix=True)
     store.client.delete("few/", prefix=True)
     return original
@@ -131,7 +131,7 @@ def mutate(client, generator, keys, leases):
 
 
 def expected_state(archived, live, expired, flags):
-    """The table in docs/how-to/recover-keys.md, for the selected keys."""
+    """Returns the expected state of the selected keys, according to the table in docs/how-to/recover-keys.md."""
     state = {
         key: pair for key, pair in live.items() if key in archived or pair[1] or "--delete-extra" not in flags
     }
@@ -235,13 +235,13 @@ def test_undo_command_spares_writes_between_the_transactions(store, monkeypatch)
 def test_concurrent_changes_are_not_overwritten(store, lost, on_prompt):
     store.client.put("lost/007", "wrong")
     store.client.put("lost/extra", "wrong")
-    theirs = {b"lost/007": (b"theirs", 0), b"lost/200": (b"theirs", 0), b"lost/extra": (b"theirs", 0)}
-    on_prompt(lambda: [store.client.put(key, "theirs") for key in theirs])
+    concurrent = {b"lost/007": (b"theirs", 0), b"lost/200": (b"theirs", 0), b"lost/extra": (b"theirs", 0)}
+    on_prompt(lambda: [store.client.put(key, "theirs") for key in concurrent])
     status, _, err = store.recover("lost/", lost, "--prefix", "--delete-extra")
     assert status == 1
     assert "Skipped 3 keys because of a concurrent change:\n  lost/007\n  lost/extra\n  lost/200\n" in err
     assert "Wrote 298 of 301 keys" in err
-    assert store.state("lost/") == {b"lost/%03d" % number: (b"v", 0) for number in range(300)} | theirs
+    assert store.state("lost/") == {b"lost/%03d" % number: (b"v", 0) for number in range(300)} | concurrent
 
 
 def test_leases_that_expire_never_leave_permanent_keys(store, on_prompt):
@@ -437,8 +437,8 @@ def test_closed_pipe_writes_nothing(store, lost):
     command = [sys.executable, "-m", "kvstore.cli", f"--endpoints={store.endpoint}", "archive", "recover"]
     command += [store.url, "few/", "--prefix", f"--revision={lost}", "--yes"]
     with open(writer, "wb") as closed:
-        done = subprocess.run(
+        result = subprocess.run(
             command, stdout=closed, stderr=subprocess.PIPE, text=True, env=clean_environment(), check=False
         )
-    assert (done.returncode, store.state("few/")) == (1, {})
-    assert done.stderr.splitlines()[-1].startswith("Nothing was written")
+    assert (result.returncode, store.state("few/")) == (1, {})
+    assert result.stderr.splitlines()[-1].startswith("Nothing was written")

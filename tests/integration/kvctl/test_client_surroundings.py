@@ -1,4 +1,4 @@
-"""The Python client in the surroundings of its users: their tests, their type checker and their event loop."""
+"""The Python client with the tools of its users: pytest fixtures, a type checker and other event loops."""
 
 import asyncio
 import socket
@@ -22,7 +22,7 @@ def test_the_fixture_recovers_from_the_previous_test(kvstore_member, ending):
 
 
 def test_the_event_loop_may_deliver_a_bytearray(kvstore_member, monkeypatch):
-    """Python 3.11 does so on Windows."""
+    """The event loop of Python 3.11 on Windows delivers received data as a bytearray."""
     receive = socket.socket.recv
     monkeypatch.setattr(socket.socket, "recv", lambda self, *arguments: bytearray(receive(self, *arguments)))
 

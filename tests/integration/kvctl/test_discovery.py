@@ -1,4 +1,4 @@
-"""Members that find one another at a discovery service: keys in kvstore (etcd's v3 protocol), or etcd's v2 API."""
+"""Cluster bootstrap through a discovery service: etcd's v3 protocol served by kvstore, or etcd's v2 API."""
 
 from contextlib import ExitStack, contextmanager
 
@@ -28,19 +28,19 @@ def http_service():
 def test_discovery_forms_a_cluster_and_refuses_further_members(tmp_path, service):
     with ExitStack() as stack:
         with service() as flags:
-            members = [new_member(f"m{at}", tmp_path, flags, peers="") for at in range(4)]
+            members = [new_member(f"m{number}", tmp_path, flags, peers="") for number in range(4)]
             for member in members:
                 stack.callback(member.close)
             for member in members[:3]:
                 member.start()
-            wait_for(lambda: all(each.status() and each.status().leader for each in members[:3]), "a leader")
-            assert {each.name for each in members[0].calls.members()} == {"m0", "m1", "m2"}
+            wait_for(lambda: all(peer.status() and peer.status().leader for peer in members[:3]), "a leader")
+            assert {peer.name for peer in members[0].calls.members()} == {"m0", "m1", "m2"}
             members[3].start()
             assert members[3].wait_exit() == 1
             assert "discovery: cluster is full" in members[3].log_path.read_text()
         members[1].kill()
-        members[1].start()  # knows its cluster: it starts without the service
-        wait_for(members[1].status, "it serves again")
+        members[1].start()  # a bootstrapped member restarts without the discovery service
+        wait_for(members[1].status, "the restart")
 
 
 def test_discovery_token_without_a_size_is_reported(tmp_path):

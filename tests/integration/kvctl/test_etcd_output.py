@@ -28,22 +28,22 @@ def test_hash_and_counters_of_a_new_store():
 
 
 def test_a_terminal_shows_that_the_member_is_ready(tmp_path):
-    ours, theirs = pty.openpty()
+    controller, terminal = pty.openpty()
     shown = bytearray()
 
     def is_ready():
-        if select.select([ours], [], [], 0)[0]:
-            shown.extend(os.read(ours, 4096))
+        if select.select([controller], [], [], 0)[0]:
+            shown.extend(os.read(controller, 4096))
         return b"ready to serve client requests" in shown
 
     with subprocess.Popen(
-        new_member("m1", tmp_path).command, stderr=theirs, env=clean_environment()
+        new_member("m1", tmp_path).command, stderr=terminal, env=clean_environment()
     ) as member:
         try:
             wait_for(is_ready, lambda: f"the line, after {shown.decode()}")
         finally:
             member.terminate()
             member.wait()
-            os.close(ours)
-            os.close(theirs)
+            os.close(controller)
+            os.close(terminal)
     assert b'"level"' not in shown, "a terminal gets no JSON"

@@ -110,8 +110,8 @@ def store(situation):
         yield [*flags, "--user=bob:p"] if situation == "restricted user" else flags
 
 
-def problem_of(name, flags, situation, directory):
-    """Runs a command, and returns what is wrong with the way it ended, or None."""
+def exit_problem(name, flags, situation, directory):
+    """Runs a command, and returns a description of the problem if it crashed or failed silently, or else None."""
     words = [word.replace("{dir}", str(directory)) for word in INVOCATIONS[name]]
     reader, writer = os.pipe()
     os.close(reader)
@@ -145,7 +145,7 @@ def check(situation, names, directory):
     (directory / "template").touch()
     (directory / "archive").mkdir()
     with store(situation) as flags:
-        problems = [problem for name in names if (problem := problem_of(name, flags, situation, directory))]
+        problems = [problem for name in names if (problem := exit_problem(name, flags, situation, directory))]
     assert not problems, "\n".join(problems)
 
 

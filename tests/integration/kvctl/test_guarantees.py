@@ -1,4 +1,5 @@
-"""kvctl check guarantees, while members are killed: it finds a known bug of etcd 3.5.1, and nothing here."""
+"""`kvctl check guarantees` while members are killed: it finds a known bug in etcd 3.5.1, and no violation in
+kvstore."""
 
 import pytest
 
@@ -12,25 +13,25 @@ TRIES = 10
 
 
 def check(cluster, *flags):
-    """Kills one member after the other meanwhile."""
-    with checking_guarantees(cluster.endpoints, *flags) as found:
+    """Runs the checker while each member in turn is killed and restarted, and returns the checker's result."""
+    with checking_guarantees(cluster.endpoints, *flags) as result:
         for member in cluster.members * scaled(1):
             member.kill()
             member.serve()
-    return found
+    return result
 
 
-def test_no_violation_here_and_nothing_is_left_but_what_others_write():
+def test_kvstore_has_no_violation_and_the_checker_deletes_only_its_own_keys():
     with running_cluster(size=3, flags=QUICK_ELECTIONS) as cluster:
-        others = ["--endpoints", cluster.endpoints[0]]
-        run_kvctl(["put", "theirs", "1", *others])
-        found = check(cluster, f"--for={scaled(5)}s", "--rate=300")
-        assert found.status == 0 and found.output.rstrip().endswith("no violation"), found.output
+        endpoint_flags = ["--endpoints", cluster.endpoints[0]]
+        run_kvctl(["put", "theirs", "1", *endpoint_flags])
+        result = check(cluster, f"--for={scaled(5)}s", "--rate=300")
+        assert result.status == 0 and result.output.rstrip().endswith("no violation"), result.output
         assert len(cluster.hashes()) == 1
-        assert run_kvctl(["get", "", "--prefix", *others])[1] == b"theirs\n1\n"
+        assert run_kvctl(["get", "", "--prefix", *endpoint_flags])[1] == b"theirs\n1\n"
 
 
-def test_a_user_of_the_prefix_alone_can_run_it_with_tls(tmp_path):
+def test_a_user_restricted_to_the_prefix_can_run_the_checker_with_tls(tmp_path):
     authority = Authority(tmp_path / "ca")
     flags = [*authority.issue("member").flags(), "--bcrypt-cost=4"]
     with running_cluster(flags=flags, prepare=lambda member: member.add_tls_port()) as cluster:
@@ -40,14 +41,19 @@ def test_a_user_of_the_prefix_alone_can_run_it_with_tls(tmp_path):
             *("user grant-role app checks", "auth enable"),
         ):
             assert run_kvctl(["--endpoints", cluster.endpoints[0], *words.split()])[0] == 0
-        there = ["--endpoints", f"https://127.0.0.1:{cluster.members[0].tls_port}", "--user", "app:secret"]
-        words = ["check", "guarantees", "--for", "2s", "--cacert", str(authority.cert), *there]
-        status, said, complaints = run_kvctl(words)
-        assert status == 0, complaints
-        assert b"no violation" in said
-        status, _, complaints = run_kvctl([*words, "--prefix", "/theirs/"])
+        connection_flags = [
+            "--endpoints",
+            f"https://127.0.0.1:{cluster.members[0].tls_port}",
+            "--user",
+            "app:secret",
+        ]
+        words = ["check", "guarantees", "--for", "2s", "--cacert", str(authority.cert), *connection_flags]
+        status, output, errors = run_kvctl(words)
+        assert status == 0, errors
+        assert b"no violation" in output
+        status, _, errors = run_kvctl([*words, "--prefix", "/theirs/"])
         assert status == 1
-        assert b"permission denied" in complaints
+        assert b"permission denied" in errors
 
 
 def test_an_empty_prefix_is_refused():
@@ -58,9 +64,9 @@ def test_an_empty_prefix_is_refused():
 def test_a_known_bug_of_etcd_is_found():
     with running_cluster("etcd", size=3) as cluster:
         for _ in range(TRIES):
-            found = check(cluster, "--for=10s", "--rate=1000")
-            if found.status:
+            result = check(cluster, "--for=10s", "--rate=1000")
+            if result.status:
                 break
-    assert found.status == 1
-    assert "VIOLATION: watch bookmark" in found.output
-    assert "The shortest history that shows it" in found.output
+    assert result.status == 1
+    assert "VIOLATION: watch bookmark" in result.output
+    assert "The shortest history that shows it" in result.output

@@ -72,6 +72,7 @@ class World:
         return max(self.states)
 
     def kvctl(self, user, *words):
+        """Runs kvctl as `user`, and checks that the output reveals no key that the user may not read."""
         status, out, err = run_kvctl(
             [f"--endpoints={self.member.endpoint}", f"--user={user}:secret", *map(str, words)]
         )
@@ -114,7 +115,7 @@ class World:
         self.member.serve()
         self.is_logging = is_logging
         if not is_logging:  # a size of 0 also discards the existing entries
-            self.changes = [each._replace(is_logged=False) for each in self.changes]
+            self.changes = [change._replace(is_logged=False) for change in self.changes]
 
     def compact(self):
         self.compacted = self.revision
@@ -137,16 +138,16 @@ def running_world():
 def world(request):
     """A history with a period without a change log, a compaction, and changes both on disk and in memory."""
     generator = random.Random(request.param)
-    with running_world() as made:
-        made.write(generator, 6)
-        made.restart(is_logging=False)
-        made.write(generator, 6)
-        made.restart(is_logging=True)
-        made.write(generator, 20)
-        made.compact()
-        made.write(generator, 25)
-        made.generator = generator
-        yield made
+    with running_world() as history:
+        history.write(generator, 6)
+        history.restart(is_logging=False)
+        history.write(generator, 6)
+        history.restart(is_logging=True)
+        history.write(generator, 20)
+        history.compact()
+        history.write(generator, 25)
+        history.generator = generator
+        yield history
 
 
 def decoded(text):
@@ -167,22 +168,37 @@ def printed_differences(records):
     def pair(record, name):
         return record[name] and (base64.b64decode(record[name]), record.get(f"{name}_lease", 0))
 
-    return [(decoded(each["key"]), pair(each, "before"), pair(each, "after")) for each in records]
+    return [(decoded(record["key"]), pair(record, "before"), pair(record, "after")) for record in records]
 
 
 def test_log_lists_the_matching_changes(world):
     generator = world.generator
     for _ in range(40):
         user = generator.choice(list(READS))
-        prefix, by = generator.choice(["", *READS[user], READS[user][0][:1]]), generator.choice(["", *WRITES])
+        prefix, author = (
+            generator.choice(["", *READS[user], READS[user][0][:1]]),
+            generator.choice(["", *WRITES]),
+        )
         start, limit = generator.randint(1, world.revision), generator.choice([0, 1, 7])
         expected = [
-            each[:3]
-            for each in world.changes
-            if each.is_logged and each.revision >= start and by in ("", each.user)
-            if each.key.startswith(READS[user]) and each.key.startswith(prefix)
+            change[:3]
+            for change in world.changes
+            if change.is_logged and change.revision >= start and author in ("", change.user)
+            if change.key.startswith(READS[user]) and change.key.startswith(prefix)
         ]
-        words = ("log", "--prefix", prefix, "--user", by, "--revision", start, "--limit", limit, "-w", "json")
+        words = (
+            "log",
+            "--prefix",
+            prefix,
+            "--user",
+            author,
+            "--revision",
+            start,
+            "--limit",
+            limit,
+            "-w",
+            "json",
+        )
         status, out, err = world.kvctl(user, *words)
         assert status == 0, err
         assert list(map(summary, json.loads(out).get("changes", []))) == expected[-limit:], words
@@ -192,12 +208,16 @@ def test_log_lists_the_matching_changes(world):
 def test_history_names_the_right_author_or_none(world):
     for key in KEYS:
         user = "bob" if key.startswith("b/") else "ann"
-        found = [summary(each["change"]) for each in world.json(user, "history", key).get("versions", [])]
-        changes = [each for each in world.changes if each.key == key]
-        known = [(each.revision, key, each.user * each.is_logged) for each in changes]
-        required = {each.revision for each in changes if each.is_logged or each.revision > world.compacted}
-        listed = {revision for revision, *_ in found}
-        assert found == [each for each in known if each[0] in listed | required]
+        reported = [
+            summary(version["change"]) for version in world.json(user, "history", key).get("versions", [])
+        ]
+        changes = [change for change in world.changes if change.key == key]
+        known = [(change.revision, key, change.user * change.is_logged) for change in changes]
+        required = {
+            change.revision for change in changes if change.is_logged or change.revision > world.compacted
+        }
+        listed = {revision for revision, *_ in reported}
+        assert reported == [row for row in known if row[0] in listed | required]
 
 
 def test_diff_shows_the_differences(world):
@@ -228,27 +248,29 @@ def test_undo_writes_only_the_keys_of_the_named_revisions(world):
         world.write(generator, 2)
         user, end = generator.choice(list(READS)), world.revision
         named = generator.sample(range(end - 5, end + 1), generator.randint(1, 3))
-        first = {each.key: each.revision for each in reversed(world.changes) if each.revision in named}
-        now, readable = world.states[end], [key for key in first if key.startswith(READS[user])]
-        old = {key: world.states[first[key] - 1].get(key) for key in readable}
-        wanted = {key: pair for key, pair in old.items() if pair != now.get(key)}
+        first_revision = {
+            change.key: change.revision for change in reversed(world.changes) if change.revision in named
+        }
+        current, readable = world.states[end], [key for key in first_revision if key.startswith(READS[user])]
+        old = {key: world.states[first_revision[key] - 1].get(key) for key in readable}
+        wanted = {key: pair for key, pair in old.items() if pair != current.get(key)}
         denied = {key for key in wanted if not key.startswith(WRITES[user])}
         conflicts = {
-            each.key
-            for each in world.changes
-            if each.key in wanted.keys() - denied
-            and each.revision > first[each.key]
-            and each.revision not in named
+            change.key
+            for change in world.changes
+            if change.key in wanted.keys() - denied
+            and change.revision > first_revision[change.key]
+            and change.revision not in named
         }
         words = ["--revision", ",".join(map(str, named))]
         status, _, err = world.kvctl(user, "undo", *words, "--yes")
         if conflicts:
-            assert (status, world.state()) == (1, now)
+            assert (status, world.state()) == (1, current)
             overwrite, skip = err.partition("To undo that, too: ")[2].split("; to keep later changes: ")
             words = shlex.split(generator.choice([overwrite, skip]))
             status, _, err = world.kvctl(user, "undo", *words, "--yes")
         written = wanted.keys() - denied - (conflicts if "--skip-changed" in words else set())
-        expected = now | {key: wanted[key] for key in written}
+        expected = current | {key: wanted[key] for key in written}
         assert world.state() == {key: pair for key, pair in expected.items() if pair}, err
         assert status == (not readable or bool(denied and not written)), err
         assert all(f"  {key}\n" in err for key in denied)
@@ -259,35 +281,36 @@ def test_undo_writes_only_the_keys_of_the_named_revisions(world):
 
 
 @pytest.fixture(scope="module")
-def plain():
-    with running_world() as made:
-        yield made
+def plain_world():
+    """A World without a generated history."""
+    with running_world() as history:
+        yield history
 
 
-def test_unreadable_prefix_is_explained(plain):
+def test_unreadable_prefix_is_explained(plain_world):
     for words in (("log",), ("diff", "--revision", 1), ("undo", "--revision", 2)):
-        status, out, err = plain.kvctl("ann", *words, "--prefix", "b/")
+        status, out, err = plain_world.kvctl("ann", *words, "--prefix", "b/")
         assert (status, out) == (1, "")
         assert "cannot read the prefix b/" in err
-    status, _, err = plain.kvctl("ann", "history", "b/secret")
+    status, _, err = plain_world.kvctl("ann", "history", "b/secret")
     assert (status, "permission denied" in err) == (1, True)
 
 
-def test_lease_that_is_shared_with_another_user_does_not_block_undo(plain):
-    lease = plain.root.lease_grant(600).id
-    plain.root.txn(success=[aio.Op.put(key, "x", lease=lease) for key in ("a/1", "b/1")])
-    plain.root.put("a/2", "x")
-    revision = plain.clients["ann"].delete("a/", prefix=True).revision
-    status, out, err = plain.kvctl("ann", "undo", "--revision", revision, "--yes")
+def test_lease_that_is_shared_with_another_user_does_not_block_undo(plain_world):
+    lease = plain_world.root.lease_grant(600).id
+    plain_world.root.txn(success=[aio.Op.put(key, "x", lease=lease) for key in ("a/1", "b/1")])
+    plain_world.root.put("a/2", "x")
+    revision = plain_world.clients["ann"].delete("a/", prefix=True).revision
+    status, out, err = plain_world.kvctl("ann", "undo", "--revision", revision, "--yes")
     assert (status, out) == (0, "+ a/2  x\n")
     assert "not attach to the previous lease:\n  a/1\n" in err
 
 
-def test_filters_accept_what_people_type(plain):
+def test_filters_accept_what_people_type(plain_world):
     name = "system:node\x1b[2K"
-    plain.root.user_add(name, "secret")
-    plain.root.user_grant_role(name, "root")
-    with Client(plain.member.endpoint, user=name, password="secret") as client:
+    plain_world.root.user_add(name, "secret")
+    plain_world.root.user_grant_role(name, "root")
+    with Client(plain_world.member.endpoint, user=name, password="secret") as client:
         client.put("typed", "x")
     quoted = '"system:node\\x1b[2K"'
     matching = [("--user", word) for word in (name, quoted, "127.0.0.1", f"{quoted} 127.0.0.1")]
@@ -295,41 +318,49 @@ def test_filters_accept_what_people_type(plain):
         ("--address", word) for word in ("127.0.0.1:5", "localhost", "127.0.0.0/8", "[::ffff:127.0.0.1]")
     ]
     for words in matching:
-        assert f"  {quoted} 127.0.0.1  " in plain.kvctl("root", "log", "--prefix=typed", *words)[1], words
+        assert f"  {quoted} 127.0.0.1  " in plain_world.kvctl("root", "log", "--prefix=typed", *words)[1], (
+            words
+        )
     for words in (("--user", "unknown"), ("--user", "kvstore"), ("--address", "unix"), ("--address", "::1")):
-        assert plain.kvctl("root", "log", "--prefix=typed", *words)[:2] == (0, "")
-    assert "expected an IP address" in plain.kvctl("root", "log", "--address", "db.example")[2]
+        assert plain_world.kvctl("root", "log", "--prefix=typed", *words)[:2] == (0, "")
+    assert "expected an IP address" in plain_world.kvctl("root", "log", "--address", "db.example")[2]
 
 
-def test_follow_covers_all_readable_prefixes_once(plain):
-    start = plain.root.put("c/follow", "x").revision
-    words = (f"--endpoints={plain.member.endpoint}", "--user=ann:secret", "log", "-f", f"--revision={start}")
+def test_follow_covers_all_readable_prefixes_once(plain_world):
+    start = plain_world.root.put("c/follow", "x").revision
+    words = (
+        f"--endpoints={plain_world.member.endpoint}",
+        "--user=ann:secret",
+        "log",
+        "-f",
+        f"--revision={start}",
+    )
     command = ["timeout", "60", sys.executable, "-m", "kvstore.cli", *words]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=clean_environment()) as process:
         try:
             assert [process.stdout.readline().split()[-1] for _ in range(2)] == ["KEY", "c/follow"]
-            plain.root.txn(success=[aio.Op.put(key, "x") for key in ("c/f", "b/f", "a/f")])
+            plain_world.root.txn(success=[aio.Op.put(key, "x") for key in ("c/f", "b/f", "a/f")])
             for key in ("b/g", "r/g", "a/g"):
-                plain.root.put(key, "x")
+                plain_world.root.put(key, "x")
             assert [process.stdout.readline().split()[-1] for _ in range(4)] == ["c/f", "a/f", "r/g", "a/g"]
         finally:
             process.terminate()
 
 
-def test_time_without_a_logged_revision_is_not_guessed(plain):
-    plain.root.put("c/quiet", "old")
-    plain.clients["ann"].put("a/noisy", "1")
-    plain.next_time()
+def test_time_without_a_logged_revision_is_not_guessed(plain_world):
+    plain_world.root.put("c/quiet", "old")
+    plain_world.clients["ann"].put("a/noisy", "1")
+    plain_world.next_time()
     at = format_time(time.time_ns() // 10**6)
-    plain.next_time()
-    revision = plain.clients["ann"].put("a/noisy", "2").revision
-    plain.root.put("c/quiet", "new")
+    plain_world.next_time()
+    revision = plain_world.clients["ann"].put("a/noisy", "2").revision
+    plain_world.root.put("c/quiet", "new")
     for is_compacted in (False, True):
         if is_compacted:
-            plain.root.compact(revision, physical=True)
-        status, out, err = plain.kvctl("ann", "diff", "--at", at, "--prefix", "c/")
+            plain_world.root.compact(revision, physical=True)
+        status, out, err = plain_world.kvctl("ann", "diff", "--at", at, "--prefix", "c/")
         assert (status, out, "Warning" in err) == (0, "- c/quiet  old\n+ c/quiet  new\n", is_compacted)
-        status, out, err = plain.kvctl("ann", "diff", "--at", at, "--prefix", "a/")
+        status, out, err = plain_world.kvctl("ann", "diff", "--at", at, "--prefix", "a/")
         assert (status, out, "the change log has no times" in err) == (1, "", True)
 
 
@@ -355,8 +386,8 @@ def test_changes_in_a_gap_of_the_log_are_reported_as_unknown():
 
 def test_change_over_http_has_the_name_of_the_certificate(tmp_path):
     authority = Authority(tmp_path)
-    own, context = authority.issue("client", cn="deploy", hosts=()), client_context(authority.cert)
-    context.load_cert_chain(own.cert, own.key)
+    client_pair, context = authority.issue("client", cn="deploy", hosts=()), client_context(authority.cert)
+    context.load_cert_chain(client_pair.cert, client_pair.key)
     flags = [
         *authority.issue("server").flags(""),
         f"--trusted-ca-file={authority.cert}",

@@ -17,7 +17,7 @@ from tools.launcher.programs import KVSTORE
 
 
 class Hosts:
-    """The directory of a cluster whose first member runs at 127.0.0.1."""
+    """The certificate directory of a cluster whose first member runs at 127.0.0.1."""
 
     def __init__(self, folder, request):
         self._folder, self._request = folder, request
@@ -37,8 +37,8 @@ class Hosts:
     def start(self, name):
         """Starts a member with the settings in its directory."""
         holder = self.directory.holder("member", name)
-        found = settings.read(holder) | {"ETCD_CERTS_DIR": holder.path, "ETCD_DATA_DIR": f"{name}.etcd"}
-        flags = [f"--{key[5:].lower().replace('_', '-')}={value}" for key, value in found.items()]
+        variables = settings.read(holder) | {"ETCD_CERTS_DIR": holder.path, "ETCD_DATA_DIR": f"{name}.etcd"}
+        flags = [f"--{key[5:].lower().replace('_', '-')}={value}" for key, value in variables.items()]
         member = Process(name, "", [*KVSTORE, *flags], self._folder / f"{name}.log")
         member.start()
         self._request.addfinalizer(member.close)
@@ -47,11 +47,11 @@ class Hosts:
     def members(self):
         """Returns the members' hosts, after checking that the cluster and all directories agree on them."""
         listed = json.loads(self.kvctl("member list -w json"))["members"]
-        urls = {each["peerURLs"][0] for each in listed}
-        for found in settings.members(self.directory).values():
-            assert {entry.partition("=")[2] for entry in found["ETCD_INITIAL_CLUSTER"].split(",")} == urls
+        urls = {member["peerURLs"][0] for member in listed}
+        for variables in settings.members(self.directory).values():
+            assert {entry.partition("=")[2] for entry in variables["ETCD_INITIAL_CLUSTER"].split(",")} == urls
         hosts = sorted(url.split("/")[2].partition(":")[0] for url in urls)
-        assert [each.path.name for each in settings.members(self.directory)] == hosts
+        assert [holder.path.name for holder in settings.members(self.directory)] == hosts
         client_file = (self._folder / "certs/clients/root/client.env").read_text()
         assert client_file.count("https://") == len(hosts)
         assert all(f"https://{host}:{self.client_port}" in client_file for host in hosts)

@@ -156,7 +156,10 @@ def test_announcers_routers_and_prometheus_do_their_jobs(store, start, tmp_path)
     wait_for(lambda: is_stored("/kvstore/routes/", "web.example", "shop.example"), "the claims", 60)
     wait_for(lambda: is_stored("traefik/", "web.example", "shop.example"), "Traefik's keys", 60)
     status, text, _ = store.http("prometheus", "/prometheus/targets")
-    assert (status, sorted(each["labels"]["service"] for each in json.loads(text))) == (200, ["shop", "web"])
+    assert (status, sorted(group["labels"]["service"] for group in json.loads(text))) == (
+        200,
+        ["shop", "web"],
+    )
 
     def has_reports():
         return re.search(
@@ -257,7 +260,9 @@ def test_preset_works_with_a_password(store):
 def test_browser_logs_in_with_the_guides_pkcs12_file(store, tmp_path, monkeypatch):
     certutil, pk12util = require_program("certutil"), require_program("pk12util")
     (export,) = [
-        each.text for each in blocks((ROOT / "docs/how-to/console.md").read_text()) if "pkcs12" in each.text
+        block.text
+        for block in blocks((ROOT / "docs/how-to/console.md").read_text())
+        if "pkcs12" in block.text
     ]
     (tmp_path / ".pki/nssdb").mkdir(parents=True)
     database = f"-d sql:{tmp_path}/.pki/nssdb"

@@ -53,9 +53,9 @@ class Site:
 
     def start(self, host):
         self.copy(host)
-        found = settings.read(self.directory.holder("member", host))
-        found |= {"ETCD_CERTS_DIR": f"hosts/{host}", "ETCD_DATA_DIR": f"{host}.etcd"}
-        flags = [f"--{key[5:].lower().replace('_', '-')}={value}" for key, value in found.items()]
+        variables = settings.read(self.directory.holder("member", host))
+        variables |= {"ETCD_CERTS_DIR": f"hosts/{host}", "ETCD_DATA_DIR": f"{host}.etcd"}
+        flags = [f"--{key[5:].lower().replace('_', '-')}={value}" for key, value in variables.items()]
         member = self.members[host] = Process(host, "", [*KVSTORE, *flags], Path(f"{host}.log").absolute())
         member.start()
         self._request.addfinalizer(member.close)
@@ -135,8 +135,8 @@ def test_other_clients_learn_of_the_revocation(site):
         [program_path("etcdctl"), f"--endpoints={url}", *files, "get", "a"],
         ["curl", "-sS", "--noproxy", "*", "--fail-with-body", *files, f"{url}/health"],
     ):
-        done = subprocess.run(command, capture_output=True, text=True, env=clean_environment(), check=False)
-        assert done.returncode and "has been revoked" in done.stdout + done.stderr
+        result = subprocess.run(command, capture_output=True, text=True, env=clean_environment(), check=False)
+        assert result.returncode and "has been revoked" in result.stdout + result.stderr
 
 
 def test_a_lost_root_key_is_revoked_without_a_lockout(site):

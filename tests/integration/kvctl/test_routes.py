@@ -32,7 +32,7 @@ def endpoint():
 def kvctl(endpoint, line, status=0):
     """Returns stdout followed by stderr."""
     code, *streams = run_kvctl([f"--endpoints={endpoint}", *line.split()])
-    text = "".join(each.decode() if isinstance(each, bytes) else each for each in streams)
+    text = "".join(stream.decode() if isinstance(stream, bytes) else stream for stream in streams)
     assert code == status, text
     return text
 
@@ -62,7 +62,7 @@ def test_certificates_are_shown_to_users_who_may_read_them(endpoint):
     with Client(endpoint) as client:
         for route in ("localhost", "old.example", "typo.example"):
             client.put(claim_key("new", parse_route(route)), CLAIM_VALUE)
-        without = [kvctl(endpoint, f"services routes -w {form}") for form in ("simple", "json")]
+        without_certificates = [kvctl(endpoint, f"services routes -w {form}") for form in ("simple", "json")]
         for key, record in {
             "issued/shop.example/ca": records.Certificate("CHAIN", "PRIVATE", not_after_ms=4102444800_000),
             "supplied/old.example": records.Certificate("CHAIN", "PRIVATE", not_after_ms=946684800_000),
@@ -76,9 +76,9 @@ def test_certificates_are_shown_to_users_who_may_read_them(endpoint):
     )
     assert table.endswith("certificate for typo.example (next attempt in 1h30m): dns: [2J [b]no A\n")
     assert "PRIVATE" not in table + shown
-    found = json.loads(shown)
-    local, old, shop, typo = (each.pop("certificate") for each in found)
-    assert found == json.loads(without[1])
+    routes = json.loads(shown)
+    local, old, shop, typo = (route_record.pop("certificate") for route_record in routes)
+    assert routes == json.loads(without_certificates[1])
     assert (local, old["source"], typo["expires"], typo["error"][:4]) == (None, "supplied", None, "dns:")
     assert shop == {
         "source": "ca",
@@ -96,7 +96,7 @@ def test_certificates_are_shown_to_users_who_may_read_them(endpoint):
         kvctl(endpoint, line)
     assert [
         kvctl(endpoint, f"--user=ada:a services routes -w {form}") for form in ("simple", "json")
-    ] == without
+    ] == without_certificates
 
 
 @pytest.mark.deep

@@ -14,10 +14,10 @@ from tools.launcher.programs import KVCTL
 PERIOD_S = 1.5
 
 
-def waiting(member, timeout):
+def start_wait(member, timeout):
     """Starts the command, and returns once it has seen one ready instance."""
-    one = Instance("web", "a", "10.0.0.1:80")
-    member.calls.put(one.key, encode(one))
+    instance = Instance("web", "a", "10.0.0.1:80")
+    member.calls.put(instance.key, encode(instance))
     words = ["services", "wait", "web", f"--stable={PERIOD_S}s", f"--timeout={timeout}"]
     process = subprocess.Popen(
         [*KVCTL, f"--endpoints={member.endpoint}", *words], stderr=subprocess.PIPE, text=True
@@ -31,7 +31,7 @@ def read_until(process, text):
 
 
 def test_the_period_starts_again_after_a_silent_connection_and_after_a_restart():
-    with running_cluster() as cluster, waiting(member := cluster.members[0], "40s") as process:
+    with running_cluster() as cluster, start_wait(member := cluster.members[0], "40s") as process:
         os.kill(member.process.pid, signal.SIGSTOP)
         try:
             read_until(process, "no contact with the store")
@@ -48,7 +48,7 @@ def test_the_period_starts_again_after_a_silent_connection_and_after_a_restart()
 
 @pytest.mark.deep
 def test_the_state_is_unknown_if_the_store_stays_away():
-    with running_cluster() as cluster, waiting(cluster.members[0], "4s") as process:
+    with running_cluster() as cluster, start_wait(cluster.members[0], "4s") as process:
         cluster.members[0].kill()
         read_until(process, "Error: after 4 s the state of the instances of web is unknown")
         assert process.wait() == 1

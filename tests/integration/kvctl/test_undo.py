@@ -1,4 +1,4 @@
-"""kvctl diff and undo: a mistake is taken back as a whole, or not at all."""
+"""`kvctl diff` and `kvctl undo`: a mistake is reverted either completely or not at all."""
 
 import base64
 import json
@@ -23,7 +23,7 @@ def member():
 
 @pytest.fixture
 def kvctl(member):
-    """Runs a command. Returns its exit status, and what it printed; error messages last."""
+    """Returns a function that runs kvctl and returns its exit status and the lines of stdout followed by stderr."""
 
     def run(*words):
         status, out, err = run_kvctl([f"--endpoints={member.endpoint}", *map(str, words)])
@@ -34,7 +34,8 @@ def kvctl(member):
 
 @pytest.fixture
 def write(member, request):
-    """Writes keys below a prefix of the test's own: value by key, None to delete. Returns (revision, prefix)."""
+    """Returns a function that writes its keyword arguments as keys in one transaction, under a prefix that is unique
+    to the test. A value of None deletes the key. The function returns the revision and the prefix."""
     prefix = request.node.name.encode() + b"/"
 
     def run(**values):
@@ -44,16 +45,16 @@ def write(member, request):
             else {"request_put": pb.PutRequest(key=prefix + key.encode(), value=value.encode())}
             for key, value in values.items()
         ]
-        found = member.calls("KV/Txn", pb.TxnRequest(success=operations))
-        return found.header.revision, prefix.decode()
+        response = member.calls("KV/Txn", pb.TxnRequest(success=operations))
+        return response.header.revision, prefix.decode()
 
     return run
 
 
 def values(member, prefix):
     end = prefix.encode()[:-1] + b"0"
-    found = member.calls.range(prefix.encode(), range_end=end).kvs
-    return {kv.key.decode().removeprefix(prefix): kv.value.decode() for kv in found}
+    kvs = member.calls.range(prefix.encode(), range_end=end).kvs
+    return {kv.key.decode().removeprefix(prefix): kv.value.decode() for kv in kvs}
 
 
 def test_mistake_is_undone(member, kvctl, write):
@@ -83,7 +84,7 @@ def test_later_changes_are_not_overwritten(member, kvctl, write):
     assert values(member, prefix) == {"a": "new", "b": "1"}
 
 
-def test_change_while_it_asks(member, kvctl, write, monkeypatch):
+def test_a_change_during_the_prompt_aborts_the_undo(member, kvctl, write, monkeypatch):
     write(a="1", b="1")
     revision, prefix = write(a=None, b=None)
     monkeypatch.setattr(review, "is_confirmed", lambda: write(b="new"))
@@ -95,7 +96,7 @@ def test_change_while_it_asks(member, kvctl, write, monkeypatch):
     assert values(member, prefix) == {"b": "new"}
 
 
-def test_nothing_is_written_unasked(member, kvctl, write):
+def test_nothing_is_written_without_confirmation(member, kvctl, write):
     write(a="1")
     revision, prefix = write(a=None)
     status, printed = kvctl("undo", "--revision", revision)
@@ -104,26 +105,26 @@ def test_nothing_is_written_unasked(member, kvctl, write):
     assert values(member, prefix) == {}
 
 
-def test_more_keys_than_a_transaction_takes(member, kvctl, write):
+def test_undo_of_more_keys_than_fit_in_a_transaction(member, kvctl, write):
     for start in (0, 100, 200):
         write(**{f"{number:03}": "x" for number in range(start, start + 100)})
     _, prefix = write(other="1")
-    gone = member.calls.delete(prefix.encode(), prefix.encode()[:-1] + b"0").header.revision
-    assert kvctl("undo", "--revision", gone, "--yes")[0] == 0
+    deleted_at = member.calls.delete(prefix.encode(), prefix.encode()[:-1] + b"0").header.revision
+    assert kvctl("undo", "--revision", deleted_at, "--yes")[0] == 0
     assert len(values(member, prefix)) == 301
 
 
-def test_keys_of_ended_leases_stay_away(member, kvctl, write):
+def test_keys_of_expired_leases_are_not_restored(member, kvctl, write):
     lease = member.calls("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=600)).ID
     _, prefix = write(other="1")
     key = prefix.encode() + b"leased"
     member.calls.put(key, b"1", lease=lease)
-    gone = member.calls.delete(key).header.revision
-    assert kvctl("undo", "--revision", gone, "--yes")[0] == 0
+    deleted_at = member.calls.delete(key).header.revision
+    assert kvctl("undo", "--revision", deleted_at, "--yes")[0] == 0
     (pair,) = member.calls.range(key).kvs
     assert pair.lease == lease
-    ended = member.calls("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=lease)).header.revision
-    status, printed = kvctl("undo", "--revision", ended, "--yes")
+    revoked_at = member.calls("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=lease)).header.revision
+    status, printed = kvctl("undo", "--revision", revoked_at, "--yes")
     assert status == 1
     assert printed[:2] == ["Skipping 1 key whose previous lease has expired:", f"  {key.decode()}"]
 
@@ -155,7 +156,7 @@ def test_times_are_compared(kvctl, write):
     (written,) = json.loads(kvctl("log", "--prefix", prefix, "-w", "json")[1][0])["changes"]
     at = datetime.fromtimestamp((written["at_ms"] + 1) / 1000, UTC).isoformat()
     next_ms = written["at_ms"] + 1000 * TIME_STEP_S + 2
-    wait_for(lambda: time.time() * 1000 > next_ms, "another time")
+    wait_for(lambda: time.time() * 1000 > next_ms, "a later timestamp")
     write(a="2")
     status, printed = kvctl("diff", "--prefix", prefix, "--at", at)
     assert (status, printed) == (0, [f"- {prefix}a  1", f"+ {prefix}a  2"])

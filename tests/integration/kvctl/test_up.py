@@ -44,18 +44,18 @@ class Host:
         return process
 
     def up(self, *flags, **variables):
-        own = [f"--dir={self.directory}", "--engine=none", f"--listen=127.0.0.1:{self.http_port}"]
-        own += [f"--client-port={self.client_port}", f"--peer-port={self.peer_port}"]
-        return self.start("up", *own, *flags, **variables)
+        base_flags = [f"--dir={self.directory}", "--engine=none", f"--listen=127.0.0.1:{self.http_port}"]
+        base_flags += [f"--client-port={self.client_port}", f"--peer-port={self.peer_port}"]
+        return self.start("up", *base_flags, *flags, **variables)
 
     def announce(self, *flags):
         command = [sys.executable, "-m", "kvstore.demo.webserver", "shop", str(self.web_port)]
         server = Process("server", "", command, self.folder / "server.log")
         self._stack.callback(server.close)
         server.start()
-        own = ["--route=shop.example", f"--address=:{self.web_port}", "--ttl=60s", "--grace=60s"]
+        base_flags = ["--route=shop.example", f"--address=:{self.web_port}", "--ttl=60s", "--grace=60s"]
         variables = {} if flags else self.variables
-        self.start("announce", "shop", *own, *flags, **variables)
+        self.start("announce", "shop", *base_flags, *flags, **variables)
         wait_for(self.is_served, "the site")
 
     def is_served(self):
@@ -93,13 +93,15 @@ def is_alive(pid):
 
 
 def failure(up):
+    """Waits for `kvctl up` to fail, checks that it left no process and no traceback, and returns its output."""
     assert up.wait_exit() == 1
     assert not any(map(is_alive, pids(up).values())) and "Traceback" not in up.log_tail(10**6)
     return "\n".join(up.lines)
 
 
 def test_the_first_start_creates_a_secure_store_and_stops_in_order(host):
-    exposed = {"KVSTORE_DEFAULT_LISTEN_CLIENT_URLS": f"http://127.0.0.1:{host.web_port}"}  # like the image
+    # the container image sets this variable
+    exposed = {"KVSTORE_DEFAULT_LISTEN_CLIENT_URLS": f"http://127.0.0.1:{host.web_port}"}
     up = host.up(**exposed)
     up.wait_output(READY)
     assert b"Status: true" in host.kvctl("auth", "status")[1]
@@ -130,7 +132,7 @@ def test_a_crashed_part_is_restarted_without_affecting_the_others(host):
         os.kill(before[name], signal.SIGKILL)
         assert name == "proxy" or host.is_served()
         wait_for(lambda count=count: sum(READY in line for line in up.lines) == count, up.log_tail)
-        assert {each for each, pid in pids(up).items() if pid != before[each]} == {name}
+        assert {part for part, pid in pids(up).items() if pid != before[part]} == {name}
         wait_for(host.is_served, "the site")
     assert "the member was killed by signal 9; restarting it in 0.2 s" in "\n".join(up.lines)
     up.kill()
@@ -223,8 +225,8 @@ def test_no_member_runs_with_the_endpoints_of_a_cluster(host):
 )
 def test_invalid_flags_change_nothing(flags, message, tmp_path):
     command = [*KVCTL, "up", f"--dir={tmp_path}/up", "--engine=none", *flags.split()]
-    done = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, timeout=20)
-    assert done.returncode and message in done.stderr
+    result = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, timeout=20)
+    assert result.returncode and message in result.stderr
     assert list(tmp_path.iterdir()) == []
 
 
@@ -244,13 +246,13 @@ def test_a_host_runs_only_a_member_that_has_its_address(tmp_path, monkeypatch):
 
 
 def test_the_context_of_up_applies_only_without_another_file(tmp_path, monkeypatch):
-    shared, own = tmp_path / "kvctl.yaml", tmp_path / "kvctl/config.yaml"
+    shared, user_file = tmp_path / "kvctl.yaml", tmp_path / "kvctl/config.yaml"
     monkeypatch.setattr(context_file, "UP_FILE", str(shared))
     variables = {"XDG_CONFIG_HOME": str(tmp_path)}
-    assert context_file.location(variables) == str(own)
+    assert context_file.location(variables) == str(user_file)
     shared.touch()
     assert context_file.location(variables) == str(shared)
     assert context_file.location({"KVCTL_CONFIG": os.devnull}) == os.devnull
-    own.parent.mkdir()
-    own.touch()
-    assert context_file.location(variables) == str(own)
+    user_file.parent.mkdir()
+    user_file.touch()
+    assert context_file.location(variables) == str(user_file)
