@@ -1,4 +1,4 @@
-"""The tests run against a kvstore and against an etcd, or those in STORES of their module."""
+"""Fixtures of the routing tests, which run against both kvstore and etcd unless their module sets STORES."""
 
 from pathlib import Path
 
@@ -26,15 +26,15 @@ def store(request):
 async def env(store, request):
     """A service named after the test, on the module's store."""
     service = request.node.name.partition("[")[0]
-    async with environment(service, store.endpoint) as made:
-        yield made
+    async with environment(service, store.endpoint) as service_env:
+        yield service_env
 
 
 @pytest.fixture
 async def backends(env):
     """Instances of the service in the test process."""
-    async with fleet(env) as made:
-        yield made
+    async with fleet(env) as instances:
+        yield instances
 
 
 @pytest.hookimpl(tryfirst=True)

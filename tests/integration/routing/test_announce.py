@@ -1,4 +1,4 @@
-"""kvctl announce with a real store: what is in the store, and when; and names that are taken."""
+"""`kvctl announce` with a real store: stored fields, signal handling, and conflicts between instance names."""
 
 import asyncio
 import signal
@@ -21,16 +21,21 @@ async def test_stored_instance_has_the_given_fields(env):
     options = ["--weight=7", "--zone=z1", "--tag=blue", "--tag=fast", "--protocol=h2c", "--check=none"]
     announcer = await env.kvctl("a", "announce", env.service, f"--address=:{port}", *options)
     await announcer.wait_line("announced ")
-    (found,) = (await stored(env)).values()
-    assert found.id == found.address == f"127.0.0.1:{port}"  # the store is reached over loopback
-    assert (found.weight, found.zone, found.tags, found.protocol) == (7, "z1", ("blue", "fast"), "h2c")
-    assert found.since_ms > 1_700_000_000_000
+    (instance,) = (await stored(env)).values()
+    assert instance.id == instance.address == f"127.0.0.1:{port}"  # the store is reached over loopback
+    assert (instance.weight, instance.zone, instance.tags, instance.protocol) == (
+        7,
+        "z1",
+        ("blue", "fast"),
+        "h2c",
+    )
+    assert instance.since_ms > 1_700_000_000_000
     assert await announcer.stop() == 0
     assert await stored(env) == {}
 
 
 async def announced_script(env, script, *options):
-    """A shell script that runs until one of its signal handlers ends it."""
+    """Announces a shell script that runs until one of its signal handlers exits, and returns the announcer."""
     words = ["announce", env.service, "--address=:1", "--check=none", *options, "--", "sh", "-c"]
     announcer = await env.kvctl("a", *words, f"{script}; echo running; while :; do sleep 0.01; done")
     await announcer.wait_line("^running")
@@ -40,17 +45,18 @@ async def announced_script(env, script, *options):
 
 @pytest.mark.parametrize("name", ["TERM", "QUIT", "WINCH"])
 async def test_signal_withdraws_the_instance_before_the_command_stops(env, name):
-    """Each is what `docker stop` sends to some image: Traefik's, nginx's and Apache's."""
+    """`docker stop` sends SIGTERM to Traefik's image, SIGQUIT to nginx's, and SIGWINCH to Apache's."""
     announcer = await announced_script(env, f"trap 'echo stopping; exit 3' {name}")
     announcer.signal(signal.Signals[f"SIG{name}"])
     assert await announcer.wait_exit() == 3
-    told = [line for line in announcer.lines if line.endswith("withdrawn") or line == "stopping"]
-    assert told[0].endswith("withdrawn")
-    assert told[1] == "stopping"
+    events = [line for line in announcer.lines if line.endswith("withdrawn") or line == "stopping"]
+    assert events[0].endswith("withdrawn")
+    assert events[1] == "stopping"
 
 
 async def test_command_that_survives_sigquit_is_announced_again(env):
-    """Java prints its threads on SIGQUIT and goes on. SIGKILL follows only a signal that always means to stop."""
+    """A JVM prints a thread dump on SIGQUIT and keeps running, so the announcer must not follow SIGQUIT with
+    SIGKILL."""
     script = "trap 'echo threads' QUIT; trap 'exit 3' TERM"
     announcer = await announced_script(env, script, "--stop-timeout=200ms")
     seen = len(announcer.lines)
@@ -86,10 +92,10 @@ FAST = ("--interval=20ms", "--fall=1")
 
 
 async def until_state(env, state):
-    async def holds():
-        return [one.state.value for one in (await stored(env)).values()] == [state]
+    async def has_state():
+        return [instance.state.value for instance in (await stored(env)).values()] == [state]
 
-    await until(holds, f"it is {state}")
+    await until(has_state, f"the state {state}")
 
 
 @pytest.mark.smoke
@@ -110,25 +116,25 @@ async def test_instance_that_is_not_ready_is_shown_with_the_reason(env, tmp_path
 
 
 async def test_ready_instance_takes_the_name_of_one_that_is_not(env, tmp_path):
-    """As of a database and its replica, whose check is who leads."""
+    """An example is a database and its replica that share a name, and whose check passes only on the primary."""
     markers = [tmp_path / "first", tmp_path / "second"]
     for number, marker in enumerate(markers, start=1):
         words = ["announce", env.service, "--id=a", f"--address=10.0.0.{number}:80", f"--check=file:{marker}"]
         await env.kvctl(marker.name, *words, *FAST)
 
-    async def served_by(number):
-        async def holds():
-            return [one.address for one in (await stored(env)).values() if one.is_ready] == [
+    async def until_served_by(number):
+        async def is_only_ready():
+            return [instance.address for instance in (await stored(env)).values() if instance.is_ready] == [
                 f"10.0.0.{number}:80"
             ]
 
-        await until(holds, f"{number} is ready")
+        await until(is_only_ready, f"{number} is ready")
 
     await until_state(env, "starting")
     for _ in range(2):
         for number, marker in enumerate(markers, start=1):
             marker.touch()
-            await served_by(number)
+            await until_served_by(number)
             marker.unlink()
 
 
@@ -150,7 +156,7 @@ async def test_name_of_another_hosts_instance_is_refused(env):
     assert await first.stop() == 0
     await second.wait_line("announced ")
     await second.wait_line("the name is free after")
-    assert [one.address for one in (await stored(env)).values()] == ["10.0.0.8:80"]
+    assert [instance.address for instance in (await stored(env)).values()] == ["10.0.0.8:80"]
 
 
 async def test_instance_name_can_be_taken_over(env, store):
@@ -159,11 +165,11 @@ async def test_instance_name_can_be_taken_over(env, store):
     await first.wait_line("announced ")
     second = await env.kvctl("second", *words, "--address=10.0.0.8:80")
     await second.wait_line("announced ")
-    if store.is_kvstore:  # etcd has no way to tell it
+    if store.is_kvstore:  # etcd cannot notify the first announcer
         await first.wait_line("the lease is lost; announcing again")
         await first.wait_line("is announced already by another announcer")
     assert await first.stop() == 0
-    assert [one.address for one in (await stored(env)).values()] == ["10.0.0.8:80"]
+    assert [instance.address for instance in (await stored(env)).values()] == ["10.0.0.8:80"]
 
 
 async def test_key_that_was_put_by_hand_is_taken_or_reported(env, store):
@@ -182,9 +188,9 @@ async def test_key_that_was_put_by_hand_is_taken_or_reported(env, store):
 
 @pytest.mark.parametrize("leaving", [0, 1])
 async def test_workers_of_one_server_are_one_instance(env, leaving, caplog):
-    """Whichever ends, the other one serves and is announced."""
+    """The instance stays announced when either of the two workers exits."""
     workers = [announce(env.service, port=80, endpoints=env.endpoint, ttl_s=60, wait_s=50) for _ in range(2)]
-    async with asyncio.timeout(40):  # the second does not wait for its turn
+    async with asyncio.timeout(40):  # the second worker must not wait for the name to become free
         for worker in workers:
             await worker.__aenter__()
     assert list(await stored(env)) == ["127.0.0.1:80"]

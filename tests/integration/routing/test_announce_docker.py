@@ -15,7 +15,7 @@ from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
 
-class Fixture:
+class FakeDocker:
     """A fake engine that runs the containers `a` and `b`, and a client of the store."""
 
     def __init__(self, env, client):
@@ -33,7 +33,9 @@ class Fixture:
             await asyncio.sleep(60)
         if last == "json":
             return web.json_response(
-                next((one for one in self.containers if one["Id"] == parent), self.containers)
+                next(
+                    (container for container in self.containers if container["Id"] == parent), self.containers
+                )
             )
         info = {"ApiVersion": "1.41", "Name": "alpha", "SystemTime": "2026-01-31T12:00:00+00:00"}
         return web.json_response([] if last == "networks" else info)
@@ -41,14 +43,14 @@ class Fixture:
     async def announcer(self, *options):
         words = ["announce", "docker", f"--engine=tcp://{self.address}", "--linger=5m", *options]
         announcer = await self.env.kvctl("announcer", *words)
-        for one in self.containers:
-            port = one["NetworkSettings"]["Ports"]["80/tcp"][0]["HostPort"]
+        for container in self.containers:
+            port = container["NetworkSettings"]["Ports"]["80/tcp"][0]["HostPort"]
             await announcer.wait_line(f"announced .*:{port} ")
         return announcer
 
     async def stored(self):
-        found = await self.client.get(self.root, prefix=True)
-        return {kv.key.removeprefix(self.root).decode(): kv for kv in found.kvs}
+        response = await self.client.get(self.root, prefix=True)
+        return {kv.key.removeprefix(self.root).decode(): kv for kv in response.kvs}
 
     async def created(self):
         """Returns the revision in which each key was created. It changes if the key is deleted even briefly."""
@@ -58,9 +60,9 @@ class Fixture:
 @pytest.fixture
 async def docker(env):
     async with Client(env.endpoint) as client:
-        made = Fixture(env, client)
-        async with http_server(made.respond) as made.address:
-            yield made
+        engine = FakeDocker(env, client)
+        async with http_server(engine.respond) as engine.address:
+            yield engine
 
 
 @pytest.mark.parametrize("overlaps", [False, True])

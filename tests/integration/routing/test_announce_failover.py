@@ -1,5 +1,5 @@
-"""Announced instances outlast what happens to the members that they are announced through, and routers hear of them
-before a majority has written them down."""
+"""Instances survive failures of the members through which they are announced, and routers learn of an instance before
+a quorum has stored it."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -18,14 +18,14 @@ from tools.launcher.waiting import until
 TTL_MS = 2000
 
 
-async def created(client):
-    """The revision in which each instance was announced. It is another one if the instance was away meanwhile."""
-    found = await client.get(prefix("web"), prefix=True)
-    return {kv.key: kv.create_revision for kv in found.kvs}
+async def create_revisions(client):
+    """Returns the create revision of each instance. The revision changes if the instance was deleted even briefly."""
+    response = await client.get(prefix("web"), prefix=True)
+    return {kv.key: kv.create_revision for kv in response.kvs}
 
 
-async def end_of_a_lease(client):
-    """Waits until a lease that is granted now, and never renewed, has ended: so have those that lost their time."""
+async def until_a_lease_expires(client):
+    """Waits until a new lease has expired. By then, any instance that is not being renewed has expired too."""
 
     async def grant():
         try:
@@ -35,19 +35,19 @@ async def end_of_a_lease(client):
 
     await client.put("k", "v", lease=await until(grant, "a leader grants a lease"))
 
-    async def has_ended():
+    async def has_expired():
         return not (await client.get("k")).kvs
 
-    await until(has_ended, "the lease ends")
+    await until(has_expired, "the lease expires")
 
 
 async def test_instances_outlast_a_leader_that_hangs(monkeypatch):
-    """Its machine still takes what is sent to it, so only its silence shows that."""
+    """The leader's host still accepts TCP data, so clients can detect the failure only by the lack of responses."""
 
-    async def stay(client):
-        """One instance is announced through each member."""
+    async def keep_endpoint(client):
+        """Replaces prefer_leader(), so that one instance is announced through each member."""
 
-    monkeypatch.setattr(Client, "prefer_leader", stay)
+    monkeypatch.setattr(Client, "prefer_leader", keep_endpoint)
     with running_cluster(size=3) as cluster:
         leader = cluster.leader()
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
@@ -63,13 +63,13 @@ async def test_instances_outlast_a_leader_that_hangs(monkeypatch):
             client = await stack.enter_async_context(Client(others))
 
             async def announced():
-                return len(before := await created(client)) == 3 and before
+                return len(before := await create_revisions(client)) == 3 and before
 
             before = await until(announced, "all are announced")
             leader.pause()
             try:
-                await end_of_a_lease(client)
-                assert await created(client) == before
+                await until_a_lease_expires(client)
+                assert await create_revisions(client) == before
             finally:
                 leader.resume()
             for task in tasks:
@@ -82,16 +82,16 @@ def has_hint_stream(member):
 
 
 async def test_hinted_instance_gets_requests_before_its_announcement_is_applied():
-    sets, one = [], Instance(service="web", id="one", address="127.0.0.1:80")
+    updates, instance = [], Instance(service="web", id="one", address="127.0.0.1:80")
     with running_cluster(size=3) as cluster:
         async with Client(cluster.endpoints) as client:
             leader = cluster.leader()
             followers = [member for member in cluster.members if member is not leader]
-            follower = DirectoryWatcher(
-                client, lambda directory, _: sets.append(directory.instances), ["web"]
+            watcher = DirectoryWatcher(
+                client, lambda directory, _: updates.append(directory.instances), ["web"]
             )
-            following = asyncio.create_task(follower.run())
-            await follower.listed.wait()
+            watching = asyncio.create_task(watcher.run())
+            await watcher.listed.wait()
             await client.prefer_leader(timeout_s=10)
             endpoint = client.caller.choice.pinned
             await client.caller.connect(endpoint, 2.0)
@@ -101,15 +101,15 @@ async def test_hinted_instance_gets_requests_before_its_announcement_is_applied(
             for member in followers:
                 member.pause()
             try:
-                request = Announcement(key=one.key, value=encode(one), lease_id=7)
+                request = Announcement(key=instance.key, value=encode(instance), lease_id=7)
                 await stream.write(AnnounceRequest(announce=request))
-                await until(lambda: sets[-1] == [one], "the hint to reach the router")
-                stored = await client.get(one.key, serializable=True)
+                await until(lambda: updates[-1] == [instance], "the hint to reach the router")
+                stored = await client.get(instance.key, serializable=True)
                 assert not stored.kvs, "the announcement was applied without a quorum"
             finally:
                 for member in followers:
                     member.resume()
             assert (await stream.read(10.0)).kind == AnnounceResponse.ANNOUNCED
             await asyncio.sleep(1.5 * HINT_TTL_S)  # Only the stored instance outlasts the hint.
-            assert sets == [[], [one]]
-            following.cancel()
+            assert updates == [[], [instance]]
+            watching.cancel()

@@ -1,4 +1,4 @@
-"""kvctl announce folder with a real store, and the pool of announcers that it has in common with `docker`."""
+"""`kvctl announce folder` with a real store, and the announcer pool that it shares with `kvctl announce docker`."""
 
 import pytest
 
@@ -27,7 +27,8 @@ async def test_services_of_a_folder_that_changes(env, tmp_path):
     async def has_weight():
         return (await stored(env))["a"].weight == 7
 
-    await until(has_weight, "a has its new weight")  # and is never away: has_weight would raise KeyError
+    # has_weight() raises KeyError if the instance is withdrawn during the update.
+    await until(has_weight, "a has its new weight")
     write("a", "address: :1", "weight: 700")
     await announcer.wait_line(r"error: .*/a\.yaml:5: weight: 700 is not in the range")
     assert (await stored(env))["a"].weight == 7
@@ -46,7 +47,7 @@ async def test_a_command_that_ends_is_started_again(env, tmp_path):
         f"service: {env.service}\naddress: :1\ncheck: none\ncommand: sh -c 'echo begins; sleep 0.2; exit 3'"
     )
     announcer = await env.kvctl("agent", "announce", "folder", str(tmp_path))
-    for pause in (r"0\.\d+|1", r"1\.\d|2"):  # the pause doubles, less some jitter
+    for pause in (r"0\.\d+|1", r"1\.\d|2"):  # the delay doubles, minus some jitter
         await announcer.wait_line(rf"{env.service}/:1: restarting the command in ({pause}) s")
     assert await announcer.stop() == 0
 
@@ -54,7 +55,7 @@ async def test_a_command_that_ends_is_started_again(env, tmp_path):
 async def test_pool_announces_exactly_the_wanted_instances(env, caplog):
     def announce(*names, state=State.READY):
         instances = [Instance(env.service, name, f"127.0.0.1:{ord(name)}", state=state) for name in names]
-        pool.announce({one.key: Plan(one, check="") for one in instances})
+        pool.announce({instance.key: Plan(instance, check="") for instance in instances})
 
     async with (
         Client(env.endpoint, wait_for_endpoints=False) as client,
@@ -65,7 +66,7 @@ async def test_pool_announces_exactly_the_wanted_instances(env, caplog):
         await until_stored(env, "a", "b", "c")
         announce("a", "c")
         await until_stored(env, "a", "c")
-        # Gone and back at once: its own withdrawal is waited for, and is nobody to contend with.
+        # An instance that is announced again immediately must wait for its own withdrawal, and not report a conflict.
         announce()
         announce("a")
         await until_stored(env, "a")

@@ -1,4 +1,4 @@
-"""kvctl announce in namespaces: where the network is special or has a fault, and as process 1 of a container."""
+"""`kvctl announce` in Linux namespaces: with special or faulty networks, and as PID 1 of a container."""
 
 import json
 import os
@@ -24,7 +24,7 @@ STORE, ADDRESS = "127.0.0.1:2379", "10.77.0.1"
 
 @dataclass(slots=True)
 class Machine:
-    """A machine with a member, which advertises ADDRESS."""
+    """A simulated host (a network namespace) with a member that advertises ADDRESS."""
 
     programs: Programs
     enter: list[str]
@@ -37,21 +37,22 @@ class Machine:
         run_shell(script, enter=self.enter)
 
     def lose_connections(self):
-        """Drops the packets of all connections to the store, without a word."""
+        """Silently drops the packets of all existing connections to the store."""
         self.shell(
             """ports=$(ss -tnH state established dport = :2379 | awk '{ sub(".*:", "", $3); print $3 }' | paste -sd,)
             iptables -A INPUT -p tcp -m multiport --ports $ports -j DROP"""
         )
 
     async def created(self, service):
-        """The revision in which its instance was announced. It is another one if the instance was away meanwhile."""
+        """Returns the create revision of the service's instance. It changes if the instance was deleted even
+        briefly."""
         words = ["get", "--prefix", f"/kvstore/services/{service}/", "-w", "fields"]
         return (await (await self.run("get", *KVCTL, *words)).wait_line(r'"CreateRevision" : (\d+)'))[1]
 
 
 @contextmanager
 def network():
-    """A network namespace of its own, as a file."""
+    """Creates a network namespace, and yields its path."""
     require_namespaces()
     holder = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
     try:
@@ -65,20 +66,20 @@ def network():
 
 @pytest.fixture
 def enter():
-    """The command that runs another one in a network of its own."""
-    with network() as made:
-        yield ["nsenter", f"--net={made}"]
+    """The command prefix that runs a program in a new network namespace."""
+    with network() as namespace:
+        yield ["nsenter", f"--net={namespace}"]
 
 
 @pytest.fixture
 async def machine(enter, tmp_path):
     async with Programs() as programs:
-        made = Machine(programs, enter)
-        made.shell(f"ip link set lo up; ip addr add {ADDRESS}/32 dev lo")
+        host = Machine(programs, enter)
+        host.shell(f"ip link set lo up; ip addr add {ADDRESS}/32 dev lo")
         urls = ["--listen-client-urls=http://0.0.0.0:2379", f"--advertise-client-urls=http://{ADDRESS}:2379"]
-        member = await made.run("store", sys.executable, "-m", "kvstore", f"--data-dir={tmp_path}/d", *urls)
+        member = await host.run("store", sys.executable, "-m", "kvstore", f"--data-dir={tmp_path}/d", *urls)
         await member.wait_line(READY_MESSAGE)
-        yield made
+        yield host
 
 
 IN_PYTHON = """
@@ -91,22 +92,22 @@ with announce("python", port=82, endpoints=os.environ["KVCTL_ENDPOINTS"], ttl_s=
 
 
 async def test_port_alone_is_announced_at_an_address_that_others_reach(machine, tmp_path):
-    """The member on this machine is reached over loopback, where other machines would find themselves."""
-    one = await machine.run("one", *KVCTL, "announce", "one", "--address=:80", "--check=none")
+    """The announcer reaches the local member over loopback, but must not announce a loopback address to other hosts."""
+    announcer = await machine.run("one", *KVCTL, "announce", "one", "--address=:80", "--check=none")
     (tmp_path / "a.yaml").write_text("service: folder\naddress: :81\ncheck: none")
     folder = await machine.run("folder", *KVCTL, "announce", "folder", str(tmp_path))
     python = await machine.run("python", sys.executable, "-c", IN_PYTHON)
-    own = await machine.run("own", *KVCTL, "announce", "own", "--address=127.0.0.1:83", "--check=none")
-    await one.wait_line(f"announced one/{ADDRESS}:80 at {ADDRESS}:80")
+    loopback = await machine.run("own", *KVCTL, "announce", "own", "--address=127.0.0.1:83", "--check=none")
+    await announcer.wait_line(f"announced one/{ADDRESS}:80 at {ADDRESS}:80")
     await folder.wait_line(f"announced folder/{ADDRESS}:81 at {ADDRESS}:81")
     await python.wait_line(f"^{ADDRESS}:82$")
-    await own.wait_line(
+    await loopback.wait_line(
         f"warning: .*other machines cannot reach 127.0.0.1:83; for them, announce {ADDRESS}:83"
     )
 
 
 async def test_instance_outlasts_a_connection_that_the_network_has_lost(machine):
-    """As when a firewall is reloaded: packets of old connections vanish, and new connections work."""
+    """Packets of existing connections are dropped while new connections work, as after a firewall reload."""
     announcer = await machine.run("web", *KVCTL, "announce", "web", "--address=:80", "--check=none")
     await announcer.wait_line("announced ")
     before = await machine.created("web")
@@ -119,7 +120,7 @@ async def test_instance_outlasts_a_connection_that_the_network_has_lost(machine)
 
 
 async def test_instances_follow_the_address_of_their_machine(machine, tmp_path):
-    """As of a laptop in another Wi-Fi."""
+    """The host's address changes, as when a laptop joins another Wi-Fi network."""
     with network() as other:
         laptop = replace(machine, enter=["nsenter", f"--net={other}"], store="10.78.0.9:2379")
         machine.shell(
@@ -135,13 +136,13 @@ async def test_instances_follow_the_address_of_their_machine(machine, tmp_path):
         await laptop.run("python", sys.executable, "-c", IN_PYTHON)
 
         async def announced_at(host):
-            async def found():
+            async def has_addresses():
                 services = await machine.run("services", *KVCTL, "services", "-w", "json")
                 await services.wait_exit()
                 records = json.loads(services.lines[0])
-                return [one["address"] for one in records] == [f"{host}:81", f"{host}:80", f"{host}:82"]
+                return [record["address"] for record in records] == [f"{host}:81", f"{host}:80", f"{host}:82"]
 
-            await until(found, f"everything is announced at {host}")
+            await until(has_addresses, f"everything is announced at {host}")
 
         await announced_at("10.78.0.1")
         laptop.shell("ip addr del 10.78.0.1/24 dev eth0; ip addr add 10.78.0.2/24 dev eth0")
@@ -149,7 +150,7 @@ async def test_instances_follow_the_address_of_their_machine(machine, tmp_path):
 
 
 IN_A_NAMESPACE = ["--pid", "--fork", "--mount-proc", "--kill-child=SIGKILL"]
-# Leaves an orphan behind that ends at once, tells how many zombies there are, and ends as it is told to.
+# This script creates a short-lived orphan, prints the number of zombies on SIGUSR1, and exits with 3 on SIGTERM.
 COMMAND = """
 trap 'exit 3' TERM
 trap 'cat /proc/[0-9]*/stat | grep -c " Z "; echo counted' USR1
@@ -166,7 +167,8 @@ def unshare():
 
 
 async def start(env, unshare, *command):
-    """unshare, and the process that is number 1 inside, by its number out here."""
+    """Starts an announcer as PID 1 of a new PID namespace. Returns the unshare process and the announcer's outer
+    PID."""
     words = [unshare, *IN_A_NAMESPACE, *KVCTL, "announce", env.service, "--address=:1", "--check=none", "--"]
     outer = await env.programs.start("one", [*words, *command], {"KVCTL_ENDPOINTS": env.endpoint})
     await outer.wait_line("announced ")
@@ -175,23 +177,23 @@ async def start(env, unshare, *command):
 
 
 async def test_announcer_as_pid_1_reaps_and_forwards_signals(env, unshare):
-    outer, one = await start(env, unshare, "sh", "-c", COMMAND)
+    outer, announcer_pid = await start(env, unshare, "sh", "-c", COMMAND)
     await outer.wait_line("^running")
 
-    async def nothing_is_left():
+    async def has_no_zombies():
         seen = len(outer.lines)
-        os.kill(one, signal.SIGUSR1)
+        os.kill(announcer_pid, signal.SIGUSR1)
         await outer.wait_line("^counted", start=seen)
         return "0" in outer.lines[seen:]
 
-    await until(nothing_is_left, "the orphan is reaped")
-    os.kill(one, signal.SIGTERM)
+    await until(has_no_zombies, "the orphan is reaped")
+    os.kill(announcer_pid, signal.SIGTERM)
     assert await outer.wait_exit() == 3
     assert await stored(env) == {}
 
 
 async def test_exit_status_after_a_signal_is_128_plus_its_number(env, unshare):
-    outer, one = await start(env, unshare, "sh", "-c", "while :; do sleep 0.01; done")
-    os.kill(one, signal.SIGHUP)
+    outer, announcer_pid = await start(env, unshare, "sh", "-c", "while :; do sleep 0.01; done")
+    os.kill(announcer_pid, signal.SIGHUP)
     assert await outer.wait_exit() == 128 + signal.SIGHUP
     assert await stored(env) == {}

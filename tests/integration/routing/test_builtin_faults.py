@@ -34,20 +34,20 @@ from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
 DEAD = "127.0.0.1:1"  # nothing listens on this port
-LONG = EjectionPolicy(consecutive_failures=3, base_s=60.0, max_s=600.0)
+LONG_EJECTION = EjectionPolicy(consecutive_failures=3, base_s=60.0, max_s=600.0)
 
 
 def faults(local, name):
-    return next(one.faults for one in local.proxy.upstreams if one.instance.id == name)
+    return next(upstream.faults for upstream in local.proxy.upstreams if upstream.instance.id == name)
 
 
 async def test_requests_with_side_effects_are_not_retried():
-    async with local_proxy(name_responder("a"), close_immediately, ejection=LONG) as local:
+    async with local_proxy(name_responder("a"), close_immediately, ejection=LONG_EJECTION) as local:
         assert await count_responses(local.url, 20, "POST") == {"a": 17, "502": 3}
 
 
 async def test_instance_that_refuses_connections_is_tried_once():
-    async with local_proxy(name_responder("a"), DEAD, DEAD, DEAD, ejection=LONG) as local:
+    async with local_proxy(name_responder("a"), DEAD, DEAD, DEAD, ejection=LONG_EJECTION) as local:
         assert await count_responses(local.url, 20, "POST") == {"a": 20}
         assert [faults(local, name)[Fault.CONNECT_FAILED] for name in "bcd"] == [1, 1, 1]
         local.withdraw("a")  # all remaining instances are ejected, so all are tried
@@ -66,17 +66,17 @@ async def test_error_response_has_the_right_status_and_no_address(response, is_o
         local.announce(address, address)  # the default ID is the address
         if is_other_dead:
             local.announce("dead", DEAD)
-        async with local.client.get("/") as answer:
-            assert answer.status == status
-            assert "127.0.0.1" not in await answer.text()
+        async with local.client.get("/") as reply:
+            assert reply.status == status
+            assert "127.0.0.1" not in await reply.text()
     assert "127.0.0.1" in caplog.text
 
 
 async def test_gateway_errors_eject_an_instance():
-    async def sick(_):
+    async def unavailable(_):
         return web.Response(status=503)
 
-    async with local_proxy(sick, name_responder("b"), ejection=LONG) as local:
+    async with local_proxy(unavailable, name_responder("b"), ejection=LONG_EJECTION) as local:
         assert await count_responses(local.url, 20) == {"503": 3, "b": 17}
 
 
@@ -93,10 +93,10 @@ async def test_without_retry_budget_the_client_gets_the_error():
 
 
 async def test_least_requests_avoids_slow_instances():
-    may_end = asyncio.Event()
+    may_finish = asyncio.Event()
 
     async def slow(_):
-        await may_end.wait()
+        await may_finish.wait()
         return web.Response(text="slow")
 
     async with (
@@ -108,7 +108,7 @@ async def test_least_requests_avoids_slow_instances():
         await until(lambda: len(local.proxy.busy_connections) == 1, "a request to reach the slow instance")
         local.announce("b", second)
         assert await count_responses(local.url, 10) == {"b": 10}
-        may_end.set()
+        may_finish.set()
         assert await waiting == {"slow": 1}
 
 
@@ -135,7 +135,7 @@ async def test_stop_finishes_requests_and_closes_idle_connections():
         stopping = asyncio.ensure_future(local.listener.stop())
 
         await until(lambda: local.proxy.is_stopping, "the shutdown to begin")
-        last_writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")  # as if it had been in transit
+        last_writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")  # simulates a request that was in transit
         assert b"Connection: close" in await read_head(last)
         assert await last.read() == b"fast"
         assert await idle.read() == b""
@@ -150,24 +150,24 @@ async def test_stop_finishes_requests_and_closes_idle_connections():
 
 
 async def test_the_status_page():
-    async with http_server(name_responder("a")) as good, local_proxy(ejection=LONG) as local:
+    async with http_server(name_responder("a")) as good, local_proxy(ejection=LONG_EJECTION) as local:
         status = StatusServer(local.proxy, "127.0.0.1", 0)
         await status.start()
         async with aiohttp.ClientSession(f"http://{status.address}") as client:
-            async with client.get("/ready") as answer:
-                assert answer.status == 503
+            async with client.get("/ready") as response:
+                assert response.status == 503
             local.announce("a", good, zone="eu-1")
             local.announce("b", DEAD)
             await count_responses(local.url, 4)
-            async with client.get("/ready") as answer:
-                assert answer.status == 200
-            async with client.get("/") as answer:
-                shown = await answer.json()
-            a, b = shown.pop("instances")
-            assert shown.pop("retries") == {"made": 1, "refused": 0}
-            assert shown == {"service": "web", "stopping": False, "requests": 4, "in_flight": 0}
+            async with client.get("/ready") as response:
+                assert response.status == 200
+            async with client.get("/") as response:
+                page = await response.json()
+            a, b = page.pop("instances")
+            assert page.pop("retries") == {"made": 1, "refused": 0}
+            assert page == {"service": "web", "stopping": False, "requests": 4, "in_flight": 0}
             assert a.pop("ejected_s") == 0 < b.pop("ejected_s") <= 60
-            same = {
+            defaults = {
                 "state": "ready",
                 "weight": 100,
                 "in_flight": 0,
@@ -175,10 +175,15 @@ async def test_the_status_page():
                 "answers": {},
                 "faults": {},
             }
-            assert a == same | {"instance": "a", "address": good, "zone": "eu-1", "answers": {"2xx": 4}}
-            assert b == same | {"instance": "b", "address": DEAD, "zone": "", "faults": {"not connected": 1}}
-            async with client.get("/metrics") as answer:
-                lines = (await answer.text()).splitlines()
+            assert a == defaults | {"instance": "a", "address": good, "zone": "eu-1", "answers": {"2xx": 4}}
+            assert b == defaults | {
+                "instance": "b",
+                "address": DEAD,
+                "zone": "",
+                "faults": {"not connected": 1},
+            }
+            async with client.get("/metrics") as response:
+                lines = (await response.text()).splitlines()
             assert 'kvstore_route_answers_total{class="2xx",instance="a",service="web"} 4.0' in lines
             assert 'kvstore_route_faults_total{fault="not connected",instance="b",service="web"} 1.0' in lines
             assert 'kvstore_route_ejected{instance="b",service="web"} 1.0' in lines
@@ -192,16 +197,16 @@ STORES = ("kvstore",)
 async def test_proxy_and_announcers_continue_without_the_store(store, env):
     await env.announce("a")
     await env.announce("b")
-    async with sending_requests(await env.builtin("--balance=least-requests")) as answers:
-        await answers.until_served_by("a", "b")
+    async with sending_requests(await env.builtin("--balance=least-requests")) as traffic:
+        await traffic.until_served_by("a", "b")
         await asyncio.to_thread(store.kill)
         c = await env.start_announce("c")
         await c.wait_line("the store cannot be reached: .*; retrying")
         env.kill_web("a")  # without the store, the proxy must detect this itself
-        await answers.until_served_by("b")
+        await traffic.until_served_by("b")
         await asyncio.to_thread(store.serve)
-        await answers.until_served_by("b", "c")
-        assert answers.failures == []
+        await traffic.until_served_by("b", "c")
+        assert traffic.failures == []
 
 
 async def test_every_listen_address_is_served(env):
@@ -265,7 +270,7 @@ async def test_proxy_without_free_descriptors_ejects_no_instance(env, backends, 
 
         writer.write(b"HEAD / HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n")
         assert b" 100 " in await read_head(reader), (
-            "the proxy has accepted the connection and knows the instance"
+            "the proxy must have accepted the connection and know the instance"
         )
         limits = resource.prlimit(proxy.pid, resource.RLIMIT_NOFILE)
         resource.prlimit(proxy.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
@@ -290,7 +295,7 @@ async def curl(*words):
 
 
 async def test_tls_with_a_renewed_certificate(env, backends, tmp_path):
-    async def answer(request):
+    async def respond(request):
         if "Upgrade" in request.headers:
             return await echo(request)
         return web.Response(text=request.headers["X-Forwarded-Proto"])
@@ -305,15 +310,15 @@ async def test_tls_with_a_renewed_certificate(env, backends, tmp_path):
             os.replace(tmp_path / "new", target)
 
     install(pair.cert, pair.key)
-    async with http_server(answer) as address:
+    async with http_server(respond) as address:
         await backends.put(Instance(env.service, "a", address))
         words = ["route", "builtin", f"--service={env.service}", "--listen=127.0.0.1:0"]
         proxy = await env.kvctl("proxy", *words, f"--tls-cert={cert}", f"--tls-key={key}")
         url = f"https://{(await proxy.wait_line('listening on (.*)'))[1]}/"
         assert await curl("--cacert", str(first.cert), url) == (0, "https")
         assert (await curl("--cacert", str(second.cert), url))[0] != 0
-        refused, _ = await curl("--cacert", str(first.cert), "--tls-max", "1.1", url)
-        assert refused == 35
+        exit_status, _ = await curl("--cacert", str(first.cert), "--tls-max", "1.1", url)
+        assert exit_status == 35  # curl's status for a failed TLS handshake
         context = client_context(first.cert)
         async with aiohttp.ClientSession() as session, session.ws_connect(url, ssl=context) as socket:
             await socket.send_str("hello")

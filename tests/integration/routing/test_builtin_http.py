@@ -16,21 +16,21 @@ from tests.support.routing.instances import local_proxy, name_responder, raw_res
 from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
-PIECE = bytes(range(256)) * 256
+CHUNK = bytes(range(256)) * 256
 LIMIT_BYTES = 24 * 1024 * 1024  # the most that the kernel's and the proxy's buffers may hold together
 
 
-async def steady(count):
+async def until_stalled(count):
     """Waits until count[0] stops changing, and returns it."""
     last = -1
 
-    async def holds():
+    async def has_stalled():
         nonlocal last
         before, last = last, count[0]
         await asyncio.sleep(0.2)
         return count[0] > 0 and before == last == count[0]
 
-    await until(holds, "the transfer to stall", 30)
+    await until(has_stalled, "the transfer to stall", 30)
     return last
 
 
@@ -41,43 +41,43 @@ async def test_response_is_streamed_at_the_speed_of_the_client():
         response = web.StreamResponse()
         await response.prepare(request)
         for _ in range(1024):
-            await response.write(PIECE)
-            sent[0] += len(PIECE)
+            await response.write(CHUNK)
+            sent[0] += len(CHUNK)
         return response
 
     async with local_proxy(download) as local:
-        async with local.client.get("/") as answer:
-            assert await steady(sent) < LIMIT_BYTES
-            got = 0
-            async for piece in answer.content.iter_any():
-                got += len(piece)
-        assert got == sent[0] == 1024 * len(PIECE)
+        async with local.client.get("/") as reply:
+            assert await until_stalled(sent) < LIMIT_BYTES
+            received = 0
+            async for chunk in reply.content.iter_any():
+                received += len(chunk)
+        assert received == sent[0] == 1024 * len(CHUNK)
 
 
-@pytest.mark.parametrize("length", [None, 1024 * len(PIECE)])
+@pytest.mark.parametrize("length", [None, 1024 * len(CHUNK)])
 async def test_request_body_is_streamed_at_the_speed_of_the_instance(length):
     sent, may_read = [0], asyncio.Event()
 
     async def upload(request):
         await may_read.wait()
         digest = hashlib.sha256()
-        async for piece in request.content.iter_any():
-            digest.update(piece)
+        async for chunk in request.content.iter_any():
+            digest.update(chunk)
         return web.Response(text=f"{digest.hexdigest()} {request.content_length}")
 
     async def body():
         for _ in range(1024):
-            sent[0] += len(PIECE)
-            yield PIECE
+            sent[0] += len(CHUNK)
+            yield CHUNK
 
     async with local_proxy(upload) as local:
         headers = {} if length is None else {"Content-Length": str(length)}
-        sending_requests = asyncio.ensure_future(local.client.post("/", data=body(), headers=headers))
-        assert await steady(sent) < LIMIT_BYTES
+        posting = asyncio.ensure_future(local.client.post("/", data=body(), headers=headers))
+        assert await until_stalled(sent) < LIMIT_BYTES
         may_read.set()
-        async with await sending_requests as answer:
-            expected = hashlib.sha256(PIECE * 1024).hexdigest()
-            assert await answer.text() == f"{expected} {length}"
+        async with await posting as response:
+            expected = hashlib.sha256(CHUNK * 1024).hexdigest()
+            assert await response.text() == f"{expected} {length}"
 
 
 async def test_expect_100_continue():
@@ -101,8 +101,8 @@ async def seen_by_instance(request):
 
 
 async def headers_seen(local, headers):
-    async with local.client.get("/", headers=headers) as answer:
-        return dict((await answer.json())[2])
+    async with local.client.get("/", headers=headers) as response:
+        return dict((await response.json())[2])
 
 
 FORWARDED = {"X-Forwarded-For": "1.2.3.4", "X-Forwarded-Proto": "https", "X-Forwarded-Host": "shop.example"}
@@ -147,13 +147,13 @@ def test_trusted_networks(peer):
 
 
 async def test_hop_by_hop_headers_of_responses_are_removed():
-    answer = (
+    raw_response = (
         b"HTTP/1.1 200 Fine\r\nConnection: X-Hop\r\nX-Hop: 1\r\nKeep-Alive: timeout=9\r\nX-Kept: 1\r\n"
         b"Set-Cookie: a=1\r\nSet-Cookie: b=2\r\nContent-Type: text/x\r\nDate: now\r\nContent-Length: 2\r\n\r\nhi"
     )
-    async with local_proxy(raw_responder(answer)) as local, local.client.get("/") as got:
-        assert (got.reason, await got.read()) == ("Fine", b"hi")
-        assert sorted(f"{name}: {value}" for name, value in got.headers.items()) == [
+    async with local_proxy(raw_responder(raw_response)) as local, local.client.get("/") as response:
+        assert (response.reason, await response.read()) == ("Fine", b"hi")
+        assert sorted(f"{name}: {value}" for name, value in response.headers.items()) == [
             "Content-Length: 2",
             "Content-Type: text/x",
             "Date: now",
@@ -167,10 +167,10 @@ async def test_hop_by_hop_headers_of_responses_are_removed():
 @pytest.mark.parametrize("size", [5, BUFFER_BYTES + 1])
 async def test_no_content_type_is_added(size):
     """Without a Content-Type, the client may detect the type (RFC 9110 8.3)."""
-    answer = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (size, b"x" * size)
-    async with local_proxy(raw_responder(answer)) as local, local.client.get("/") as got:
-        assert "Content-Type" not in got.headers
-        assert len(await got.read()) == size
+    raw_response = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (size, b"x" * size)
+    async with local_proxy(raw_responder(raw_response)) as local, local.client.get("/") as response:
+        assert "Content-Type" not in response.headers
+        assert len(await response.read()) == size
 
 
 @pytest.mark.parametrize(
@@ -187,25 +187,25 @@ async def test_no_content_type_is_added(size):
 async def test_path_is_not_normalized(asked, seen):
     async with local_proxy(seen_by_instance) as local:
         request = f"GET {asked} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode("latin-1")
-        answer = await local.exchange(request)
-        assert answer.startswith(b"HTTP/1.1 200 "), answer
-        method, path, headers = json.loads(answer.partition(b"\r\n\r\n")[2])
+        response = await local.exchange(request)
+        assert response.startswith(b"HTTP/1.1 200 "), response
+        method, path, headers = json.loads(response.partition(b"\r\n\r\n")[2])
         assert (method, path) == ("GET", seen or asked.encode("latin-1").decode())
         assert dict(headers)["Host"] == ("other.example" if seen else "x")
 
 
 async def test_responses_without_a_body():
-    async def answer(request):
+    async def respond(request):
         if request.method == "HEAD":
             return web.Response(headers={"Content-Length": "1000000"})
         return web.Response(status=int(request.raw_path[1:]))
 
-    async with local_proxy(answer) as local:
-        async with local.client.head("/") as got:
-            assert got.headers["Content-Length"] == "1000000"
+    async with local_proxy(respond) as local:
+        async with local.client.head("/") as response:
+            assert response.headers["Content-Length"] == "1000000"
         for status in (204, 304, 205):
-            async with local.client.get(f"/{status}") as got:
-                assert (got.status, await got.read()) == (status, b"")
+            async with local.client.get(f"/{status}") as response:
+                assert (response.status, await response.read()) == (status, b"")
 
 
 async def test_disconnected_client_cancels_its_request():
@@ -230,30 +230,30 @@ async def test_disconnected_client_cancels_its_request():
 
 
 HEAD = b"POST / HTTP/1.1\r\nHost: x\r\n"
-HIDDEN = b"GET /hidden HTTP/1.1\r\nHost: x\r\n\r\n"
+SMUGGLED = b"GET /hidden HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
 @pytest.mark.parametrize(
     "request_bytes",
     [
-        HEAD + b"Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n" + HIDDEN,
-        HEAD + b"Content-Length: 0\r\nContent-Length: 35\r\n\r\n" + HIDDEN,
-        HEAD + b"Content-Length: 35, 0\r\n\r\n" + HIDDEN,
-        HEAD + b"Transfer-Encoding: xchunked\r\n\r\n" + HIDDEN,
-        HEAD + b"Transfer-Encoding : chunked\r\n\r\n0\r\n\r\n" + HIDDEN,
-        HEAD + b"Transfer-Encoding: chunked\r\n\r\n0x0\r\n\r\n" + HIDDEN,
-        HEAD + b"X: a\r\n b\x00\r\n\r\n" + HIDDEN,
-        b"GET / HTTP/1.1\nHost: x\nContent-Length: 35\n\n" + HIDDEN,
+        HEAD + b"Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n" + SMUGGLED,
+        HEAD + b"Content-Length: 0\r\nContent-Length: 35\r\n\r\n" + SMUGGLED,
+        HEAD + b"Content-Length: 35, 0\r\n\r\n" + SMUGGLED,
+        HEAD + b"Transfer-Encoding: xchunked\r\n\r\n" + SMUGGLED,
+        HEAD + b"Transfer-Encoding : chunked\r\n\r\n0\r\n\r\n" + SMUGGLED,
+        HEAD + b"Transfer-Encoding: chunked\r\n\r\n0x0\r\n\r\n" + SMUGGLED,
+        HEAD + b"X: a\r\n b\x00\r\n\r\n" + SMUGGLED,
+        b"GET / HTTP/1.1\nHost: x\nContent-Length: 35\n\n" + SMUGGLED,
         b"GET / HTTP/1.1\r\nHost: x\r\nX: a\rY: b\r\n\r\n",
         b"\x16\x03\x01\x02\x00\x01",
     ],
 )
 async def test_ambiguous_requests_are_refused(request_bytes):
-    asked = []
-    async with local_proxy(name_responder("a", asked)) as local:
-        answer = await local.exchange(request_bytes)
-        assert set(re.findall(rb"HTTP/1\.\d (\d+)", answer)) == {b"400"}, answer
-        assert asked == []
+    forwarded = []
+    async with local_proxy(name_responder("a", forwarded)) as local:
+        response = await local.exchange(request_bytes)
+        assert set(re.findall(rb"HTTP/1\.\d (\d+)", response)) == {b"400"}, response
+        assert forwarded == []
 
 
 async def test_malformed_body_is_refused():
@@ -269,10 +269,10 @@ async def test_malformed_body_is_refused():
         writer.write(HEAD + b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n")
 
         await until(lambda: bool(bodies), "the instance has the request")
-        writer.write(b"xyz\r\n" + HIDDEN)
-        answer = await asyncio.wait_for(reader.read(), 10)
+        writer.write(b"xyz\r\n" + SMUGGLED)
+        response = await asyncio.wait_for(reader.read(), 10)
         writer.close()
-        assert set(re.findall(rb"HTTP/1\.\d (\d+)", answer)) <= {b"400", b"408"}, answer
+        assert set(re.findall(rb"HTTP/1\.\d (\d+)", response)) <= {b"400", b"408"}, response
         assert bodies == [None]
 
 
@@ -293,19 +293,19 @@ async def test_instance_without_a_response_times_out(begins, status):
         await asyncio.Event().wait()
         return response
 
-    async with local_proxy(silent, timeouts=Timeouts(read_s=0.2)) as local, local.client.get("/") as answer:
+    async with local_proxy(silent, timeouts=Timeouts(read_s=0.2)) as local, local.client.get("/") as reply:
         if status is not None:
-            assert answer.status == status
+            assert reply.status == status
         else:
             with pytest.raises(aiohttp.ClientError):
-                await answer.read()
+                await reply.read()
 
 
 @pytest.mark.parametrize("size", [100, 1_000_000])
 async def test_client_that_does_not_send_its_body_times_out(size):
     async with local_proxy(name_responder("a"), timeouts=Timeouts(read_s=0.2)) as local:
-        answer = await local.exchange(HEAD + b"Content-Length: %d\r\n\r\nx" % size)
-        assert answer.startswith(b"HTTP/1.1 408 ")
+        response = await local.exchange(HEAD + b"Content-Length: %d\r\n\r\nx" % size)
+        assert response.startswith(b"HTTP/1.1 408 ")
 
 
 async def test_instance_that_does_not_read_the_body_times_out():
@@ -315,16 +315,16 @@ async def test_instance_that_does_not_read_the_body_times_out():
 
     async def body():
         while True:
-            yield PIECE
+            yield CHUNK
 
     async with (
         local_proxy(ignore, timeouts=Timeouts(read_s=0.3)) as local,
-        local.client.post("/", data=body()) as answer,
+        local.client.post("/", data=body()) as response,
     ):
-        assert answer.status == 504
+        assert response.status == 504
 
 
 async def test_connect_is_refused():
     async with local_proxy(name_responder("a")) as local:
-        answer = await local.exchange(b"CONNECT x:443 HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
-        assert answer.startswith(b"HTTP/1.1 501 ")
+        response = await local.exchange(b"CONNECT x:443 HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
+        assert response.startswith(b"HTTP/1.1 501 ")

@@ -49,8 +49,8 @@ async def test_the_established_service_keeps_its_route_while_all_its_instances_a
         await proxy.wait_line("the route shop.example stays with shop; also claimed by other")
         await sites.check_matching(url, [("shop.example", "/", 503)])
         async with sites.site(client, "shop", ["shop.example"]):
-            for each in (url, (await start_proxy(env))[1]):
-                await sites.check_matching(each, [("shop.example", "/", "shop")])
+            for proxy_url in (url, (await start_proxy(env))[1]):
+                await sites.check_matching(proxy_url, [("shop.example", "/", "shop")])
         await client.delete(f"{ROUTES_ROOT}shop/", prefix=True)
         await sites.check_matching(url, [("shop.example", "/", "other")])
 

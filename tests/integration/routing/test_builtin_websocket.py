@@ -1,4 +1,4 @@
-"""Websockets through the builtin proxy: what the two ends say to each other, and how they are ended."""
+"""WebSockets through the built-in proxy: forwarding of messages and control frames, and closing of connections."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -14,7 +14,7 @@ from tools.launcher.waiting import until
 
 @dataclass(slots=True)
 class Echo:
-    """An instance that sends back what it gets. closed: the codes that its websockets ended with."""
+    """An instance that echoes messages. `closed` records the close code of each of its WebSockets."""
 
     closed: list[int | None] = field(default_factory=list)
 
@@ -47,7 +47,7 @@ async def echoing(**options):
         yield local, echo
 
 
-async def ended(echo, code):
+async def until_closed(echo, code):
     await until(lambda: echo.closed == [code], f"the instance's websocket ends with {code}: {echo.closed}")
 
 
@@ -55,14 +55,15 @@ async def ended(echo, code):
 async def test_websocket_messages_of_any_size(compress):
     async with echoing() as (local, echo):
         async with local.client.ws_connect("/", compress=compress, max_msg_size=0) as socket:
-            assert bool(socket.compress) == bool(compress)  # agreed on by the two ends
+            # the client and the instance negotiate compression end to end
+            assert bool(socket.compress) == bool(compress)
             await socket.send_str("hello")
             assert await socket.receive_str() == "hello"
             for size in (0, 125, 126, 65535, 65536, 5_000_000):
                 data = b"\x01\x02\x03\x04" * (size // 4)
                 await socket.send_bytes(data)
                 assert await socket.receive_bytes() == data
-        await ended(echo, 1000)
+        await until_closed(echo, 1000)
 
 
 async def test_subprotocols_pings_and_close_codes_are_forwarded():
@@ -75,21 +76,22 @@ async def test_subprotocols_pings_and_close_codes_are_forwarded():
             await socket.send_str("close me")
             message = await socket.receive()
             assert (message.type, message.data, message.extra) == (WSMsgType.CLOSE, 4002, "as you wish")
-        await ended(echo, 1000)  # as it is without the proxy: the library's name for having closed it itself
+        # aiohttp reports 1000 on the side that initiated the close, with or without a proxy.
+        await until_closed(echo, 1000)
         echo.closed.clear()
         async with local.client.ws_connect("/") as socket:
             await socket.close(code=4001, message=b"bye")
-        await ended(echo, 4001)
+        await until_closed(echo, 4001)
 
 
 async def test_refused_handshake_is_forwarded():
     async with echoing() as (local, _):
         headers = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13"}
         headers["Sec-WebSocket-Key"] = "dGhlIHNhbXBsZSBub25jZQ=="
-        async with local.client.get("/refused", headers=headers) as answer:
-            assert (answer.status, await answer.text()) == (403, "not you")
-            assert answer.headers["X-Why"] == "because"
-            assert answer.headers["Connection"] == "close"
+        async with local.client.get("/refused", headers=headers) as response:
+            assert (response.status, await response.text()) == (403, "not you")
+            assert response.headers["X-Why"] == "because"
+            assert response.headers["Connection"] == "close"
 
 
 async def test_end_of_one_side_closes_the_other():
@@ -99,19 +101,19 @@ async def test_end_of_one_side_closes_the_other():
             message = await socket.receive()
             assert message.type in (WSMsgType.CLOSED, WSMsgType.ERROR, WSMsgType.CLOSING)
             assert socket.close_code == 1006
-        await until(lambda: len(echo.closed) == 1, "the instance has let go of it")
+        await until(lambda: len(echo.closed) == 1, "the instance closes the WebSocket")
         echo.closed.clear()
         socket = await local.client.ws_connect("/")
         await socket.send_str("hello")
         assert await socket.receive_str() == "hello"
         socket._response.connection.transport.abort()
-        await until(lambda: len(echo.closed) == 1, "the instance hears of it")
-        await until(lambda: local.proxy.busy_connections == set(), "the proxy has let go of it")
+        await until(lambda: len(echo.closed) == 1, "the instance notices the disconnect")
+        await until(lambda: local.proxy.busy_connections == set(), "the proxy releases the connection")
 
 
 @pytest.mark.parametrize("way", ["drain", "withdraw", "stop"])
 async def test_both_ends_get_code_1001_at_the_limit(way):
-    """The websocket keeps working until the limit."""
+    """The WebSocket keeps working until the drain or stop timeout expires."""
     async with echoing(timeouts=Timeouts(drain_s=0.8), stop_timeout_s=0.8) as (local, echo):
         async with local.client.ws_connect("/") as socket:
             if way == "stop":
@@ -122,7 +124,7 @@ async def test_both_ends_get_code_1001_at_the_limit(way):
             assert await socket.receive_str() == "still here"
             message = await socket.receive()
             assert (message.type, message.data) == (WSMsgType.CLOSE, 1001)
-        await ended(echo, 1001)
+        await until_closed(echo, 1001)
         if way == "stop":
             await stopping
 
@@ -131,7 +133,7 @@ async def test_cancelled_drain_closes_no_websocket():
     async with echoing(timeouts=Timeouts(drain_s=0.8)) as (local, _), local.client.ws_connect("/") as socket:
         local.drain("a")
         local.announce("a", local.instances["a"].address)
-        await asyncio.sleep(1.0)  # nothing happens, which is the point
+        await asyncio.sleep(1.0)  # longer than the drain timeout
         await socket.send_str("still here")
         assert await socket.receive_str() == "still here"
 
@@ -154,4 +156,4 @@ async def test_close_frame_is_sent_between_fragments():
         while (message := await socket.receive()).type is WSMsgType.BINARY:
             assert len(message.data) == 100_000
         assert (message.type, message.data) == (WSMsgType.CLOSE, 1001)
-        await until(lambda: local.proxy.busy_connections == set(), "the proxy has let go of both")
+        await until(lambda: local.proxy.busy_connections == set(), "the proxy releases both connections")

@@ -1,4 +1,4 @@
-"""Real Caddy, whose list of upstreams is updated through its admin API; and what both ways have in common."""
+"""Real Caddy, whose list of upstreams the router updates through the admin API."""
 
 import re
 
@@ -7,7 +7,7 @@ import pytest
 from tests.support.routing.clients import sending_requests, several_clients
 from tools.launcher.proxies import Caddy
 
-STORES = ("kvstore",)  # what follows the store is tested with both elsewhere
+STORES = ("kvstore",)  # other modules test the router's watch against both stores
 
 
 @pytest.fixture
@@ -15,12 +15,18 @@ def caddy(env, tmp_path):
     return Caddy(env, tmp_path)
 
 
-def taken_and_failed(clients):
-    """Caddy opens its port anew for each change, and the kernel resets connections that it has not accepted by then:
-    while they are made or, with a request on them already, later. What Caddy has read it answers, or closes without a
+def accepted_failures(clients):
+    """Returns the failures of requests that Caddy had accepted.
+
+    Caddy reopens its port for each change, and the kernel resets the connections that Caddy has not accepted yet.
+    Those resets (errno 104) are ignored. If Caddy has read a request, it responds or closes the connection without a
     reset."""
-    failures = [failure for one in clients for failure in one.failures]
-    return [each for each in failures if not re.search(r"(ConnectionResetError|ClientOSError)\(104,", each)]
+    failures = [failure for client in clients for failure in client.failures]
+    return [
+        failure
+        for failure in failures
+        if not re.search(r"(ConnectionResetError|ClientOSError)\(104,", failure)
+    ]
 
 
 async def test_restarted_caddy_gets_its_upstreams_again(env, caddy):
@@ -30,8 +36,8 @@ async def test_restarted_caddy_gets_its_upstreams_again(env, caddy):
     await router.wait_line(f"warning: Caddy at {caddy.admin} cannot be reached: .*; trying again")
     for _ in range(2):
         running = await caddy.start()
-        async with sending_requests(caddy.url) as answers:
-            await answers.until_served_by("a")
+        async with sending_requests(caddy.url) as traffic:
+            await traffic.until_served_by("a")
         await running.kill()
     await router.wait_line("Caddy can be updated again")
 
@@ -43,14 +49,14 @@ async def test_rolling_replacement_fails_no_request_accepted_by_caddy(caddy, bac
     async with several_clients(caddy.url, 3) as clients:
         for number in range(6):
             await backends.announce(f"a{number}")
-        for one in clients:
-            await one.until_served_by(*backends.running, count=40)
-            one.failures.clear()
+        for client in clients:
+            await client.until_served_by(*backends.running, count=40)
+            client.failures.clear()
         for number in range(6):
             await backends.replace(f"a{number}", f"b{number}")
-        for one in clients:
-            await one.until_served_by(*backends.running, count=40)
-        assert taken_and_failed(clients) == []
+        for client in clients:
+            await client.until_served_by(*backends.running, count=40)
+        assert accepted_failures(clients) == []
 
 
 async def test_admin_address_can_be_a_unix_socket(env, caddy, tmp_path):
@@ -63,7 +69,7 @@ async def test_admin_address_can_be_a_unix_socket(env, caddy, tmp_path):
         "Caddy refused GET .*: unknown object ID 'nobody'; the reverse_proxy handler .*@id"
     )
     await caddy.route(f"--admin=unix://{socket}")
-    async with sending_requests(caddy.url) as answers:
-        await answers.until_served_by("a")
+    async with sending_requests(caddy.url) as traffic:
+        await traffic.until_served_by("a")
     router = await caddy.route(f"--admin=unix://{socket}", "--service=other")
     await router.wait_line('"dynamic_upstreams" must look up srv _other._tcp.ZONE, not srv')

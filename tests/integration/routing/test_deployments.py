@@ -1,5 +1,6 @@
-"""New versions are deployed, good and bad ones, behind each proxy and under load, as docs/tutorials/deploy.md says. No
-request may fail, and bad versions are taken back before they get one."""
+"""Deploys good and bad versions behind each proxy under load, as described in docs/tutorials/deploy.md.
+
+No request may fail, and a bad version must be rolled back before it receives any request."""
 
 import asyncio
 
@@ -14,9 +15,9 @@ from tools.launcher.proxies import PROXIES, start_proxy
 from tools.launcher.waiting import until
 
 STORES = ("kvstore",)
-INSTANCES = 2  # of each version
+INSTANCES = 2  # per version
 STABLE_S = 1.0
-OLD_S = 1.0  # --drain: until every proxy has noticed that an instance is withdrawn
+DRAIN_S = 1.0  # imitates --drain: the time for every proxy to notice a withdrawal
 
 
 async def never_ready(backend):
@@ -33,7 +34,7 @@ async def slow(backend):
 
 
 async def good(backend):
-    """It stays as it is."""
+    """Leaves the backend healthy."""
 
 
 class Load:
@@ -45,8 +46,8 @@ class Load:
         self.done = dict.fromkeys((self.download, self.upload, self.talk), 0)
 
     async def download(self, session):
-        async with session.get(f"{self._url}long") as answer:
-            assert (await answer.text()).count("\n") == CHUNKS, answer.status
+        async with session.get(f"{self._url}long") as response:
+            assert (await response.text()).count("\n") == CHUNKS, response.status
 
     async def upload(self, session):
         async def body():
@@ -54,8 +55,8 @@ class Load:
                 yield b"part"
                 await asyncio.sleep(CHUNK_INTERVAL_S)
 
-        async with session.post(f"{self._url}upload", data=body()) as answer:
-            text = await answer.text()
+        async with session.post(f"{self._url}upload", data=body()) as response:
+            text = await response.text()
             assert text.endswith(f" {4 * CHUNKS}"), text
 
     async def talk(self, session):
@@ -79,7 +80,7 @@ class Load:
 
 
 class Deployer:
-    """Starts versions, and announces them by files in a folder."""
+    """Starts the instances of a version, and announces them through files in a directory."""
 
     def __init__(self, env, folder):
         self.env, self._folder = env, folder
@@ -88,17 +89,17 @@ class Deployer:
     async def services(self, command, *words):
         """Runs `kvctl services`. Returns the exit status."""
         words = [f"--endpoints={self.env.endpoint}", "services", command, self.env.service, *words]
-        status, _, self.said = await asyncio.to_thread(run_kvctl, words)
+        status, _, self.stderr = await asyncio.to_thread(run_kvctl, words)
         return status
 
     async def shift(self, *words):
-        assert await self.services("shift", *words) == 0, self.said
+        assert await self.services("shift", *words) == 0, self.stderr
 
     async def start(self, version, behaviour=good):
-        made = self.running[version] = []
+        backends = self.running[version] = []
         for number in range(INSTANCES):
             backend = await Backend(self.env.service, f"{version}-{number}").start()
-            made.append(backend)
+            backends.append(backend)
             lines = (
                 f"service: {self.env.service}",
                 f"id: {backend.instance.id}",
@@ -108,7 +109,7 @@ class Deployer:
                 "traefik: PathPrefix(`/`)",
             )
             self._file(backend).write_text("\n".join(lines))
-        return [asyncio.ensure_future(behaviour(one)) for one in made]
+        return [asyncio.ensure_future(behaviour(backend)) for backend in backends]
 
     async def stop(self, version):
         backends = self.running.pop(version)
@@ -117,22 +118,24 @@ class Deployer:
         async with Client(self.env.endpoint) as client:
 
             async def withdrawn():
-                return not any([(await client.get(one.instance.key)).kvs for one in backends])
+                return not any([(await client.get(backend.instance.key)).kvs for backend in backends])
 
             await until(withdrawn, f"{version} is withdrawn")
-        await asyncio.sleep(OLD_S)
+        await asyncio.sleep(DRAIN_S)
         for backend in backends:
             await backend.stop()
 
     async def deploy(self, version, old, behaviour):
-        """Yields when the version has a share of the requests. In the end the old one is gone, or the new one if it was
-        not ready in time."""
+        """Deploys a version, and yields once when it has 20% of the traffic.
+
+        If the version becomes ready in time, it replaces `old`. Otherwise it is stopped, and the generator does not
+        yield."""
         await self.shift(f"--tag={version}", "--share=0%")
         behaving = await self.start(version, behaviour)
         words = [f"--ready={INSTANCES}", f"--tag={version}", f"--stable={STABLE_S}s"]
         is_ready = await self.services("wait", *words, f"--timeout={20 if behaviour is good else 3}s") == 0
         await asyncio.gather(*behaving)
-        assert is_ready is (behaviour is good), self.said.decode()
+        assert is_ready is (behaviour is good), self.stderr.decode()
         if is_ready:
             await self.shift(f"--tag={version}", "--share=20%")
             yield
@@ -152,20 +155,20 @@ async def run_deployments(kind, env, folder, behaviours):
     deployer = Deployer(env, services)
     await deployer.start("v0")
     async with (
-        several_clients(proxy.url, 2) as connected,
-        sending_requests(proxy.url, keeps_connection=False) as connecting,
+        several_clients(proxy.url, 2) as keep_alive_clients,
+        sending_requests(proxy.url, keeps_connection=False) as one_shot_client,
         asyncio.TaskGroup() as group,
     ):
-        clients, current = [*connected, connecting], "v0"
-        await until(lambda: all(one.names for one in clients), "requests are answered")
-        for one in clients:
-            one.failures.clear()
+        clients, current = [*keep_alive_clients, one_shot_client], "v0"
+        await until(lambda: all(client.names for client in clients), "requests are answered")
+        for client in clients:
+            client.failures.clear()
         # A reload of nginx closes idle connections, and a client does not repeat a POST that races with that.
         load = Load(proxy.url, keep_alive=kind != "nginx")
-        loading = [group.create_task(load.run(each)) for each in load.done]
+        loading = [group.create_task(load.run(session_kind)) for session_kind in load.done]
         for number, behaviour in enumerate(behaviours, start=1):
             version = f"v{number}"
-            starts = [len(one.names) for one in clients]
+            starts = [len(client.names) for client in clients]
             async for _ in deployer.deploy(version, current, behaviour):
                 await has_share(clients, version, 0.2)
                 if number == len(behaviours) // 2 + 1:
@@ -173,30 +176,32 @@ async def run_deployments(kind, env, folder, behaviours):
             if behaviour is good:
                 current = version
                 continue
-            heard = {name for one, first in zip(clients, starts, strict=True) for name in one.names[first:]}
-            assert not any(name.startswith(f"{version}-") for name in heard), heard
+            responders = {
+                name for client, first in zip(clients, starts, strict=True) for name in client.names[first:]
+            }
+            assert not any(name.startswith(f"{version}-") for name in responders), responders
         done = dict(load.done)
-        await until(lambda: all(load.done[each] > count for each, count in done.items()), "all kinds go on")
+        await until(lambda: all(load.done[name] > count for name, count in done.items()), "more of each load")
         for task in loading:
             task.cancel()
-    assert [one.failures for one in clients if one.failures] == []
-    lost = [each for each in load.failures if not (proxy.reload_ends_websockets and each.startswith("talk"))]
+    assert [client.failures for client in clients if client.failures] == []
+    lost = [text for text in load.failures if not (proxy.reload_ends_websockets and text.startswith("talk"))]
     assert lost == []
     await deployer.stop(current)
 
 
 async def has_share(clients, version, share):
-    """Waits until a version has about this share of the answers."""
+    """Waits until about the fraction `share` of the recent responses comes from this version."""
 
-    def found():
-        last = [name for one in clients for name in one.names[-50:]]
+    def fraction():
+        last = [name for client in clients for name in client.names[-50:]]
         return sum(name.startswith(f"{version}-") for name in last) / len(last)
 
-    await until(lambda: share / 2 <= found() <= 1.5 * share, lambda: f"{share}, it is {found()}")
+    await until(lambda: share / 2 <= fraction() <= 1.5 * share, lambda: f"{share}, not {fraction()}")
 
 
 @pytest.mark.smoke
-async def test_a_version_is_deployed_and_a_bad_one_taken_back(env, tmp_path):
+async def test_a_version_is_deployed_and_a_bad_one_rolled_back(env, tmp_path):
     await run_deployments("builtin", env, tmp_path, [good, never_ready])
 
 

@@ -1,4 +1,4 @@
-"""Real HAProxy, never reloaded: slots and added servers, what it reports, and how soon it is told."""
+"""Real HAProxy, updated without reloads: server slots, dynamic servers, error reports, and the latency of updates."""
 
 import asyncio
 import socket
@@ -21,7 +21,7 @@ from tools.launcher.proxies import Haproxy
 from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
-STORES = ("kvstore",)  # what is tested here is HAProxy
+STORES = ("kvstore",)  # these tests are about HAProxy, not the store
 
 
 async def test_unavailable_haproxy_is_logged_once_and_gets_its_servers_again(env, tmp_path):
@@ -31,54 +31,54 @@ async def test_unavailable_haproxy_is_logged_once_and_gets_its_servers_again(env
     running = await haproxy.start()
     await ask(haproxy.socket, ["add server web/by-hand 127.0.0.1:1"])
     await env.announce("a")
-    async with sending_requests(haproxy.url) as answers:
-        await answers.until_served_by("a")
+    async with sending_requests(haproxy.url) as traffic:
+        await traffic.until_served_by("a")
         await running.kill()
         await router.wait_line(r"warning: .*\.sock: Connection refused; trying again")
         b, seen = await env.announce("b"), len(router.lines)
         await haproxy.start()
         await router.wait_line("HAProxy is reachable again after", start=seen)
-        await answers.until_served_by("a", "b")
+        await traffic.until_served_by("a", "b")
         assert len([line for line in router.lines if "refused; trying again" in line]) == 1
         await router.kill()
         assert await b.stop() == 128 + 15
         await env.announce("c")
-        answers.failures.clear()
-        await haproxy.route()  # takes up from what HAProxy says of its slots
-        await answers.until_served_by("a", "c")
-        assert answers.failures == []
+        traffic.failures.clear()
+        await haproxy.route()  # the new router reads the state of the slots from HAProxy
+        await traffic.until_served_by("a", "c")
+        assert traffic.failures == []
 
 
 async def test_preferred_zone_gets_all_requests_while_it_has_instances(env, tmp_path):
-    """The instance there returns at once each time, while its server is not deleted yet."""
+    """The instance in the preferred zone returns immediately each time, before HAProxy has deleted its server."""
     haproxy = Haproxy(env, tmp_path)
     await haproxy.start()
     await ask(haproxy.socket, ["add server web/by-hand 127.0.0.1:1"])
     await haproxy.route("--zone=z1")
     far, near = free_ports(2)
     await env.announce("far", port=far)
-    async with sending_requests(haproxy.url) as answers:
-        await answers.until_served_by("far")
-        answers.failures.clear()
+    async with sending_requests(haproxy.url) as traffic:
+        await traffic.until_served_by("far")
+        traffic.failures.clear()
         for _ in range(3):
             first = await env.announce("near", "--zone=z1", port=near)
-            await answers.until_served_by("near")
+            await traffic.until_served_by("near")
             await first.stop()
-        await answers.until_served_by("far")
-        assert answers.failures == []
+        await traffic.until_served_by("far")
+        assert traffic.failures == []
 
-    async def is_tidied():
+    async def is_cleaned_up():
         return await haproxy.servers() == ["by-hand", f"kv:127.0.0.1:{far}"]
 
-    await until(is_tidied, "the server is deleted, and the one made by hand is left alone")
+    await until(is_cleaned_up, "the server is deleted, and the one made by hand is left alone")
 
 
 def enabled_now(haproxy):
-    """The addresses that HAProxy sends requests to. Blocks, so that no task has a turn."""
-    with socket.socket(socket.AF_UNIX) as asking:
-        asking.connect(haproxy.socket)
-        asking.sendall(b"show servers state web\n")
-        text = b"".join(iter(lambda: asking.recv(65536), b"")).decode()
+    """Returns the addresses of HAProxy's enabled servers. It blocks, so that the event loop cannot run meanwhile."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(haproxy.socket)
+        connection.sendall(b"show servers state web\n")
+        text = b"".join(iter(lambda: connection.recv(65536), b"")).decode()
     return {server.name.removeprefix("kv:") for server in parse_state(text).values() if server.is_enabled}
 
 
@@ -91,17 +91,17 @@ async def test_haproxy_is_updated_without_waiting_for_the_event_loop(env, tmp_pa
 
     set_instances(updater, [a])
     for instances in ([a, b], [b], [b, c]):
-        await until(lambda: updater.is_settled, "HAProxy is as it was wanted")
+        await until(lambda: updater.is_settled, "HAProxy has the wanted servers")
         set_instances(updater, instances)
-        wanted, deadline = {one.address for one in instances}, time.monotonic() + 5
+        wanted, deadline = {wanted_instance.address for wanted_instance in instances}, time.monotonic() + 5
         while enabled_now(haproxy) != wanted:
             assert time.monotonic() < deadline, f"HAProxy has {enabled_now(haproxy)}, not {wanted}"
     running.cancel()
 
 
 async def test_a_websocket_outlives_silence_and_its_instance_and_checks_are_made(env, tmp_path):
-    """It is silent for longer than a request may be, while HAProxy finds out by itself that nobody answers at the
-    next instance's address."""
+    """The WebSocket stays idle for longer than the request timeout. Meanwhile its instance is replaced by an
+    unreachable one, which HAProxy's own health check detects."""
     haproxy = Haproxy(env, tmp_path, timeout="1s")
     await haproxy.start()
     updater = BackendUpdater(haproxy.socket, "web", server_options="check inter 100ms")
@@ -114,14 +114,14 @@ async def test_a_websocket_outlives_silence_and_its_instance_and_checks_are_made
     async def is_deleted():
         return await haproxy.servers() == ["kv:127.0.0.1:1"]
 
-    async with http_server(echo) as there, aiohttp.ClientSession() as client:
-        set_instances(updater, [instance("a", there)])
-        await until(lambda: updater.is_settled, "HAProxy has a")
+    async with http_server(echo) as address, aiohttp.ClientSession() as client:
+        set_instances(updater, [instance("a", address)])
+        await until(lambda: updater.is_settled, "HAProxy has instance a")
         async with client.ws_connect(haproxy.url) as websocket:
             silent_since = time.monotonic()
             set_instances(updater, [instance("nobody", "127.0.0.1:1")])
             await until(is_down, "HAProxy's check has failed")
-            await until(lambda: time.monotonic() - silent_since > 1.4, "it has been silent")
+            await until(lambda: time.monotonic() - silent_since > 1.4, "the idle period")
             await websocket.send_str("still here")
             assert (await websocket.receive(timeout=10)).data == "still here"
         await until(is_deleted, "the server is deleted when its last connection has gone")
@@ -138,33 +138,34 @@ async def test_errors_of_haproxy_are_reported(env, tmp_path):
     await router.wait_line("HAProxy refused 'add server web/kv:127.0.0.1:.*nonsense'")
     router = await haproxy.route("--slots=slot")
     await router.wait_line("HAProxy refused 'set server web/slot1 addr .*address family is only supported")
-    async with sending_requests(haproxy.url) as answers:
-        await answers.until_served_by("a")  # by a server that was added instead
+    async with sending_requests(haproxy.url) as traffic:
+        await traffic.until_served_by("a")  # served by a dynamic server instead of the unusable slot
 
 
 @pytest.mark.parametrize("slots", [0, 2])
 async def test_withdrawn_instance_gets_no_request_after_the_switch(env, backends, tmp_path, slots):
-    """The old instances run on and would answer: only HAProxy keeps their answers away."""
+    """The withdrawn instances keep running, so only HAProxy's configuration keeps requests away from them."""
     servers = f"server-template kv 1-{slots} 0.0.0.0:0 disabled" if slots else ""
     haproxy = Haproxy(env, tmp_path, servers=servers)
     await haproxy.start()
     await haproxy.route()
     webs = [await Backend(env.service, f"w{number}").start() for number in range(4)]
     async with several_clients(haproxy.url, 6) as clients:
-        gone = []
+        delete_previous = []
         for number in range(12):
             new = webs[number % len(webs)].instance
-            await backends.client.txn((), [Op.put(new.key, encode(new)), *gone])  # both in one revision
-            for one in clients:
-                await one.until_served_by(new.id)
-                one.names.clear()
-                one.failures.clear()
-            for one in clients:
-                await one.until_served_by(new.id, count=6)
-            heard = {name for one in clients for name in one.names}
-            assert heard == {new.id}, f"switch {number}: {heard}"
-            assert [one.failures for one in clients if one.failures] == []
-            gone = [Op.delete(new.key)]
-    await asyncio.gather(*(each.stop() for each in webs))
+            # switches instances in a single revision
+            await backends.client.txn((), [Op.put(new.key, encode(new)), *delete_previous])
+            for client in clients:
+                await client.until_served_by(new.id)
+                client.names.clear()
+                client.failures.clear()
+            for client in clients:
+                await client.until_served_by(new.id, count=6)
+            responders = {name for client in clients for name in client.names}
+            assert responders == {new.id}, f"switch {number}: {responders}"
+            assert [client.failures for client in clients if client.failures] == []
+            delete_previous = [Op.delete(new.key)]
+    await asyncio.gather(*(web.stop() for web in webs))
     used = {name for name in await haproxy.servers() if not name.startswith("kv:")}
     assert len(used) == slots

@@ -67,8 +67,8 @@ dig @127.0.0.1 -p 5353 +tcp web.kv.internal | grep 127.0.0.1$
 )
 def test_dns(program, more, tmp_path):
     """Unbound validates responses with the root zone's key, as a packaged Unbound does."""
-    for each in ("dig", "haproxy", program):
-        require_program(each)
+    for name in ("dig", "haproxy", program):
+        require_program(name)
     run("docs/how-to/route-dns.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)}, more=more)
 
 
@@ -163,7 +163,7 @@ def nginx(folder):
         yield
     finally:
         pid = folder / "nginx.pid"
-        if pid.exists() and pid.read_text():  # `nginx -t` makes an empty one
+        if pid.exists() and pid.read_text():  # `nginx -t` creates an empty PID file
             os.kill(int(pid.read_text()), 15)
 
 
@@ -172,7 +172,7 @@ def nginx(folder):
     [("route-haproxy", "haproxy.cfg"), ("route-haproxy", "haproxy-sites.cfg"), ("route-caddy", "caddy.json")],
 )
 def test_the_configuration_on_the_page_is_that_of_deploy(page, example):
-    (shown,) = (each.text for each in blocks((ROOT / path_of(page)).read_text()) if each.label == example)
+    (shown,) = (block.text for block in blocks((ROOT / path_of(page)).read_text()) if block.label == example)
     # The page runs two HAProxy processes, so the second has another socket and port.
     shown = shown.replace("sites.sock", "admin.sock").replace(":8090", ":8080")
     deployed = (ROOT / "deploy" / example).read_text().replace("# server-template", "server-template")

@@ -17,26 +17,26 @@ from tools.launcher.waiting import until
 @pytest.mark.parametrize("kind", PROXIES)
 async def test_ready_instances_get_requests_until_they_drain_or_die(env, tmp_path, kind):
     proxy = await start_proxy(kind, env, tmp_path)
-    async with sending_requests(proxy.url) as answers:
+    async with sending_requests(proxy.url) as traffic:
         await env.announce("a", *proxy.announce_options)
-        await answers.until_served_by("a")
+        await traffic.until_served_by("a")
         await env.announce("b", *proxy.announce_options)
-        await answers.until_served_by("a", "b")
-        answers.failures.clear()
+        await traffic.until_served_by("a", "b")
+        traffic.failures.clear()
         await env.drain("b")
-        await answers.until_served_by("a")
+        await traffic.until_served_by("a")
         await env.drain("b", "--undo")
-        await answers.until_served_by("a", "b")
+        await traffic.until_served_by("a", "b")
         env.kill_web("a")
-        await answers.until_served_by("b")
-        assert answers.failures == [] or not proxy.retries
-        answers.failures.clear()
-        env.kill_web("b")  # the last one: nothing is kept that is known to be gone
-        await until(lambda: answers.failures, "nobody answers")
+        await traffic.until_served_by("b")
+        assert traffic.failures == [] or not proxy.retries
+        traffic.failures.clear()
+        env.kill_web("b")  # the proxy must drop even the last instance
+        await until(lambda: traffic.failures, "a failed request")
 
 
-async def text_of(answer):
-    async with answer as response:
+async def text_of(request):
+    async with request as response:
         return response.status, await response.text()
 
 
@@ -45,31 +45,31 @@ async def test_no_request_fails_and_connections_stay_with_their_instance(env, st
     """Instances are replaced, fail, and return under an old address. The proxy, its router and the store are
     restarted."""
     if not store.is_kvstore:
-        pytest.skip("what follows the store is tested with etcd above")
+        pytest.skip("the previous test covers the router with etcd")
     proxy = await start_proxy(kind, env, tmp_path)
     async with (
         fleet(env, proxy.keys) as backends,
-        several_clients(proxy.url, 2) as connected,
-        sending_requests(proxy.url, keeps_connection=False) as connecting,
+        several_clients(proxy.url, 2) as keep_alive_clients,
+        sending_requests(proxy.url, keeps_connection=False) as one_shot_client,
         aiohttp.ClientSession(proxy.url) as session,
     ):
-        clients = [*connected, connecting]
+        clients = [*keep_alive_clients, one_shot_client]
 
-        async def all_answer():
-            """Exactly the announced instances. The clients are counted together, because with round robin a single one
-            may always reach the same instance."""
+        async def until_all_respond():
+            """Waits until exactly the announced instances respond. The clients are counted together, because with
+            round robin a single client may always reach the same instance."""
             count = 8 * len(backends.running)
 
-            def answered():
-                return {name for one in clients for name in one.names[-count:]}
+            def responders():
+                return {name for client in clients for name in client.names[-count:]}
 
             await until(
-                lambda: answered() == set(backends.running),
-                lambda: f"answers from {set(backends.running)}, last were from {answered()}",
+                lambda: responders() == set(backends.running),
+                lambda: f"answers from {set(backends.running)}, last were from {responders()}",
             )
 
         old = [await backends.announce(name) for name in ("a1", "b1", "c1")]
-        await all_answer()
+        await until_all_respond()
         await until(proxy.has_settled)
         for requests in clients:
             requests.failures.clear()
@@ -87,43 +87,45 @@ async def test_no_request_fails_and_connections_stay_with_their_instance(env, st
         held = asyncio.ensure_future(text_of(session.get("/held")))
         upload = asyncio.ensure_future(text_of(session.post("/upload", data=body())))
         await until(
-            lambda: sum(one.long_in_progress for one in old) == 3,
-            lambda: f"the long requests arrive: {[one.long_in_progress for one in old]}, {held}, {upload}",
+            lambda: sum(backend.long_in_progress for backend in old) == 3,
+            lambda: (
+                f"the long requests arrive: {[backend.long_in_progress for backend in old]}, {held}, {upload}"
+            ),
         )
 
         for name in "abc":
             await backends.announce(f"{name}2")
             await backends.withdraw(f"{name}1")
-        await all_answer()
+        await until_all_respond()
         await proxy.reload()
-        await all_answer()
+        await until_all_respond()
         await proxy.restart_router()
-        gone = await backends.withdraw("a2")
-        await all_answer()
-        await gone.stop()
-        await backends.announce("a3", port=gone.port)  # returns under an old address
-        nobody = Instance(service=env.service, id="nobody", address=f"127.0.0.1:{free_ports(1)[0]}")
-        await backends.put(nobody)  # one bad instance among good ones
-        await all_answer()
-        await backends.delete(nobody)
+        withdrawn = await backends.withdraw("a2")
+        await until_all_respond()
+        await withdrawn.stop()
+        await backends.announce("a3", port=withdrawn.port)  # returns under an old address
+        unreachable = Instance(service=env.service, id="nobody", address=f"127.0.0.1:{free_ports(1)[0]}")
+        await backends.put(unreachable)  # one bad instance among good ones
+        await until_all_respond()
+        await backends.delete(unreachable)
 
         await asyncio.to_thread(store.kill)
-        await all_answer()
+        await until_all_respond()
         await asyncio.to_thread(store.serve)
         await backends.announce("d1")
-        await all_answer()
+        await until_all_respond()
 
         if not proxy.reload_ends_websockets:
             await websocket.send_str("hello again")
             assert await websocket.receive_str(timeout=10) == owner
         await websocket.close()
-        uploaded.set()  # lets the first three finish their requests
-        for one in old:
-            one.released.set()
+        uploaded.set()  # lets the three original instances finish their requests
+        for backend in old:
+            backend.released.set()
         async with asyncio.timeout(10):
             status, text = await held
             assert status == 200, text
             status, text = await upload
             assert (status, text.partition(" ")[2]) == (200, "9")
-            await asyncio.gather(*(one.stop() for one in old))
-        assert [one.failures for one in clients if one.failures] == []
+            await asyncio.gather(*(backend.stop() for backend in old))
+        assert [client.failures for client in clients if client.failures] == []

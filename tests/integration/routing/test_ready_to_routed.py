@@ -1,4 +1,4 @@
-"""From ready to routed: the benchmark, the times that routers report, and announcements that do not wait."""
+"""The time from ready to routed: its benchmark, the times that routers report, and announcements without delay."""
 
 import asyncio
 import json
@@ -21,23 +21,23 @@ from tests.support.routing.clients import sending_requests
 from tools.launcher.proxies import start_proxy
 from tools.launcher.waiting import TIMEOUT_S, until
 
-STORES = ("kvstore",)  # etcd does not know the calls
+STORES = ("kvstore",)  # etcd does not implement these RPCs
 ROOT = Path(__file__).parents[3]
 
 
 def test_the_benchmark_measures_both_stores(tmp_path):
     output = tmp_path / "figures.json"
     command = [sys.executable, "-m", "benchmarks", "routed", "--quick", "--rows=HAProxy", f"--json={output}"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=110)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=110)
+    assert result.returncode == 0, result.stdout + result.stderr
     (figure,) = json.loads(output.read_text())
     assert figure["name"] == "ready to first response: HAProxy"
     for store in ("kvstore", "etcd"):
         assert len(figure["values"][store]) == 3 and min(figure["values"][store]) > 0
 
 
-def times(endpoint):
-    """Sum in seconds and number, as the member's metrics have them."""
+def routed_times(endpoint):
+    """Returns the sum in seconds and the count of the member's ready-to-routed metric."""
     return tuple(metric(endpoint, f"kvstore_ready_to_routed_seconds_{part}") for part in ("sum", "count"))
 
 
@@ -45,22 +45,22 @@ def times(endpoint):
 async def test_the_time_of_each_new_instance_is_reported(env, tmp_path, kind):
     await env.announce("early")
     proxy = await start_proxy(kind, env, tmp_path)
-    async with sending_requests(proxy.url) as answers:
-        await answers.until_served_by("early")
-        before, started = times(env.endpoint), time.monotonic()
+    async with sending_requests(proxy.url) as traffic:
+        await traffic.until_served_by("early")
+        before, started = routed_times(env.endpoint), time.monotonic()
         await env.announce("new")
 
-        await until(lambda: times(env.endpoint)[1] > before[1], "the router has told the store")
-    total_s, count = times(env.endpoint)
-    assert count == before[1] + 1, "the one that was there before the router is not new"
+        await until(lambda: routed_times(env.endpoint)[1] > before[1], "the router's report")
+    total_s, count = routed_times(env.endpoint)
+    assert count == before[1] + 1, "only instances newer than the router may be reported"
     assert 0 <= total_s - before[0] <= time.monotonic() - started
 
 
 def wait_blocking(env, wanted):
     """Waits until the store has these instances, without letting this thread's event loop run."""
     deadline = time.monotonic() + TIMEOUT_S
-    with ThreadPoolExecutor(1) as elsewhere:
-        while set(elsewhere.submit(asyncio.run, stored(env)).result()) != wanted:
+    with ThreadPoolExecutor(1) as pool:
+        while set(pool.submit(asyncio.run, stored(env)).result()) != wanted:
             assert time.monotonic() < deadline, f"the store does not hold {wanted}"
 
 
@@ -72,12 +72,12 @@ async def test_changes_are_sent_without_waiting_for_the_event_loop(env, caplog):
         running = asyncio.create_task(registration.run())
         registration.want(instance)
         await until_stored(env, "a")
-        while registration.announced is None:  # noqa: ASYNC110 - its answer is on the way
+        while registration.announced is None:  # noqa: ASYNC110 - the response is in flight
             await asyncio.sleep(0.001)
-        await asyncio.sleep(0)  # it rests
+        await asyncio.sleep(0)  # lets the registration's task become idle
         registration.want(None)
         wait_blocking(env, set())
-        # Its withdrawal is not answered yet, as far as it knows.
+        # The registration has not read the response to its withdrawal yet.
         registration.want(replace(instance, weight=7))
         await until_stored(env, "a")
         while registration.announced is None:  # noqa: ASYNC110
@@ -88,5 +88,5 @@ async def test_changes_are_sent_without_waiting_for_the_event_loop(env, caplog):
         running.cancel()
         with pytest.raises(asyncio.CancelledError):
             await running
-    said = [record.message for record in caplog.records if "withdrawn" in record.message]
-    assert said == ["withdrawn", "withdrawn"]
+    messages = [record.message for record in caplog.records if "withdrawn" in record.message]
+    assert messages == ["withdrawn", "withdrawn"]

@@ -113,9 +113,8 @@ async def test_a_change_to_an_instance_is_applied_without_a_full_comparison(env,
     async with sites.site(client, "shop", ["shop.example"]):
         await sites.check_matching(proxy.url, [("shop.example", "/", "shop")])
         await router.wait_line("enable health kv-1/")
-        await ask(
-            proxy.socket, ["add map /dev/null manual.example/ shop"]
-        )  # a full comparison would delete it
+        # A full comparison would delete this entry.
+        await ask(proxy.socket, ["add map /dev/null manual.example/ shop"])
     await sites.check_matching(proxy.url, [("shop.example", "/", 503)])
     async with sites.site(client, "shop", ["shop.example"]):
         await sites.check_matching(

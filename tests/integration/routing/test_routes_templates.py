@@ -75,8 +75,10 @@ async def running_caddy(env, folder, more="", server_name="shop.example"):
 
     async def relay(reader, writer):
         with contextlib.closing(writer), contextlib.suppress(OSError):
-            far = await asyncio.open_connection("127.0.0.1", https, ssl=context, server_hostname=server_name)
-            await asyncio.gather(copy(reader, far[1]), copy(far[0], writer), return_exceptions=True)
+            upstream = await asyncio.open_connection(
+                "127.0.0.1", https, ssl=context, server_hostname=server_name
+            )
+            await asyncio.gather(copy(reader, upstream[1]), copy(upstream[0], writer), return_exceptions=True)
 
     async with await asyncio.start_server(relay, "127.0.0.1", 0) as listener:
         yield f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
@@ -110,8 +112,8 @@ async def test_caddy_serves_new_sites_despite_a_stored_claim_with_invalid_punyco
 
 async def test_nginx_sends_an_upload_to_another_instance_if_one_refuses_the_connection(env, client, tmp_path):
     async with http_server(name_responder("a")) as address, aiohttp.ClientSession() as session:
-        for each in (address, f"127.0.0.1:{free_ports(1)[0]}"):
-            await put_instance(client, "shop", each)
+        for instance_address in (address, f"127.0.0.1:{free_ports(1)[0]}"):
+            await put_instance(client, "shop", instance_address)
         await client.put(claim_key("shop", parse_route("shop.example")), CLAIM_VALUE)
         url = (await start_nginx(env, tmp_path)).url
         await sites.check_matching(url, [("unknown.example", "/", 404)])
@@ -141,28 +143,28 @@ async def test_caddy_keeps_sessions_and_its_configuration_while_instances_change
         keys = {"a": await put_instance(client, "shop", a)}
         keys["b"] = await put_instance(client, "shop", b.replace("127.0.0.1", "localhost"))
 
-        async def answers(session, expected=None):
-            found = set()
+        async def responders(session, expected=None):
+            names = set()
             for number in range(20):
                 async with session.post(f"{url}/{number}/x", headers={"Host": "shop.example"}) as response:
-                    found.add((await response.text()).strip())
-            return found if expected in (None, found) else None
+                    names.add((await response.text()).strip())
+            return names if expected in (None, names) else None
 
         async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
-            await until(partial(retried, answers, session, {"a", "b"}), "both instances respond")
+            await until(partial(retried, responders, session, {"a", "b"}), "both instances respond")
         async with aiohttp.ClientSession(
             cookie_jar=aiohttp.CookieJar(unsafe=True, treat_as_secure_origin=url)
         ) as session:
-            (chosen,) = await answers(session)
+            (chosen,) = await responders(session)
             await client.delete(keys.pop(chosen))
-            await until(partial(answers, session, set(keys)), "the session moves to the other instance")
+            await until(partial(responders, session, set(keys)), "the session moves to the other instance")
         assert (tmp_path / "Caddyfile").stat().st_mtime_ns == written
 
 
 async def test_caddy_serves_a_wildcard_with_the_site_block_of_the_tutorial(env, client, tmp_path):
     Authority(tmp_path).issue("apps", hosts=["*.apps.example"])
     page = (ROOT / "docs/how-to/caddy-https.md").read_text()
-    (block,) = (each.text for each in blocks(page) if each.language == "caddyfile")
+    (block,) = (candidate.text for candidate in blocks(page) if candidate.language == "caddyfile")
     async with (
         running_caddy(env, tmp_path, block.replace("/data", str(tmp_path)), "a.apps.example") as url,
         sites.site(client, "tenants", ["*.apps.example"]),

@@ -22,12 +22,12 @@ def instance(env, name, tag, state=State.READY, answer=""):
 async def test_wait_ends_when_enough_of_the_version_are_ready_and_stay_so(env):
     words = ["services", "wait", env.service, "--ready=2", "--tag=v2", "--stable=50ms"]
     waiting = await env.kvctl("wait", *words)
-    what = f"instances of {env.service} with the tag v2 ready"
-    await waiting.wait_line(f"0 of 2 {what}")
+    description = f"instances of {env.service} with the tag v2 ready"
+    await waiting.wait_line(f"0 of 2 {description}")
     async with Client(env.endpoint) as client:
-        for one in (instance(env, "old", "v1"), instance(env, "a", "v2")):
-            await client.put(one.key, encode(one))
-        await waiting.wait_line(f"1 of 2 {what}")
+        for announced in (instance(env, "old", "v1"), instance(env, "a", "v2")):
+            await client.put(announced.key, encode(announced))
+        await waiting.wait_line(f"1 of 2 {description}")
         failing = instance(env, "b", "v2", State.FAILED, "HTTP status 500")
         await client.put(failing.key, encode(failing))
         await waiting.wait_line("b 10.0.0.7:80 failed: HTTP status 500")
@@ -39,18 +39,18 @@ async def test_wait_ends_when_enough_of_the_version_are_ready_and_stay_so(env):
 @pytest.mark.smoke
 async def test_wait_names_the_reason_of_each_instance_that_is_not_ready(env):
     async with Client(env.endpoint) as client:
-        for one in (
+        for announced in (
             instance(env, "a", "v2"),
             instance(env, "b", "v2", State.FAILED, "HTTP status 500"),
             instance(env, "c", "v1", State.STARTING, "of another version"),
         ):
-            await client.put(one.key, encode(one))
+            await client.put(announced.key, encode(announced))
     words = [f"--endpoints={env.endpoint}", "services", "wait", env.service, "--ready=2", "--tag=v2"]
     status, out, err = await asyncio.to_thread(run_kvctl, [*words, "--timeout=300ms", "-w", "json"])
-    said = err.decode().splitlines()
+    error_lines = err.decode().splitlines()
     assert status == 1
-    assert [one["instance"] for one in json.loads(out)] == ["a", "b"]
-    assert said[-2:] == [
+    assert [record["instance"] for record in json.loads(out)] == ["a", "b"]
+    assert error_lines[-2:] == [
         f"{env.service} b 10.0.0.7:80 failed: HTTP status 500",
         f"Error: after 0.3 s only 1 of 2 instances of {env.service} with the tag v2 are ready",
     ]
@@ -67,27 +67,29 @@ async def test_a_shift_is_seen_and_followed_until_it_is_undone(env):
             return out.decode()
 
         async def shares():
-            found = json.loads(await run("services", "list", env.service, "-w", "json"))
-            return {one["instance"]: one["share"] for one in found}
+            records = json.loads(await run("services", "list", env.service, "-w", "json"))
+            return {record["instance"]: record["share"] for record in records}
 
         shift = ["services", "shift", env.service, "--tag=v2"]
         assert "none is" in await run(*shift, "--share=10%")
-        for one in (instance(env, "a", "v1"), instance(env, "b", "v1"), instance(env, "c", "v2")):
-            await client.put(one.key, encode(one))
+        for announced in (instance(env, "a", "v1"), instance(env, "b", "v1"), instance(env, "c", "v2")):
+            await client.put(announced.key, encode(announced))
         assert await shares() == {"a": 45, "b": 45, "c": 10}
         assert await run(*shift, "--share=0") == f"{env.service}: 0% for v2, 100% for the others\n"
         await until(
-            lambda: [one.weight for one in routed] == [256, 256, 0], "the new version gets no requests"
+            lambda: [target.weight for target in routed] == [256, 256, 0], "the new version gets no requests"
         )
         await run("services", "shift", env.service, "--undo")
-        await until(lambda: [one.weight for one in routed] == [100, 100, 100], "the weights are as announced")
+        await until(
+            lambda: [target.weight for target in routed] == [100, 100, 100], "the weights are as announced"
+        )
 
 
 @pytest.mark.smoke
 async def test_a_shift_warns_when_a_rolled_back_version_gets_traffic_again(env):
     async with Client(env.endpoint) as client:
-        for one in (instance(env, "a", "v1"), instance(env, "b", "v2")):
-            await client.put(one.key, encode(one))
+        for announced in (instance(env, "a", "v1"), instance(env, "b", "v2")):
+            await client.put(announced.key, encode(announced))
 
     async def warnings(*words):
         words = [f"--endpoints={env.endpoint}", "services", "shift", env.service, *words]

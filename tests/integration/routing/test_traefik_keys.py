@@ -1,4 +1,4 @@
-"""The keys that `kvctl announce --traefik` and `kvctl route traefik` store, and what Traefik makes of them."""
+"""The keys that `kvctl announce --traefik` and `kvctl route traefik` store, and how Traefik routes with them."""
 
 import os
 import signal
@@ -21,50 +21,52 @@ from tools.launcher.waiting import until
 
 
 async def keys(env):
-    """Traefik's keys of the test's service: {key: (value, whether it has a lease)}."""
-    found = {}
+    """Returns Traefik's keys for the test's service, as {key: (value, whether the key has a lease)}."""
+    entries = {}
     async with Client(env.endpoint) as client:
         for part in (f"routers/{env.service}", f"services/{env.service}", f"middlewares/{env.service}-retry"):
             prefix = f"{ROOT}/{part}/"
             for kv in (await client.get(prefix, prefix=True)).kvs:
-                found[kv.key.decode()] = (kv.value.decode(), bool(kv.lease))
-    return found
+                entries[kv.key.decode()] = (kv.value.decode(), bool(kv.lease))
+    return entries
 
 
 def shared(env, rule, *entrypoints):
+    """Returns the expected keys that all instances of the service share, in the format of keys()."""
     keys = shared_keys(env.service, Route(rule, entrypoints))
     return {key: (value, False) for key, value in keys.items()}
 
 
 def server(env, name, port, weight=100):
+    """Returns the expected keys of one instance, in the format of keys()."""
     keys = server_keys(Instance(env.service, name, f"127.0.0.1:{port}", weight=weight))
     return {key: (value, True) for key, value in keys.items()}
 
 
 async def until_keys(env, expected):
-    async def holds():
+    async def matches():
         return await keys(env) == expected
 
-    await until(holds, f"the keys for Traefik are {expected}")
+    await until(matches, f"the keys for Traefik are {expected}")
 
 
 async def test_keys_of_an_instance_are_deleted_with_it(env):
     first, second = free_ports(2)
-    all_of_them = shared(env, "Host(`w`)")
+    common = shared(env, "Host(`w`)")
     quick = ["--traefik=Host(`w`)", "--fall=1", "--timeout=200ms"]
     a = await env.announce("a", *quick, port=first)
-    await until_keys(env, all_of_them | server(env, "a", first))
+    await until_keys(env, common | server(env, "a", first))
     await env.announce("b", "--traefik=Host(`w`)", "--weight=7", port=second)
-    of_b = server(env, "b", second, 7)
-    await until_keys(env, all_of_them | server(env, "a", first) | of_b)
-    os.kill(env.web_pids["a"], signal.SIGSTOP)  # it is not ready any more
-    await until_keys(env, all_of_them | of_b)
+    keys_of_b = server(env, "b", second, 7)
+    await until_keys(env, common | server(env, "a", first) | keys_of_b)
+    os.kill(env.web_pids["a"], signal.SIGSTOP)  # the instance fails its check
+    await until_keys(env, common | keys_of_b)
     os.kill(env.web_pids["a"], signal.SIGCONT)
-    await until_keys(env, all_of_them | server(env, "a", first) | of_b)
+    await until_keys(env, common | server(env, "a", first) | keys_of_b)
     await a.stop()
-    assert await keys(env) == all_of_them | of_b, "gone when it is withdrawn, not later"
+    assert await keys(env) == common | keys_of_b, "keys outlived the withdrawal"
     env.kill_web("b")
-    await until_keys(env, all_of_them)
+    await until_keys(env, common)
 
 
 async def test_traefik_keys_after_a_lost_lease_and_a_killed_announcer(env):
@@ -73,8 +75,8 @@ async def test_traefik_keys_after_a_lost_lease_and_a_killed_announcer(env):
     announcer = await env.announce("a", "--traefik=Host(`w`)", "--ttl=1s", "--grace=300ms", port=port)
     await until_keys(env, expected)
     async with Client(env.endpoint) as client:
-        at = f"{ROOT}/services/{env.service}/loadbalancer/servers/a/url"
-        await client.lease_revoke((await client.get(at)).kvs[0].lease)
+        url_key = f"{ROOT}/services/{env.service}/loadbalancer/servers/a/url"
+        await client.lease_revoke((await client.get(url_key)).kvs[0].lease)
     await announcer.wait_line("the lease is lost; announcing again")
     await until_keys(env, expected)
     await announcer.kill()
@@ -86,14 +88,14 @@ async def test_latest_rule_is_used_and_other_keys_are_kept(env):
     middleware = f"{ROOT}/routers/{env.service}/middlewares/0"
     async with Client(env.endpoint) as client:
         await client.put(middleware, "compress")
-    stays = {middleware: ("compress", False)}
+    foreign_keys = {middleware: ("compress", False)}
     both = ["--traefik-entrypoint=web", "--traefik-entrypoint=other"]
     a = await env.announce("a", "--traefik=Host(`old`)", *both, port=port)
-    of_a = server(env, "a", port)
-    await until_keys(env, stays | of_a | shared(env, "Host(`old`)", "web", "other"))
+    keys_of_a = server(env, "a", port)
+    await until_keys(env, foreign_keys | keys_of_a | shared(env, "Host(`old`)", "web", "other"))
     await a.stop()
     await env.announce("a", "--traefik=Host(`new`)", "--traefik-entrypoint=other", port=port)
-    await until_keys(env, stays | of_a | shared(env, "Host(`new`)", "other"))
+    await until_keys(env, foreign_keys | keys_of_a | shared(env, "Host(`new`)", "other"))
 
 
 async def test_traefik_entry_points_and_weights(env, tmp_path):
@@ -102,11 +104,14 @@ async def test_traefik_entry_points_and_weights(env, tmp_path):
     rule = ["--traefik=PathPrefix(`/`)", "--traefik-entrypoint=other"]
     await env.announce("a", *rule)
     await env.announce("b", *rule, "--weight=0")
-    async with sending_requests(traefik.other_url) as answers, sending_requests(traefik.url) as strangers:
-        await answers.until_served_by("a")
-        await strangers.until_failing_with("404 404 page not found")
+    async with (
+        sending_requests(traefik.other_url) as traffic,
+        sending_requests(traefik.url) as other_entry_point,
+    ):
+        await traffic.until_served_by("a")
+        await other_entry_point.until_failing_with("404 404 page not found")
         env.kill_web("a")
-        await answers.until_failing_with("503 no available server")
+        await traffic.until_failing_with("503 no available server")
 
 
 @pytest.fixture
@@ -124,21 +129,21 @@ async def stored(client, prefix="traefik/"):
 async def until_weights(client, expected):
     """Waits until the servers of `web` have these weights, by port."""
 
-    async def holds():
-        found = await stored(client, "traefik/http/services/_kv-web/")
-        urls = {key.removesuffix("url"): url for key, url in found.items() if key.endswith("/url")}
+    async def matches():
+        entries = await stored(client, "traefik/http/services/_kv-web/")
+        urls = {key.removesuffix("url"): url for key, url in entries.items() if key.endswith("/url")}
         return {
-            int(url.rpartition(":")[2]): int(found[f"{key}weight"]) for key, url in urls.items()
+            int(url.rpartition(":")[2]): int(entries[f"{key}weight"]) for key, url in urls.items()
         } == expected
 
-    await until(holds, f"the weights are {expected}")
+    await until(matches, f"the weights are {expected}")
 
 
 @pytest.mark.smoke
 async def test_route_traefik_routes_by_host_and_path(env, client, tmp_path):
     traefik = Traefik(env, tmp_path)
     await traefik.start()
-    await client.delete("traefik/", prefix=True)  # the catch-all router of other tests
+    await client.delete("traefik/", prefix=True)  # removes the catch-all router of other tests
     await env.kvctl("router", "route", "traefik", "--entrypoint=web")
     async with (
         sites.all_sites(env.endpoint),
@@ -157,7 +162,7 @@ async def test_route_traefik_routes_by_host_and_path(env, client, tmp_path):
 async def test_it_coexists_with_the_keys_of_an_announcer(env, client, tmp_path):
     traefik = Traefik(env, tmp_path)
     await traefik.start()
-    await client.delete("traefik/", prefix=True)  # the catch-all router of other tests
+    await client.delete("traefik/", prefix=True)  # removes the catch-all router of other tests
     await env.kvctl("router", "route", "traefik")
     await env.announce("a", "--traefik=Host(`old.example`)", "--route=new.example")
 
@@ -195,7 +200,7 @@ async def test_another_copy_takes_over_and_removes_only_its_own_stale_keys(env, 
     }
     for key, value in foreign.items():
         await client.put(key, value)
-    for number in range(60):  # several transactions
+    for number in range(60):  # enough keys to need several transactions
         await client.put(f"{ROUTES_ROOT}s{number}/s{number}.example/", CLAIM_VALUE)
 
     async def has_keys(count):

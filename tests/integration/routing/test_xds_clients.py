@@ -1,5 +1,6 @@
-"""Real gRPC clients on xds:///SERVICE, without a proxy, and real Envoy, with nothing but a bootstrap file: they ask who
-is ready, and nothing takes them down."""
+"""Real gRPC clients (xds:///SERVICE, without a proxy) and real Envoy, configured only by a bootstrap file.
+
+They must send requests only to ready instances, and keep working when the store or the control plane fails."""
 
 import asyncio
 import json
@@ -27,7 +28,7 @@ class GrpcClient:
 
     @classmethod
     async def start(cls, env, target, bootstrap=None):
-        """target: xds:///SERVICE with a bootstrap file, or any other."""
+        """`target` is any gRPC target. An xds:/// target also needs a bootstrap file."""
         command = [sys.executable, "-m", "tests.support.routing.grpc_calls", target]
         environment = {"PYTHONUNBUFFERED": "1", "GRPC_XDS_BOOTSTRAP": str(bootstrap or "")}
         return cls(await env.programs.start("calls", command, environment))
@@ -37,14 +38,14 @@ class GrpcClient:
         return [line for line in self.program.lines if line.startswith("! ")]
 
     async def until_served_by(self, *names, count=12):
-        """Waits until the last answers came from exactly these instances."""
+        """Waits until the last `count` responses came from exactly these instances."""
         start = len(self.program.lines)
 
-        def holds():
+        def is_served():
             last = self.program.lines[start:][-count:]
             return len(last) == count and set(last) == set(names)
 
-        await until(holds, lambda: f"answers from {names}, last: {self.program.lines[-count:]}")
+        await until(is_served, lambda: f"answers from {names}, last: {self.program.lines[-count:]}")
 
 
 @pytest.fixture
@@ -74,7 +75,7 @@ async def test_grpc_clients_call_announced_instances_only(env, plane, backends):
     await web.program.wait_line("! UNAVAILABLE .*", start=len(web.program.lines))
 
 
-async def test_weights_and_calls_in_hand_of_an_instance_that_drains(env, plane, backends):
+async def test_weights_and_in_flight_calls_of_a_draining_instance(env, plane, backends):
     await plane.route()
     a = await backends.announce("a", protocol="grpc", weight=30)
     await backends.announce("b", protocol="grpc", weight=10)
@@ -90,7 +91,7 @@ async def test_weights_and_calls_in_hand_of_an_instance_that_drains(env, plane, 
     assert c.answered == 0
 
     a.is_holding = True
-    await until(lambda: a.held > 0, "a has a call in hand")  # and this client waits for its answer
+    await until(lambda: a.held > 0, "a call in flight on a")  # the first client blocks on that call
     other = await GrpcClient.start(env, f"xds:///{env.service}", bootstrap)
     await backends.drain("a")
     await other.program.wait_line("^b$")
@@ -103,24 +104,30 @@ async def test_weights_and_calls_in_hand_of_an_instance_that_drains(env, plane, 
 
 
 async def test_clients_prefer_their_zone_over_mutual_tls(env, plane, backends):
-    """They get the instances of others when there is none."""
+    """Clients use the instances of other zones only while their own zone has none."""
     authority = Authority(plane.folder / "ca")
-    ours, theirs = authority.issue("server"), authority.issue("client")
-    await plane.route("--prefer-zone", *ours.flags(), f"--client-ca-file={authority.cert}")
+    server_pair, client_pair = authority.issue("server"), authority.issue("client")
+    await plane.route("--prefer-zone", *server_pair.flags(), f"--client-ca-file={authority.cert}")
     await backends.announce("a", protocol="grpc", zone="za")
     await backends.announce("b", protocol="grpc", zone="zb")
     dead = f"--server=127.0.0.1:{free_ports(1)[0]}"
-    flags = [dead, f"--server={plane.server}", "--zone=zb", f"--ca-file={authority.cert}", *theirs.flags()]
+    flags = [
+        dead,
+        f"--server={plane.server}",
+        "--zone=zb",
+        f"--ca-file={authority.cert}",
+        *client_pair.flags(),
+    ]
     client = await GrpcClient.start(env, f"xds:///{env.service}", await plane.bootstrap("grpc", *flags))
     await client.until_served_by("b")
-    gone = await backends.withdraw("b")
+    withdrawn = await backends.withdraw("b")
     await client.until_served_by("a")
-    await backends.put(gone.instance)
+    await backends.put(withdrawn.instance)
     await client.until_served_by("b")
     assert client.failures == []
 
 
-async def test_without_the_store_and_without_us_everything_goes_on(store, env, plane, backends):
+async def test_calls_continue_without_the_store_and_the_control_plane(store, env, plane, backends):
     for name in "ab":
         await backends.announce(name, protocol="grpc")
     route = await plane.route()
@@ -132,9 +139,9 @@ async def test_without_the_store_and_without_us_everything_goes_on(store, env, p
     await client.until_served_by("a", "b")
     await route.kill()
     await client.until_served_by("a", "b")
-    again = await plane.route()
-    await again.wait_line(f"the instances of {env.service} are not known yet")
-    await again.wait_line("is connected, state of the world")
+    restarted = await plane.route()
+    await restarted.wait_line(f"the instances of {env.service} are not known yet")
+    await restarted.wait_line("is connected, state of the world")
     await client.until_served_by("a", "b")
     await asyncio.to_thread(store.serve)
     await late.wait_line("announced ")
@@ -159,14 +166,14 @@ def envoy(env, tmp_path):
     return Envoy(env, tmp_path)
 
 
-async def test_envoy_s_weights_and_requests_in_hand_of_an_instance_that_drains(envoy, backends):
+async def test_envoy_weights_and_in_flight_requests_of_a_draining_instance(envoy, backends):
     await envoy.route()
     a = await backends.announce("a", weight=30)
     b = await backends.announce("b", weight=10)
     c = await backends.announce("c", weight=0)
     await envoy.start()
-    async with sending_requests(envoy.url) as answers:
-        await answers.until_served_by("a", "b", count=24)
+    async with sending_requests(envoy.url) as traffic:
+        await traffic.until_served_by("a", "b", count=24)
     shares = await count_responses(envoy.url, 400)
     assert set(shares) == {"a", "b"}
     assert 290 <= shares["a"] <= 310, shares
@@ -174,12 +181,12 @@ async def test_envoy_s_weights_and_requests_in_hand_of_an_instance_that_drains(e
 
     a.is_holding = True
     waiting = [asyncio.ensure_future(count_responses(envoy.url, 1)) for _ in range(8)]
-    await until(lambda: a.held > 0, "a has a request in hand")
+    await until(lambda: a.held > 0, "a request in flight on a")
     await backends.drain("a")
 
     async def drains():
-        found = re.findall(r"127\.0\.0\.1:(\d+)::health_flags::(.*)", await envoy.admin_page("/clusters"))
-        flags = {int(port): flags for port, flags in found}
+        rows = re.findall(r"127\.0\.0\.1:(\d+)::health_flags::(.*)", await envoy.admin_page("/clusters"))
+        flags = {int(port): flags for port, flags in rows}
         return "eds" in flags.get(a.port, "") and flags.get(b.port) == "healthy"
 
     await until(drains, "Envoy knows that a drains")
@@ -188,7 +195,7 @@ async def test_envoy_s_weights_and_requests_in_hand_of_an_instance_that_drains(e
     assert Counter(a=1) in await asyncio.gather(*waiting)
 
 
-def own_listener(address, service):
+def static_listener(address, service):
     """A listener in Envoy's own configuration, which gets its routes from the control plane."""
     host, _, port = address.partition(":")
     extensions = "type.googleapis.com/envoy.extensions.filters"
@@ -207,17 +214,17 @@ def own_listener(address, service):
 
 
 async def test_several_services_host_names_tcp_and_a_static_listener(envoy, backends):
-    web, api, raw, own = (f"127.0.0.1:{port}" for port in free_ports(4))
-    doors = [f"web={web}", f"api={api}", f"raw=tcp://{raw}"]
+    web, api, raw, static = (f"127.0.0.1:{port}" for port in free_ports(4))
+    listeners = [f"web={web}", f"api={api}", f"raw=tcp://{raw}"]
     services = ["--service=web", "--service=api", "--service=raw"]
-    await envoy.route(*services, *(f"--envoy-listener={door}" for door in doors))
+    await envoy.route(*services, *(f"--envoy-listener={listener}" for listener in listeners))
     await backends.announce("w", service="web", host="localhost")
     await backends.announce("i", service="api")
     await backends.announce("r", service="raw")
-    await envoy.start(listener=own_listener(own, "api"))
-    for address, name in ((web, "w"), (api, "i"), (raw, "r"), (own, "i")):
-        async with sending_requests(f"http://{address}/") as answers:
-            await answers.until_served_by(name)
+    await envoy.start(listener=static_listener(static, "api"))
+    for address, name in ((web, "w"), (api, "i"), (raw, "r"), (static, "i")):
+        async with sending_requests(f"http://{address}/") as traffic:
+            await traffic.until_served_by(name)
 
 
 async def test_envoy_uses_http2_for_grpc_instances(env, envoy, backends):
@@ -229,47 +236,47 @@ async def test_envoy_uses_http2_for_grpc_instances(env, envoy, backends):
 
 
 async def test_rejected_resource_is_logged_and_affects_no_other(env, envoy, backends):
-    nowhere = "192.0.2.1:10000"  # of documentation: nobody has it
-    doors = [f"--envoy-listener={env.service}={each}" for each in (envoy.address, nowhere)]
-    route = await envoy.route(*doors)
+    nowhere = "192.0.2.1:10000"  # an address reserved for documentation, which Envoy cannot bind
+    listeners = [f"--envoy-listener={env.service}={address}" for address in (envoy.address, nowhere)]
+    route = await envoy.route(*listeners)
     await backends.announce("a")
     await envoy.start("--node-id=e1")
     await route.wait_line(
         rf"warning: e1 rejected listener .*{env.service}@{nowhere}.*: .*cannot bind '{nowhere}'.*; it keeps"
     )
-    async with sending_requests(envoy.url) as answers:
-        await answers.until_served_by("a")
-        answers.failures.clear()
+    async with sending_requests(envoy.url) as traffic:
+        await traffic.until_served_by("a")
+        traffic.failures.clear()
         await backends.replace("a", "b")
-        await answers.until_served_by("b")
-        assert answers.failures == []
+        await traffic.until_served_by("b")
+        assert traffic.failures == []
     name = "listener_manager.lds.update_rejected"
     stats = json.loads(await envoy.admin_page(f"/stats?filter=^{re.escape(name)}$&format=json"))["stats"]
-    assert {each["name"]: each["value"] for each in stats if "name" in each} == {name: 1}
+    assert {stat["name"]: stat["value"] for stat in stats if "name" in stat} == {name: 1}
     assert sum("rejected" in line for line in route.lines) == 1
     assert await route.stop() == 0
 
 
 async def test_one_of_two_control_planes_is_enough(env, envoy, backends, tmp_path):
-    """Either tells Envoy to prefer its zone."""
+    """Both control planes configure Envoy to prefer its own zone."""
     authority = Authority(tmp_path / "ca")
-    ours, theirs = authority.issue("server"), authority.issue("envoy")
+    server_pair, client_pair = authority.issue("server"), authority.issue("envoy")
     planes = []
     for port in free_ports(2):
         envoy.server = f"127.0.0.1:{port}"
-        flags = ["--prefer-zone", *ours.flags(), f"--client-ca-file={authority.cert}"]
+        flags = ["--prefer-zone", *server_pair.flags(), f"--client-ca-file={authority.cert}"]
         planes.append((await envoy.route(*flags), envoy.server))
     await backends.announce("a", zone="za")
     await backends.announce("far", zone="zb")
     servers = [f"--server={server}" for _, server in planes]
-    flags = ["--node-id=e1", "--zone=za", f"--ca-file={authority.cert}", *theirs.flags()]
+    flags = ["--node-id=e1", "--zone=za", f"--ca-file={authority.cert}", *client_pair.flags()]
     await envoy.start("--delta", *servers, *flags)
-    async with sending_requests(envoy.url) as answers:
-        await answers.until_served_by("a")
-        answers.failures.clear()
-        words = "is connected, incremental"
-        serving = next(plane for plane, _ in planes if any(words in line for line in plane.lines))
+    async with sending_requests(envoy.url) as traffic:
+        await traffic.until_served_by("a")
+        traffic.failures.clear()
+        connected_message = "is connected, incremental"
+        serving = next(plane for plane, _ in planes if any(connected_message in line for line in plane.lines))
         await serving.kill()
         await backends.announce("b", zone="za")
-        await answers.until_served_by("a", "b")
-        assert answers.failures == []
+        await traffic.until_served_by("a", "b")
+        assert traffic.failures == []

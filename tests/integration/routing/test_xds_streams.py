@@ -1,4 +1,4 @@
-"""Clients that do not behave: the server in this process, and raw streams to it."""
+"""The xDS server with misbehaving clients. The server runs in the test process, and the tests use raw streams."""
 
 import asyncio
 
@@ -13,8 +13,8 @@ from kvstore.shared.instance import Instance
 from tests.support.routing.directories import set_instances
 
 METHODS = ("StreamAggregatedResources", "DeltaAggregatedResources")
-PATIENCE_S = 20.0
-SETTINGS, PING, GOAWAY = 4, 6, 7  # frames of HTTP/2
+TIMEOUT_S = 20.0
+SETTINGS, PING, GOAWAY = 4, 6, 7  # HTTP/2 frame types
 
 
 def announced(port):
@@ -23,9 +23,9 @@ def announced(port):
 
 @pytest.fixture
 def plane():
-    made = Catalogue(["web"])
-    set_instances(made, announced(1))
-    return made
+    catalogue = Catalogue(["web"])
+    set_instances(catalogue, announced(1))
+    return catalogue
 
 
 @pytest.fixture
@@ -39,8 +39,8 @@ async def address(plane):
 
 @pytest.fixture
 async def channel(address):
-    async with grpc.aio.insecure_channel(address) as made:
-        yield made
+    async with grpc.aio.insecure_channel(address) as connected:
+        yield connected
 
 
 def request(kind=Kind.ENDPOINTS, **fields):
@@ -50,19 +50,19 @@ def request(kind=Kind.ENDPOINTS, **fields):
 
 
 async def next_reply(call):
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         data = await call.read()
     assert isinstance(data, bytes), f"the stream has ended: {await call.details()}"
     return discovery_pb2.DiscoveryResponse.FromString(data)
 
 
-def opened(channel, method=METHODS[0]):
+def open_stream(channel, method=METHODS[0]):
     make = channel.stream_stream(f"/{SERVICE}/{method}", bytes, bytes)
     return make()
 
 
-async def serves(channel):
-    call = opened(channel)
+async def assert_serves(channel):
+    call = open_stream(channel)
     await call.write(request())
     assert (await next_reply(call)).type_url == Kind.ENDPOINTS
     call.cancel()
@@ -71,60 +71,60 @@ async def serves(channel):
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("data", [b"\xff\xff", b""], ids=["garbage", "no type"])
 async def test_invalid_request_ends_its_stream(channel, method, data):
-    call = opened(channel, method)
+    call = open_stream(channel, method)
     await call.write(data)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert await call.code() == grpc.StatusCode.INVALID_ARGUMENT
     assert "the request" in await call.details()
-    await serves(channel)
+    await assert_serves(channel)
 
 
 async def test_unknown_resource_type_is_ignored(channel, caplog):
-    call = opened(channel)
+    call = open_stream(channel)
     for _ in range(3):
         await call.write(request("type.googleapis.com/nosuch"))
     await call.write(request())
     await next_reply(call)
-    said = [one.getMessage() for one in caplog.records if "does not have" in one.getMessage()]
-    assert said == ["n asks for type.googleapis.com/nosuch, which this control plane does not have"]
+    messages = [record.getMessage() for record in caplog.records if "does not have" in record.getMessage()]
+    assert messages == ["n asks for type.googleapis.com/nosuch, which this control plane does not have"]
 
 
 @pytest.mark.smoke
 async def test_too_many_names_end_their_stream(channel):
-    call = opened(channel)
+    call = open_stream(channel)
     names = [str(number) for number in range(10_001)]
     await call.write(
         discovery_pb2.DiscoveryRequest(type_url=Kind.ROUTE, resource_names=names).SerializeToString()
     )
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert await call.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
-    await serves(channel)
+    await assert_serves(channel)
 
 
 async def test_broken_streams_do_not_delay_others(channel, plane):
-    calls = [opened(channel, METHODS[number % 2]) for number in range(60)]
+    calls = [open_stream(channel, METHODS[number % 2]) for number in range(60)]
     for number, call in enumerate(calls):
         if number % 2 == 0:
             await call.write(request())
             await next_reply(call)
-    staying = calls[:20:2]
+    kept = calls[:20:2]
     for call in calls:
-        if call not in staying:
+        if call not in kept:
             call.cancel()
     set_instances(plane, announced(2))
-    assert {(await next_reply(call)).nonce for call in staying} == {"2"}
+    assert {(await next_reply(call)).nonce for call in kept} == {"2"}
 
 
 async def test_slow_client_gets_only_the_latest_version(channel, plane):
-    call = opened(channel)
+    call = open_stream(channel)
     await call.write(request())
     await next_reply(call)
     for port in range(2, 1000):
-        set_instances(plane, announced(port))  # all in one turn of the loop
+        set_instances(plane, announced(port))  # all in one iteration of the event loop
     reply = await next_reply(call)
     assert reply.nonce == "2"
     assert b"10.0.0.1" in reply.resources[0].value
-    set_instances(plane, announced(999))  # nothing new, and nothing said
+    set_instances(plane, announced(999))  # an unchanged set causes no response
     set_instances(plane, announced(1000))
     await asyncio.sleep(0)
     assert (await next_reply(call)).nonce == "3"
@@ -137,10 +137,10 @@ async def test_clients_may_ping_while_nothing_is_sent(address):
     writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS))
     acknowledged, kind = 0, PING
     try:
-        async with asyncio.timeout(PATIENCE_S):
-            while acknowledged < 6:  # three too many are enough for gRPC to end a connection
+        async with asyncio.timeout(TIMEOUT_S):
+            while acknowledged < 6:  # by default, gRPC closes a connection after three excess pings
                 if kind == PING:
-                    await asyncio.sleep(0.25)  # Envoys wait 10 s
+                    await asyncio.sleep(0.25)  # Envoy pings only every 10 s
                     writer.write(frame(PING, bytes(8)))
                 head = await reader.readexactly(9)
                 kind = head[3]
@@ -158,16 +158,16 @@ def frame(kind, payload=b""):
 
 async def test_equal_rejections_are_logged_once(channel, caplog):
     for _ in range(3):
-        call = opened(channel)
+        call = open_stream(channel)
         await call.write(request())
         reply = await next_reply(call)
-        refusal = discovery_pb2.DiscoveryRequest(
+        rejection = discovery_pb2.DiscoveryRequest(
             type_url=Kind.ENDPOINTS, resource_names=["web"], response_nonce=reply.nonce
         )
-        refusal.error_detail.message = "no good"
-        await call.write(refusal.SerializeToString())
+        rejection.error_detail.message = "no good"
+        await call.write(rejection.SerializeToString())
         await call.write(request(Kind.ROUTE))
-        await next_reply(call)  # what was before it has been read
-    said = [one.getMessage() for one in caplog.records if "rejected" in one.getMessage()]
+        await next_reply(call)  # this response shows that the server has read the rejection
+    messages = [record.getMessage() for record in caplog.records if "rejected" in record.getMessage()]
     expected = "n rejected endpoints web: no good; it keeps its last version, and gets the next one in 1 s"
-    assert said == [f"{expected} at the earliest"]
+    assert messages == [f"{expected} at the earliest"]

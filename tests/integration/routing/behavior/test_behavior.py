@@ -1,4 +1,4 @@
-"""A site behaves as tests/support/routing/behavior.py says, behind each real proxy with its shipped configurations."""
+"""Checks the table in tests/support/routing/behavior.py against each real proxy, with its shipped configurations."""
 
 import asyncio
 import contextlib
@@ -26,7 +26,7 @@ from tools.launcher.waiting import until
 
 pytestmark = pytest.mark.deep
 STORES = ("kvstore",)
-HTTP_BEHAVIORS = [each for each in BEHAVIORS if each is not GRPC]  # gRPC is served by a second service
+HTTP_BEHAVIORS = [row for row in BEHAVIORS if row is not GRPC]  # gRPC is served by a second service
 
 
 @pytest.fixture
@@ -131,7 +131,7 @@ def locked(socket_directory):
 
 async def are_waiting(socket, count):
     (text,) = await ask(socket, ["show stat kv-wait 2 -1"])
-    return text.splitlines()[1].split(",")[4] == str(count)  # the column scur
+    return text.splitlines()[1].split(",")[4] == str(count)  # the scur column (current sessions)
 
 
 async def test_haproxy_applies_its_rules_once_to_requests_that_wait_for_a_reload(env, application, tmp_path):
@@ -147,7 +147,7 @@ async def test_haproxy_applies_its_rules_once_to_requests_that_wait_for_a_reload
             await proxy.reload()
             post = asyncio.create_task(visitor.request("POST", data=b"order"))
             others = asyncio.gather(
-                *(sites.responder(visitor.session, visitor.url, *each[:2]) for each in cases)
+                *(sites.responder(visitor.session, visitor.url, *case[:2]) for case in cases)
             )
             await until(lambda: are_waiting(socket, len(cases) + 1), "the requests to wait in kv-wait")
         seen = await post

@@ -73,8 +73,8 @@ async def test_the_error_of_a_name_that_points_elsewhere_is_shown_and_survives_r
             lambda: sum("cannot obtain" in line for line in proxy.program.lines) == 2, "the first retry"
         )
         await proxy.program.kill()
-        for each in (await proxy.start(), await world.proxy(*world.pebble.flags).start()):
-            status = (await each.status())["certificates"]["typo.example"]
+        for running in (await proxy.start(), await world.proxy(*world.pebble.flags).start()):
+            status = (await running.status())["certificates"]["typo.example"]
             assert "127.0.0.2" in status["error"] and status["next_attempt"] and not status["expires"]
         metrics = await proxy.status("/metrics")
         assert 'kvstore_route_certificate_error{error="connection: ' in metrics
@@ -83,9 +83,8 @@ async def test_the_error_of_a_name_that_points_elsewhere_is_shown_and_survives_r
         assert world.pebble.failed_validations == 2
 
         world.pebble.resolve("typo.example", "")
-        await world.client.delete(
-            f"{ROOT}orders/typo.example/", prefix=True
-        )  # the documented way to retry now
+        # Deleting the order is the documented way to retry immediately.
+        await world.client.delete(f"{ROOT}orders/typo.example/", prefix=True)
         await proxy.until_served("typo.example")
         assert (await proxy.status())["certificates"]["typo.example"]["error"] is None
 
@@ -135,8 +134,9 @@ async def test_a_certificate_is_renewed_when_the_ca_suggests_it(world, relay):
         [renewal_id] = [path.rpartition("/")[2] for path, _ in relay.requests if path.startswith("/renewal/")]
         assert int.from_bytes(base64.urlsafe_b64decode(renewal_id.partition(".")[2] + "==")) == serial
 
-        relay.window = format_time(now_ms - 2 * DAY), format_time(now_ms - DAY)  # as before a revocation
-        await world.client.delete(name.key("orders"))  # instead of waiting for the next check
+        # A CA moves the renewal window into the past when it is about to revoke a certificate.
+        relay.window = format_time(now_ms - 2 * DAY), format_time(now_ms - DAY)
+        await world.client.delete(name.key("orders"))  # forces a new check of the renewal window
         await until(lambda: world.pebble.issued_count == 2, proxy.program.tail)
         await until(suggestion, "the check of the new certificate")
         await asyncio.sleep(2)
@@ -147,7 +147,7 @@ async def test_a_certificate_is_renewed_when_the_ca_suggests_it(world, relay):
 
 
 async def test_an_invalid_name_stays_within_the_rate_limit_for_a_week_and_delays_no_other(world, monkeypatch):
-    """Three issuers share a simulated clock, and one of them is restarted at every step of it."""
+    """Three issuers share a simulated clock. One issuer is restarted each time the clock advances."""
     monkeypatch.setattr(issuer, "PAUSE_S", 0.01)
     world.pebble.resolve("typo.example", "127.0.0.2")
     await world.proxy().start()
@@ -160,9 +160,11 @@ async def test_an_invalid_name_stays_within_the_rate_limit_for_a_week_and_delays
 
     def start():
         mirror = Mirror()
-        each = issuer.Issuer(mirror, worker, "pebble", secret.id, lambda host: False, lambda: now_ms)
-        each.set_hosts(hosts)
-        return each, asyncio.gather(CertificateFeed(world.client, mirror).run(), each.run(world.client))
+        new_issuer = issuer.Issuer(mirror, worker, "pebble", secret.id, lambda host: False, lambda: now_ms)
+        new_issuer.set_hosts(hosts)
+        return new_issuer, asyncio.gather(
+            CertificateFeed(world.client, mirror).run(), new_issuer.run(world.client)
+        )
 
     async def settled_order():
         records = await world.records()
@@ -180,15 +182,15 @@ async def test_an_invalid_name_stays_within_the_rate_limit_for_a_week_and_delays
             hosts.append(f"site{len(hosts)}.example")  # must be issued before the clock advances again
             running.pop(0)[1].cancel()
             running.append(start())
-            for each, _ in running:
-                each.set_hosts(hosts)
+            for running_issuer, _ in running:
+                running_issuer.set_hosts(hosts)
     finally:
         tasks = [worker_task, *(task for _, task in running)]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
     assert 10 <= len(failures) <= 15
-    assert max(sum(first <= each < first + HOUR for each in failures) for first in failures) == 4
+    assert max(sum(first <= at < first + HOUR for at in failures) for first in failures) == 4
 
 
 @pytest.mark.timeout(400)
@@ -226,10 +228,10 @@ async def test_three_hosts_serve_fifty_sites_through_failures_renewals_and_deplo
         victim = await until(ordering_proxy, "an order in progress")
         program, victim.program = victim.program, None  # DNS stops pointing at the host.
         await program.kill()
-        containers, survivors = await deploying, [each for each in proxies if each is not victim]
+        containers, survivors = await deploying, [proxy for proxy in proxies if proxy is not victim]
         serials = {host: await survivors[0].until_served(host) for host in hosts}
         assert serials == {host: await survivors[1].until_served(host) for host in hosts}
-        assert any("resuming the order" in line for each in survivors for line in each.program.lines)
+        assert any("resuming the order" in line for proxy in survivors for line in proxy.program.lines)
         assert world.pebble.issued_count == 50 and len(world.challenged) == 3
 
         visitors = [asyncio.create_task(visit(proxy)) for proxy in survivors for _ in range(2)]
@@ -242,7 +244,9 @@ async def test_three_hosts_serve_fifty_sites_through_failures_renewals_and_deplo
 
             async def are_all_renewed():
                 await asyncio.sleep(1)
-                return all([await each.serial(host) != serials[host] for each in survivors for host in hosts])
+                return all(
+                    [await proxy.serial(host) != serials[host] for proxy in survivors for host in hosts]
+                )
 
             await until(are_all_renewed, "the renewal of all certificates", 40)
         finally:

@@ -75,7 +75,7 @@ async def test_no_file_or_key_contains_an_unencrypted_private_key(world):
     files = [*world.cluster.members[0].data_dir.rglob("*"), *proxy.state_dir.iterdir()]
     content = b"".join(path.read_bytes() for path in files if path.is_file())
     assert all(record.key.encode() in content for record, _ in stored)
-    assert [each for each in forbidden if each in content] == []
+    assert [secret_bytes for secret_bytes in forbidden if secret_bytes in content] == []
 
 
 async def test_sites_survive_a_restart_of_the_proxy_while_the_store_and_the_ca_are_down(world):
@@ -92,17 +92,16 @@ async def test_sites_survive_a_restart_of_the_proxy_while_the_store_and_the_ca_a
             assert (await proxy.get("shop.example")).endswith("shop /")
             assert (await proxy.get("old.example")).endswith("old /")
             assert await proxy.serial("shop.example") == serial
-            proxy.program.signal(
-                signal.SIGSTOP
-            )  # The proxy must not see the old instance in the store again.
+            # The proxy must not see the old instance in the store again.
+            proxy.program.signal(signal.SIGSTOP)
             member.serve()
         proxy.program.signal(signal.SIGCONT)
 
         async def has_forgotten():
             return all(
-                not each["instances"]
-                for each in (await proxy.status())["services"]
-                if each["service"] == "old"
+                not service["instances"]
+                for service in (await proxy.status())["services"]
+                if service["service"] == "old"
             )
 
         await until(has_forgotten, "the removal of the saved instance")
@@ -142,7 +141,8 @@ async def test_a_deleted_or_corrupt_certificate_is_served_until_it_is_replaced(w
 async def test_a_supplied_wildcard_is_shared_reloaded_and_never_ordered(world):
     authority = Authority(world.folder / "own")
     pair = authority.issue("apps", hosts=["*.apps.example", "exact.example"])
-    pair.cert.write_bytes(pair.key.read_bytes() + pair.cert.read_bytes())  # as HAProxy users keep them
+    # HAProxy users keep the key and the certificate in one file.
+    pair.cert.write_bytes(pair.key.read_bytes() + pair.cert.read_bytes())
     first = await world.proxy(f"--tls-cert={pair.cert}", f"--tls-key={pair.key}").start()
     second = await world.proxy(*world.pebble.flags).start()
     for proxy in (first, second):

@@ -24,7 +24,7 @@ async def test_the_routes_show_the_expiry_and_the_error_of_a_name_that_points_el
         await proxy.until_served("shop.example")
         await proxy.program.wait_line("typo.example: cannot obtain a certificate")
         table = await until(table_with_error, "the CA's error")
-        shop, typo = (each["certificate"] for each in json.loads(await routes("-w", "json")))
+        shop, typo = (route["certificate"] for route in json.loads(await routes("-w", "json")))
         assert shop == (await proxy.status())["certificates"]["shop.example"]
     assert f"expires {shop['expires'][:10]} (in " in table
     assert "127.0.0.2" in typo["error"] and typo["next_attempt"] and not typo["expires"]

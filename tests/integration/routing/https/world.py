@@ -114,7 +114,7 @@ class World:
             contextlib.suppress(OSError, IndexError, asyncio.IncompleteReadError),
         ):
             request = await reader.readuntil(b"\r\n\r\n")
-            port = choice([each.ports[0] for each in self.proxies if each.is_running])
+            port = choice([proxy.ports[0] for proxy in self.proxies if proxy.is_running])
             self.challenged.add(port)
             response, to_proxy = await asyncio.open_connection("127.0.0.1", port)
             with contextlib.closing(to_proxy):
@@ -141,7 +141,7 @@ class Relay:
     def __init__(self, pebble):
         self.pebble = pebble
         self.url = ""
-        self.window = None  # the suggested start and end
+        self.window = None  # the start and end of the suggested renewal window
         self.requests = []  # the path and body of each request
         self.before = self.after = lambda request: asyncio.sleep(0)
 
@@ -163,12 +163,12 @@ class Relay:
             aiohttp.ClientSession() as session,
             session.request(
                 request.method, url, data=body, headers=request.headers, ssl=self._trust
-            ) as answer,
+            ) as upstream,
         ):
             if request.path == "/dir" and self.window:
-                return web.json_response(await answer.json() | {"renewalInfo": f"{self.url}/renewal"})
-            headers = [each for each in answer.headers.items() if each[0] != "Transfer-Encoding"]
-            response = web.Response(status=answer.status, body=await answer.read(), headers=headers)
+                return web.json_response(await upstream.json() | {"renewalInfo": f"{self.url}/renewal"})
+            headers = [header for header in upstream.headers.items() if header[0] != "Transfer-Encoding"]
+            response = web.Response(status=upstream.status, body=await upstream.read(), headers=headers)
         await self.after(request)
         return response
 

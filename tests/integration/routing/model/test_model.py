@@ -64,7 +64,13 @@ class Router:
     def _update(self, directory, changed):
         owners = {str(route): service for route, service in directory.routes.owners.items()}
         self.tables.append(
-            (owners, {name: {one.id for one in own} for name, own in directory.services.items()})
+            (
+                owners,
+                {
+                    name: {instance.id for instance in instances}
+                    for name, instances in directory.services.items()
+                },
+            )
         )
 
     def expected(self, model):
@@ -76,8 +82,8 @@ class Router:
 class World:
     """Applies each step to the real programs and to the model. A step returns False if it is not possible."""
 
-    def __init__(self, member, client, chance, tmp_path):
-        self.member, self.client, self.chance = member, client, chance
+    def __init__(self, member, client, rng, tmp_path):
+        self.member, self.client, self.rng = member, client, rng
         self.model = Model()
         self.routers = [Router(member.endpoint, only) for only in ((), (), SERVICES[:2])]
         self.announcers = {}  # (Registration, task), by key
@@ -88,7 +94,7 @@ class World:
         await stop(*(router.task for router in self.routers), *(task for _, task in self.announcers.values()))
 
     async def start(self):
-        service, name = self.chance.choice(SERVICES), f"i{next(self.counter)}"
+        service, name = self.rng.choice(SERVICES), f"i{next(self.counter)}"
         instance = Instance(service, name, "127.0.0.1:9", state=State.STARTING, routes=self._some_routes())
         started = asyncio.get_running_loop().create_future()
 
@@ -102,10 +108,10 @@ class World:
         return self._change(instance)
 
     async def become_ready(self):
-        return self._change(self._some_instance(lambda one: not one.is_ready), state=State.READY)
+        return self._change(self._some_instance(lambda instance: not instance.is_ready), state=State.READY)
 
     async def fail(self):
-        return self._change(self._some_instance(lambda one: one.is_ready), state=State.FAILED)
+        return self._change(self._some_instance(lambda instance: instance.is_ready), state=State.FAILED)
 
     async def change_routes(self):
         return self._change(self._some_instance(), routes=self._some_routes())
@@ -118,11 +124,11 @@ class World:
         return True
 
     async def move(self):
-        route, ready = self.chance.choice(ROUTES), self.model.ready()
+        route, ready = self.rng.choice(ROUTES), self.model.ready()
         claimants = self.model.claimants(route)
         if not claimants[1:]:
             return False
-        target = self.chance.choice(claimants[1:])
+        target = self.rng.choice(claimants[1:])
         status = await self._kvctl("services", "release", route, f"--to={target}")
         assert (status == 0) == (target in ready)
         for service in claimants[: claimants.index(target)] if target in ready else ():
@@ -130,7 +136,7 @@ class World:
         return True
 
     async def release(self):
-        route = self.chance.choice(ROUTES)
+        route = self.rng.choice(ROUTES)
         if route not in self.model.owners():
             return False
         assert await self._kvctl("services", "release", route) == 0
@@ -138,7 +144,7 @@ class World:
         return True
 
     async def restart_router(self):
-        number = self.chance.randrange(len(self.routers))
+        number = self.rng.randrange(len(self.routers))
         await stop(self.routers[number].task)
         self.routers[number] = Router(self.member.endpoint, self.routers[number].only)
         return True
@@ -180,11 +186,11 @@ class World:
         return (await asyncio.to_thread(run_kvctl, [f"--endpoints={self.member.endpoint}", *words]))[0]
 
     def _some_routes(self):
-        return tuple(route for route in ROUTES if self.chance.random() < 0.45)
+        return tuple(route for route in ROUTES if self.rng.random() < 0.45)
 
-    def _some_instance(self, is_suitable=lambda one: True):
-        suitable = [one for one in self.model.instances.values() if is_suitable(one)]
-        return self.chance.choice(suitable) if suitable else None
+    def _some_instance(self, is_suitable=lambda instance: True):
+        suitable = [instance for instance in self.model.instances.values() if is_suitable(instance)]
+        return self.rng.choice(suitable) if suitable else None
 
     def _change(self, instance, **changes):
         if instance is not None:
@@ -199,7 +205,9 @@ class World:
 
         async def is_stored():
             kvs = (await self.client.get(ROUTES_ROOT, prefix=True, sort_target="create")).kvs
-            claims[:] = [(one.service, str(one.route)) for one in (parse_claim(kv.key, 0) for kv in kvs)]
+            claims[:] = [
+                (claim.service, str(claim.route)) for claim in (parse_claim(kv.key, 0) for kv in kvs)
+            ]
             instances = dict((await load(self.client, ROOT.encode()))[0])
             return instances == model.instances and set(claims) == set(model.claims)
 
@@ -228,14 +236,14 @@ def working_routes(model):
 async def test_every_router_follows_the_model(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(registration, "UNREADY_SHOWN_AFTER_S", 0)
     monkeypatch.setattr(registration, "UNREADY_SHOWN_EVERY_S", 0)
-    chance, done = random.Random(seed), Counter()
+    rng, step_counts = random.Random(seed), Counter()
     with running_cluster(flags=["--initial-cluster-token", "first"]) as cluster:
         member = cluster.members[0]
         async with Client(member.endpoint) as client, contextlib.AsyncExitStack() as stack:
-            world = World(member, client, chance, tmp_path)
+            world = World(member, client, rng, tmp_path)
             stack.push_async_callback(world.close)
-            while done.total() < STEP_COUNT or len(done) < len(STEPS):
-                (step,) = chance.choices(list(STEPS), list(STEPS.values()))
+            while step_counts.total() < STEP_COUNT or len(step_counts) < len(STEPS):
+                (step,) = rng.choices(list(STEPS), list(STEPS.values()))
                 is_recovery = step in ("restore", "empty")
                 if is_recovery:  # Announcers learn the outcome of a move at their next renewal.
                     await asyncio.sleep(REAL_PAUSES["RENEW_S"])
@@ -246,7 +254,7 @@ async def test_every_router_follows_the_model(seed, tmp_path, monkeypatch):
                     del router.tables[:-1]
                 if not await getattr(world, step)():
                     continue
-                done[step] += 1
+                step_counts[step] += 1
                 print(step, world.model)
                 await world.settle({} if step in ("move", "release") else owners)
                 if step != "restore":  # A backup may hold other owners and failed instances.

@@ -49,7 +49,7 @@ async def get(local, target="/", host="shop.example", headers=""):
 
 
 def header(head, name):
-    return found[1] if (found := re.search(rf"\r\n{name}: (.*?)\r\n", head)) else None
+    return match[1] if (match := re.search(rf"\r\n{name}: (.*?)\r\n", head)) else None
 
 
 async def visit(local, cookie=""):
@@ -121,7 +121,7 @@ async def test_a_redirect_applies_exactly_while_the_ready_instances_agree(caplog
             name = generator.choice("abc")
             state = State.READY if name == "a" else generator.choice((State.READY, State.DRAINING))
             configure(local, name, state=state, redirect_to=generator.choice((*hosts, "")))
-            targets = {one.redirect_to for one in local.instances.values() if one.is_ready}
+            targets = {instance.redirect_to for instance in local.instances.values() if instance.is_ready}
             for host, other in (hosts, hosts[::-1]):
                 location = header((await get(local, host=host))[0], "Location")
                 assert location == (f"http://{other}/" if targets == {other} else None)
@@ -181,8 +181,8 @@ async def test_the_cookie_depends_on_the_salt_and_is_secure_over_https():
         sticky_proxy(reporter("a"), salt="x", trusted=TRUSTED) as other,
     ):
         plain, secure = [
-            header((await get(each, headers="X-Forwarded-Proto: https\r\n"))[0], "Set-Cookie").split("; ")
-            for each in (local, other)
+            header((await get(proxy, headers="X-Forwarded-Proto: https\r\n"))[0], "Set-Cookie").split("; ")
+            for proxy in (local, other)
         ]
     assert plain[0] != secure[0]
     assert plain[1:] == ["Path=/", "HttpOnly", "SameSite=Lax"]

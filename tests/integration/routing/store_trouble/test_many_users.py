@@ -34,7 +34,7 @@ pytestmark = pytest.mark.deep
 SERVICES = [f"site{number}" for number in range(200)]
 ANNOUNCER_PROCESSES = 2
 LEASE_S = announcers.TTL_MS // 1000 + 1
-"""A lease with this TTL outlasts that of every instance which is not being renewed."""
+"""A lease with this TTL, in seconds, outlasts the lease of any instance that is not being renewed."""
 TOKEN_TTL_S = int(RENEW_S) + 5
 """As with the default, an announcer's token stays valid on the member that it uses, and expires on the others."""
 SETTLE_S = 150.0
@@ -101,7 +101,7 @@ class Troubles:
         """A time after the announcers' last login."""
 
     async def _request(self, request, what):
-        """Repeats a request of root, who has to wait for a login like all other users, until its result is true."""
+        """Repeats a request until its result is true, because root must wait in the same login queue as other users."""
 
         async def attempt():
             with contextlib.suppress(ClientError):
@@ -193,7 +193,8 @@ def copier_of(member):
 
 
 def in_own_session(member):
-    """Linux may divide CPU time by session. Three members in the test's session would starve on a busy host."""
+    """Gives a member a separate session. Linux may divide CPU time by session, so three members in the test's session
+    would starve on a busy host."""
     member.options = {"start_new_session": True}
 
 
