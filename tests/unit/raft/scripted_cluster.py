@@ -1,7 +1,7 @@
 """A cluster of RawNodes for golden scripts and paper tests.
 
-Messages are delivered only by deliver(). Disks finish at once, unless hold() stops them. Every step ends with a check
-of all invariants. `lines` is the transcript of what happened.
+Messages are delivered only by deliver(). Writes are durable immediately, unless hold() pauses a node's disk. Every
+step ends with a check of all invariants. `lines` is the transcript of what happened.
 """
 
 from collections import defaultdict
@@ -17,7 +17,7 @@ from tests.simulation.raft.trace import describe
 
 class ScriptedCluster:
     def __init__(self, size=3, *, pre_vote=True, check_quorum=True, log_bytes=1 << 62):
-        """log_bytes: of each log in memory, at most."""
+        """`log_bytes` limits the size of each node's log in memory."""
         self.conf = raft.ConfState(tuple(range(1, size + 1)))
         self._options = {
             "pre_vote": pre_vote,
@@ -28,7 +28,7 @@ class ScriptedCluster:
         self.history = ClusterHistory()
         self.network = []
         self.isolated = set()
-        self.held = {}  # what a stopped disk has not written yet, by node
+        self.held = {}  # by node, the Ready objects that its paused disk has not written
         self.disks = defaultdict(Disk)
         self.applied = defaultdict(list)
         self.lines = []
@@ -60,7 +60,7 @@ class ScriptedCluster:
         self.history.restarted(node)
 
     def crash(self, node):
-        """Stops a node. What its disk has not written is lost."""
+        """Stops a node, and discards its unwritten data and undelivered messages."""
         self.held.pop(node, None)
         del self.nodes[node]
         self.network = [m for m in self.network if m.sender != node]
@@ -76,6 +76,7 @@ class ScriptedCluster:
         self.pump(node)
 
     def pump(self, node):
+        """Handles the node's pending output (messages, writes, commits and reads), and checks the invariants."""
         raw = self.nodes[node]
         while raw.has_ready():
             ready = raw.ready()
@@ -92,10 +93,13 @@ class ScriptedCluster:
                 raw.applied_to(ready.committed[-1].index)
             for wanted in ready.to_read:
                 self.record(f"n{node} reads {wanted.first} to {wanted.last} for n{wanted.follower}")
-                found = [
-                    each for each in self.disks[node].entries if wanted.first <= each.index <= wanted.last
+                entries = [
+                    stored
+                    for stored in self.disks[node].entries
+                    if wanted.first <= stored.index <= wanted.last
                 ]
-                raw.entries_read(wanted, found[:2])
+                # Return at most two entries, so that a long range takes several reads.
+                raw.entries_read(wanted, entries[:2])
             for state in ready.read_states:
                 self.record(f"n{node} may read {state.context} at {state.index}")
             for context in ready.reads_failed:
@@ -157,17 +161,17 @@ class ScriptedCluster:
         assert self.nodes[node].is_leader, self.nodes[node].status()
 
     def propose(self, node, *data):
-        self.step(node, "propose", [each.encode() for each in data])
+        self.step(node, "propose", [text.encode() for text in data])
 
     def commit(self, node, *data):
-        """Proposes them one by one, and delivers all messages after each."""
-        for each in data:
-            self.propose(node, each)
+        """Proposes the values one at a time, and delivers all messages after each."""
+        for text in data:
+            self.propose(node, text)
             self.deliver()
 
 
 def led_cluster(size=3, **options):
-    """A cluster that n1 leads."""
+    """Returns a cluster with n1 as its leader."""
     cluster = ScriptedCluster(size, **options)
     cluster.elect(1)
     return cluster

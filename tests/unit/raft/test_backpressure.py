@@ -1,4 +1,4 @@
-"""A node that has not applied its committed entries takes no further ones."""
+"""A node accepts no further entries while too many of its committed entries are unapplied."""
 
 from random import Random
 

@@ -83,15 +83,15 @@ def _status(cluster):
 
 
 def commands(text):
-    """The command lines of a script: the first line of each block, and its comments."""
-    found, expecting = [], True
+    """Returns a script's comments and commands. A command is the first line of a block."""
+    lines, at_block_start = [], True
     for line in text.splitlines():
-        if expecting and line:
-            found.append(line)
-            expecting = line.startswith("#")
+        if at_block_start and line:
+            lines.append(line)
+            at_block_start = line.startswith("#")
         elif not line:
-            expecting = True
-    return found
+            at_block_start = True
+    return lines
 
 
 def play(text):

@@ -1,4 +1,4 @@
-"""When a leader ends, whose acknowledgements count, and followers that have lost what they acknowledged."""
+"""Leadership transfer and loss, stale acknowledgements, and followers that have lost acknowledged entries."""
 
 import contextlib
 from copy import deepcopy
@@ -16,8 +16,8 @@ def test_only_one_voter_is_told_to_campaign():
     cluster.step(1, "transfer_leadership", 3)
     cluster.step(1, "transfer_to_longest_log")
     cluster.step(1, "transfer_leadership", 4)
-    told = [message.to for message in cluster.network if isinstance(message, TimeoutNow)]
-    assert told == [3]
+    recipients = [message.to for message in cluster.network if isinstance(message, TimeoutNow)]
+    assert recipients == [3]
     cluster.deliver()
     assert cluster.nodes[3].is_leader
 
@@ -25,7 +25,7 @@ def test_only_one_voter_is_told_to_campaign():
 def test_removed_leader_transfers_leadership_once():
     cluster = led_cluster(4)
     cluster.step(1, "propose_config", [Change(ChangeKind.REMOVE, 1)])
-    cluster.deliver(rounds=2)  # committed: it has no vote any more
+    cluster.deliver(rounds=2)  # the removal is committed, so n1 is no longer a voter
     cluster.step(1, "transfer_to_longest_log")
     assert len([message for message in cluster.network if isinstance(message, TimeoutNow)]) == 1
 
@@ -55,7 +55,7 @@ def test_acknowledgements_of_an_older_term_do_not_count():
 
 
 def test_a_node_whose_removal_is_not_committed_can_be_elected():
-    """No other can be: its log is the longest."""
+    """No other node can be elected, because the removed node has the longest log."""
     cluster = led_cluster(2)
     cluster.step(1, "propose_config", [Change(ChangeKind.REMOVE, 1)])
     cluster.crash(1)
@@ -79,7 +79,7 @@ def test_node_with_an_older_copy_of_its_disk_raises_entries_lost():
 
 @pytest.mark.parametrize("has_term", [False, True])
 def test_older_copy_of_a_disk_with_a_longer_log_commits_none_of_it(has_term):
-    """It is of a former leader, whose last entries were replaced after the copy was made."""
+    """The copy comes from a former leader, whose last entries were overwritten after the copy was made."""
     cluster = led_cluster(3)
     cluster.isolated = {1}
     cluster.propose(1, *"abcde")
@@ -129,7 +129,7 @@ def test_a_follower_gets_a_snapshot_if_the_disk_does_not_have_the_entries():
 
 
 def test_a_follower_gets_a_snapshot_if_all_that_was_sent_is_lost_and_compacted():
-    """No more is sent before that is acknowledged."""
+    """The in-flight window is full, so the leader sends no further appends until it gets an acknowledgement."""
     cluster = led_cluster()
     leader = cluster.nodes[1]
     leader.config = replace(leader.config, max_inflight_appends=1)
@@ -142,7 +142,7 @@ def test_a_follower_gets_a_snapshot_if_all_that_was_sent_is_lost_and_compacted()
 
 
 def test_a_learner_forgets_a_silent_leader():
-    """Otherwise it would go on refusing votes to others."""
+    """Otherwise the learner would keep rejecting vote requests."""
     cluster = led_cluster(1)
     cluster.step(1, "propose_config", [Change(ChangeKind.ADD_LEARNER, 2)])
     cluster.start(2)
@@ -154,7 +154,7 @@ def test_a_learner_forgets_a_silent_leader():
 
 
 def test_a_promoted_learner_has_an_election_timeout_to_answer():
-    """The leader checks its quorum at fixed times, whenever the promotion comes."""
+    """The leader checks its quorum at fixed intervals, so a check can come right after the promotion."""
     cluster = ScriptedCluster(1)
     leader = cluster.nodes[1]
     cluster.elect(1)
@@ -162,13 +162,13 @@ def test_a_promoted_learner_has_an_election_timeout_to_answer():
     cluster.start(2)
     cluster.deliver(rounds=4)
     progress = leader.progress[2]
-    while progress.recent_active:  # until it has been silent for a whole interval
+    while progress.recent_active:  # until the learner has been silent for a whole interval
         cluster.step(1, "tick")
     for _ in range(leader.config.election_ticks - 1):
         cluster.step(1, "tick")
     cluster.network.clear()
     cluster.step(1, "propose_config", [Change(ChangeKind.ADD_VOTER, 2)])
-    cluster.step(1, "tick")  # the next check
+    cluster.step(1, "tick")  # triggers the next quorum check
     assert leader.conf.voters == (1, 2)
     for _ in range(leader.config.election_ticks):
         cluster.step(1, "tick")

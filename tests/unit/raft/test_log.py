@@ -12,7 +12,8 @@ CONF = ConfState((1, 2, 3))
 
 
 def entries(first, *terms):
-    return [Entry(first + at, term, b"%d" % (first + at)) for at, term in enumerate(terms)]
+    """Returns consecutive entries from index `first`, one for each term."""
+    return [Entry(first + offset, term, b"%d" % (first + offset)) for offset, term in enumerate(terms)]
 
 
 def log(*terms, base=0, committed=0):
@@ -46,7 +47,7 @@ def test_committed_entries_are_never_truncated():
 
 
 def test_write_of_an_overwritten_entry_does_not_count():
-    """Row 18 of tests/simulation/mutants/FOUND.md: another entry has this index now."""
+    """Row 18 of tests/simulation/mutants/FOUND.md: the write finishes after another entry has taken its index."""
     raft_log = log(1)
     raft_log.append(entries(2, 1, 1))
     raft_log.next_unwritten()
@@ -75,9 +76,9 @@ def test_snapshot_replaces_the_whole_log():
 
 
 @given(st.lists(st.integers(1, 3), max_size=8), st.lists(st.integers(1, 3), max_size=8), st.integers(0, 8))
-def test_accepted_append_makes_the_logs_equal(own, leaders, prev):
-    """Up to the last entry of the append."""
-    own_terms, leader_terms = sorted(own), sorted(leaders)
+def test_accepted_append_makes_the_logs_equal(followers, leaders, prev):
+    """The logs are equal up to the last entry of the append."""
+    own_terms, leader_terms = sorted(followers), sorted(leaders)
     prev = min(prev, len(leader_terms))
     follower, leader = log(*own_terms), log(*leader_terms)
     sent = entries(prev + 1, *leader_terms[prev:])
@@ -91,27 +92,27 @@ def test_accepted_append_makes_the_logs_equal(own, leaders, prev):
     assert ids(follower)[prev:last] == ids(leader)[prev:last]
 
 
-def test_memory_is_freed_of_the_oldest_applied_entries():
-    """A log that has only its end in memory answers as one that has all of it."""
-    whole, part = (log(1, 1, 2, 2, 4, 4, 4, 5, committed=8) for _ in range(2))
-    for each in (whole, part):
-        each.applying = 7
-        each.applied_to(7)
-    part.free_memory(1 << 20)
-    assert part.stored == 0
-    part.free_memory(0)
-    assert part.stored == 7
-    assert [part.term(index) for index in range(10)] == [whole.term(index) for index in range(10)]
+def test_oldest_applied_entries_are_evicted_from_memory():
+    """A log with only its tail in memory gives the same results as a log that is entirely in memory."""
+    whole, evicted = (log(1, 1, 2, 2, 4, 4, 4, 5, committed=8) for _ in range(2))
+    for raft_log in (whole, evicted):
+        raft_log.applying = 7
+        raft_log.applied_to(7)
+    evicted.free_memory(1 << 20)
+    assert evicted.stored == 0
+    evicted.free_memory(0)
+    assert evicted.stored == 7
+    assert [evicted.term(index) for index in range(10)] == [whole.term(index) for index in range(10)]
     hints = [(index, term) for index in range(10) for term in range(7)]
-    assert [part.conflict_hint(*hint) for hint in hints] == [whole.conflict_hint(*hint) for hint in hints]
-    assert (part.last_index, part.last_term) == (8, 5)
-    assert part.last_stored_of_term(3) == 4
-    for each in (whole, part):
-        each.compact(3)
-    assert [part.term(index) for index in range(10)] == [whole.term(index) for index in range(10)]
-    assert [part.conflict_hint(*hint) for hint in hints] == [whole.conflict_hint(*hint) for hint in hints]
-    part.compact(7)
-    assert (part.base, part.base_term, part.stored, part.last_index) == (7, 4, 7, 8)
+    assert [evicted.conflict_hint(*hint) for hint in hints] == [whole.conflict_hint(*hint) for hint in hints]
+    assert (evicted.last_index, evicted.last_term) == (8, 5)
+    assert evicted.last_stored_of_term(3) == 4
+    for raft_log in (whole, evicted):
+        raft_log.compact(3)
+    assert [evicted.term(index) for index in range(10)] == [whole.term(index) for index in range(10)]
+    assert [evicted.conflict_hint(*hint) for hint in hints] == [whole.conflict_hint(*hint) for hint in hints]
+    evicted.compact(7)
+    assert (evicted.base, evicted.base_term, evicted.stored, evicted.last_index) == (7, 4, 7, 8)
 
 
 def test_only_half_of_the_memory_is_freed_at_a_time():

@@ -1,5 +1,4 @@
-"""raft/membership.py: majorities, against their definition over all small configurations; changes of the configuration,
-and its encoding."""
+"""raft/membership.py: quorums (checked against their definition), configuration changes, and their encoding."""
 
 from itertools import combinations, pairwise, product
 
@@ -25,19 +24,19 @@ def test_committed_index_is_the_highest_that_a_majority_has(voters, match):
 
 @given(VOTERS, VOTERS, st.dictionaries(st.integers(1, 7), st.integers(0, 20)))
 def test_joint_configuration_needs_both_majorities(a, b, match):
-    def reach(node):
+    def match_of(node):
         return match.get(node, 0)
 
     joint = ConfState(tuple(sorted(a)), tuple(sorted(b)))
-    halves = [committed_index(ConfState(tuple(sorted(half))), reach) for half in (a, b)]
-    assert committed_index(joint, reach) == min(halves)
+    halves = [committed_index(ConfState(tuple(sorted(half))), match_of) for half in (a, b)]
+    assert committed_index(joint, match_of) == min(halves)
 
 
 def test_vote_result():
     conf = ConfState((1, 2, 3))
     for votes in product((True, False, None), repeat=3):
         given_votes = {n: v for n, v in zip(conf.voters, votes) if v is not None}
-        majority = next((each for each in (True, False) if votes.count(each) >= 2), None)
+        majority = next((vote for vote in (True, False) if votes.count(vote) >= 2), None)
         assert vote_result(conf, given_votes) is majority
 
 
@@ -53,7 +52,7 @@ changes = st.lists(
 
 
 @pytest.mark.parametrize(
-    ("asked", "expected"),
+    ("requested", "expected"),
     [
         ([Change(ADD, 4)], ConfState((1, 2, 3, 4), learners=(7,))),
         ([Change(ADD, 7)], ConfState((1, 2, 3, 7))),
@@ -67,8 +66,8 @@ changes = st.lists(
         ),
     ],
 )
-def test_allowed_changes(asked, expected):
-    assert membership.apply_changes(THREE, asked) == expected
+def test_allowed_changes(requested, expected):
+    assert membership.apply_changes(THREE, requested) == expected
 
 
 def test_leaving_a_joint_configuration():
@@ -79,23 +78,23 @@ def test_leaving_a_joint_configuration():
 
 
 @pytest.mark.parametrize(
-    "asked",
+    "requested",
     [[], [Change(ADD, 4), Change(REMOVE, 4)], [Change(ADD, 0)], [Change(REMOVE, node) for node in (1, 2, 3)]],
 )
-def test_refused_changes(asked):
+def test_refused_changes(requested):
     with pytest.raises(InvalidChange):
-        membership.apply_changes(THREE, asked)
+        membership.apply_changes(THREE, requested)
 
 
 @given(st.sets(st.integers(1, 6), min_size=1, max_size=5), changes)
-def test_majorities_of_consecutive_configurations_overlap(voters, asked):
+def test_majorities_of_consecutive_configurations_overlap(voters, requested):
     old = ConfState(tuple(sorted(voters)))
     try:
-        new = membership.apply_changes(old, asked)
+        new = membership.apply_changes(old, requested)
     except InvalidChange:
         return
-    row = [old, new, membership.leave_joint(new)] if new.voters_outgoing else [old, new]
-    for before, after in pairwise(row):
+    sequence = [old, new, membership.leave_joint(new)] if new.voters_outgoing else [old, new]
+    for before, after in pairwise(sequence):
         assert membership.overlap(before, after)
         nodes = sorted({*membership.members_of(before), *membership.members_of(after)})
         for size in range(len(nodes) + 1):

@@ -1,5 +1,5 @@
-"""Claims of the thesis that the core relies on and no golden script shows, named by section; and known bugs of other
-implementations."""
+"""Claims of the Raft thesis that the core relies on and that no golden script shows, and known bugs of other
+implementations. Test names start with the section of the thesis."""
 
 import pytest
 
@@ -74,7 +74,7 @@ def test_3_6_1_no_vote_for_a_shorter_log():
 
 
 def test_3_6_2_entries_of_older_terms_are_not_committed_by_counting():
-    """Figure 3.7. n1 has an entry of term 1 and becomes leader of term 2, without its no-op."""
+    """Figure 3.7. n1 has an entry of term 1 and becomes leader of term 2. Its no-op is not yet replicated."""
     cluster = led_cluster(3, pre_vote=False, check_quorum=False)
     cluster.isolated = {2, 3}
     cluster.propose(1, "old")

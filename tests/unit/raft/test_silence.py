@@ -1,5 +1,5 @@
-"""LeaderSilence: a leader whose machine is gone is replaced before the election timeout, but only where silence is
-unusual. The default configuration: an election timeout of 10 heartbeats."""
+"""LeaderSilence: a leader whose host is down is replaced before the election timeout, but only if its heartbeats have
+been regular. The tests use the default election timeout of 10 heartbeats."""
 
 import pytest
 
@@ -35,7 +35,7 @@ def test_a_new_leader_has_the_whole_election_timeout():
     assert ticks_until_led(cluster, gone=1) >= 10
 
 
-def test_where_heartbeats_pause_now_and_then_the_election_timeout_counts():
+def test_the_full_election_timeout_applies_after_irregular_heartbeats():
     cluster = steady_cluster()
     cluster.isolated = {1}
     cluster.run(4)
@@ -46,14 +46,14 @@ def test_where_heartbeats_pause_now_and_then_the_election_timeout_counts():
     assert ticks_until_led(cluster, gone=1) >= 9
 
 
-def test_one_follower_that_hears_nothing_changes_no_leader():
+def test_one_follower_that_receives_nothing_does_not_depose_the_leader():
     cluster = steady_cluster()
     term = cluster.nodes[1].term
     for _ in range(30):
         cluster.network = [message for message in cluster.network if message.to != 3 or message.sender != 1]
         for node in list(cluster.nodes):
             cluster.step(node, "tick")
-            cluster.network = [each for each in cluster.network if each.to != 3 or each.sender != 1]
+            cluster.network = [m for m in cluster.network if m.to != 3 or m.sender != 1]
         cluster.deliver()
     assert cluster.nodes[1].is_leader and cluster.nodes[1].term == term
     cluster.run(2)

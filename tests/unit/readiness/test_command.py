@@ -1,5 +1,5 @@
-"""The command that `kvctl announce` runs: its signals, its terminal, and the readiness that systemd is told. No store
-is needed, because the command runs without one."""
+"""The command that `kvctl announce` runs: its signals, its terminal, and the readiness reported to systemd. These
+tests need no store, because the command starts without one."""
 
 import asyncio
 import os
@@ -30,8 +30,8 @@ ANNOUNCE = [
 
 @pytest.fixture
 async def programs():
-    async with Programs() as made:
-        yield made
+    async with Programs() as started:
+        yield started
 
 
 async def announce(programs, *words, before=(), **variables):
@@ -39,14 +39,14 @@ async def announce(programs, *words, before=(), **variables):
 
 
 async def test_nohup_applies_to_the_command(programs):
-    """nohup(1): run a command immune to hangups."""
+    """nohup(1) makes a command ignore SIGHUP."""
     nohup = shutil.which("nohup")
-    assert nohup, "it is part of every POSIX system"
+    assert nohup, "every POSIX system has nohup"
     announcer = await announce(programs, "--check=none", "--", "sleep", "60", before=(nohup,))
     await announcer.wait_line("ready after")
     announcer.signal(signal.SIGHUP)
     announcer.signal(signal.SIGTERM)
-    assert await announcer.wait_exit() == 128 + signal.SIGTERM  # and not SIGHUP's
+    assert await announcer.wait_exit() == 128 + signal.SIGTERM  # the command survived SIGHUP
 
 
 NOTIFIER = """
@@ -58,8 +58,8 @@ time.sleep(60)
 
 
 async def test_systemd_is_told_when_the_command_is_ready(programs, tmp_path):
-    """systemd.service(5), Type=notify: READY=1 has to come from the process that systemd started. And
-    sd_watchdog_enabled(3): WATCHDOG_PID keeps any other process from using the watchdog."""
+    """With Type=notify, READY=1 must come from the process that systemd started (systemd.service(5)). The command
+    must not inherit WATCHDOG_PID, which would keep it from using the watchdog (sd_watchdog_enabled(3))."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
         systemd.settimeout(10.0)
@@ -74,25 +74,25 @@ async def test_systemd_is_told_when_the_command_is_ready(programs, tmp_path):
 def test_a_command_may_read_from_the_terminal():
     """The kernel stops a background process that reads from its terminal, so the command is brought to the
     foreground, together with the programs that it has started."""
-    ours, theirs = pty.openpty()
+    controller, terminal = pty.openpty()
     script = "line=$(head -n 1); echo got $line; exit 3"
     with subprocess.Popen(
         ["setsid", "--ctty", "--wait", *ANNOUNCE, "--check=none", "--", "sh", "-c", script],
-        stdin=theirs,
-        stdout=theirs,
-        stderr=theirs,
+        stdin=terminal,
+        stdout=terminal,
+        stderr=terminal,
     ) as announcer:
-        os.close(theirs)
-        os.write(ours, b"hello\n")
-        shown = b""
+        os.close(terminal)
+        os.write(controller, b"hello\n")
+        output = b""
         try:
-            while data := os.read(ours, 4096):
-                shown += data
+            while data := os.read(controller, 4096):
+                output += data
         except OSError:  # EIO: the last process has closed the terminal
             pass
         assert announcer.wait(10) == 3
-    os.close(ours)
-    assert b"got hello" in shown
+    os.close(controller)
+    assert b"got hello" in output
 
 
 @pytest.mark.parametrize(
@@ -100,13 +100,13 @@ def test_a_command_may_read_from_the_terminal():
     [
         # As process 1 of a container: nginx's image is stopped with SIGQUIT, Apache's with SIGWINCH.
         (None, True, False, {SIGTERM, SIGINT, SIGQUIT, SIGWINCH}),
-        # SIGWINCH says that the window has another size.
+        # On a terminal, SIGWINCH means that the window was resized.
         (None, True, True, {SIGTERM, SIGINT, SIGQUIT}),
-        # Java prints its threads on SIGQUIT.
+        # An explicit stop signal leaves SIGQUIT to the command; Java prints a thread dump on it.
         (SIGTERM, True, False, {SIGTERM, SIGINT}),
-        # HAProxy's image.
+        # HAProxy's image is stopped with SIGUSR1.
         (SIGUSR1, True, True, {SIGTERM, SIGINT, SIGUSR1}),
-        # Its terminal is closed, and there is no command that could take it for an order to reload.
+        # Without a command that could reload on SIGHUP, the signal means that the terminal was closed.
         (None, False, True, {SIGTERM, SIGINT, SIGQUIT, SIGHUP}),
     ],
 )
@@ -116,7 +116,7 @@ def test_stop_signals(stop_signal, has_command, has_terminal, stops):
 
 
 @pytest.mark.parametrize(("status", "is_hinted"), [(0, True), (1, False)])
-async def test_a_command_that_went_into_the_background_is_suspected(status, is_hinted):
+async def test_a_command_that_exits_successfully_gets_a_hint_about_daemonizing(status, is_hinted):
     shutdown = Shutdown(None, has_terminal=False)
     exited = asyncio.get_running_loop().create_future()
     shutdown.watch(SimpleNamespace(exited=exited))

@@ -1,4 +1,4 @@
-"""Service definitions of Consul's agent: each field means what it means there, or is refused by its name."""
+"""Consul service definitions: each field has the same meaning as in Consul, or is rejected by name."""
 
 import json
 import shlex
@@ -17,8 +17,8 @@ HTTP = {"http": "http://h/x"}
 
 def read(**more):
     text = json.dumps({"service": {"name": "web", "port": 80, **more}}, indent=1)
-    (found,) = read_services(text.encode(), is_json=True)
-    return found
+    (service,) = read_services(text.encode(), is_json=True)
+    return service
 
 
 def plan(**more):
@@ -35,49 +35,48 @@ def plan(**more):
     ],
 )
 def test_checks(check, expected, timeout_s):
-    for found in (plan(check=check), plan(checks=[check]), plan(check=[check])):
-        assert (found.check, found.check_timeout_s) == (expected, timeout_s)
-        assert (found.policy.rise, found.policy.fall) == (1, 1)
+    for planned in (plan(check=check), plan(checks=[check]), plan(check=[check])):
+        assert (planned.check, planned.check_timeout_s) == (expected, timeout_s)
+        assert (planned.policy.rise, planned.policy.fall) == (1, 1)
 
 
-def test_several_checks_are_made_together():
+def test_several_checks_are_combined():
     script = {"args": ["test", "-e", "/"], "timeout": "10s"}
-    found = plan(checks=[HTTP, script, {"tcp": "h:1"}, script])
-    warns = f"test -e /{WARNING_IS_SUCCESS}"
-    assert found.check == f"http://h/x && tcp:h:1 && cmd:({warns}) && ({warns})"
+    planned = plan(checks=[HTTP, script, {"tcp": "h:1"}, script])
+    tolerant_script = f"test -e /{WARNING_IS_SUCCESS}"
+    assert planned.check == f"http://h/x && tcp:h:1 && cmd:({tolerant_script}) && ({tolerant_script})"
 
 
-def test_another_request_than_a_plain_get():
-    """curl makes it."""
+def test_a_request_other_than_a_plain_get_uses_curl():
     check = {**HTTP, "header": {"Host": ["a b"]}, "method": "POST", "body": "@x", "tls_skip_verify": True}
     words = shlex.split(plan(check=check).check.removeprefix("cmd:"))
     assert words[-5:] == ["--insecure", "--header=Host: a b", "--request=POST", "--data-raw=@x", "http://h/x"]
 
 
-def test_how_often_a_check_is_made():
-    often = {"Interval": "10s", "success_before_passing": 3, "failures_before_critical": 0}
-    found = plan(check={**HTTP, **often, "tls_skip_verify": True})
-    assert (found.policy.interval_s, found.policy.rise, found.policy.fall) == (10, 3, 1)
-    assert not found.verify_check
+def test_interval_and_thresholds_of_a_check():
+    timing = {"Interval": "10s", "success_before_passing": 3, "failures_before_critical": 0}
+    planned = plan(check={**HTTP, **timing, "tls_skip_verify": True})
+    assert (planned.policy.interval_s, planned.policy.rise, planned.policy.fall) == (10, 3, 1)
+    assert not planned.verify_check
 
 
 @pytest.mark.parametrize(("status", "expected"), [(0, 0), (1, 0), (2, 2), (127, 127)])
 @pytest.mark.parametrize("kind", ["args", "script"])
-def test_a_script_that_warns_has_succeeded(kind, status, expected):
+def test_a_script_that_exits_with_a_warning_counts_as_passing(kind, status, expected):
     script = f"echo 'a  b'; exit {status}"
-    found = plan(check={kind: ["sh", "-c", script] if kind == "args" else script})
-    ended = subprocess.run(["/bin/sh", "-c", found.check.removeprefix("cmd:")], capture_output=True)
-    assert (ended.returncode, ended.stdout, found.check_timeout_s) == (expected, b"a  b\n", 30)
+    planned = plan(check={kind: ["sh", "-c", script] if kind == "args" else script})
+    result = subprocess.run(["/bin/sh", "-c", planned.check.removeprefix("cmd:")], capture_output=True)
+    assert (result.returncode, result.stdout, planned.check_timeout_s) == (expected, b"a  b\n", 30)
 
 
-def test_a_service():
+def test_service_fields_are_mapped_to_the_instance():
     routed = {"weights": {"passing": 5, "warning": 1}, "locality": {"region": "r", "zone": "z"}}
     without_effect = {"meta": {"x": "y"}, "enable_tag_override": False, "namespace": "default", "kind": ""}
-    found = plan(id="w1", address="fd00::1", tags=["a", "b"], **routed, **without_effect)
-    instance = found.instance
-    assert (instance.service, instance.address, found.check) == ("web", "[fd00::1]:80", "none")
+    planned = plan(id="w1", address="fd00::1", tags=["a", "b"], **routed, **without_effect)
+    instance = planned.instance
+    assert (instance.service, instance.address, planned.check) == ("web", "[fd00::1]:80", "none")
     assert (instance.tags, instance.weight, instance.zone) == (("a", "b"), 5, "z")
-    assert instance.id == plan(address="fd00::1").instance.id, "Consul's id is unique on one machine only"
+    assert instance.id == plan(address="fd00::1").instance.id, "a Consul ID is unique only within one host"
 
 
 @pytest.mark.parametrize(
@@ -89,7 +88,7 @@ def test_a_service():
         if isinstance(rule, Refused)
     ],
 )
-def test_what_cannot_be_the_same_is_refused_by_name(block, name):
+def test_unsupported_fields_are_rejected_by_name(block, name):
     with pytest.raises(InvalidServiceFile, match=f": {name}: "):
         read(**({name: "x"} if block == "service" else {"check": {**HTTP, name: "x"}}))
 
@@ -121,11 +120,11 @@ def test_mistakes(service, mistake):
 
 
 def hcl(text):
-    return [plan_of(found, Settings(), {}) for found in read_services(text.encode(), is_hcl=True)]
+    return [plan_of(service, Settings(), {}) for service in read_services(text.encode(), is_hcl=True)]
 
 
 def test_hcl():
-    (found,) = hcl(
+    (planned,) = hcl(
         """
 # a comment
 service {
@@ -142,21 +141,28 @@ service {
 }
 """
     )
-    same = plan(
+    from_json = plan(
         tags=["a", "b"], weights={"passing": 3}, check={"args": ["sh", "-c", 'echo "a"'], "interval": "5s"}
     )
-    assert (found.instance, found.check, found.policy) == (same.instance, same.check, same.policy)
+    assert (planned.instance, planned.check, planned.policy) == (
+        from_json.instance,
+        from_json.check,
+        from_json.policy,
+    )
 
 
 def test_several_services_and_settings_of_the_agent_itself():
-    """/etc/consul.d has both, as Debian's package and most guides make it."""
+    """With Debian's package and most guides, /etc/consul.d holds both services and agent settings."""
     agent = 'datacenter = "dc1"\ndata_dir = "/opt/consul"\nui_config {\n  enabled = true\n}\n'
     block = 'services {\n name = "%s"\n port = 80\n}\n'
     assert hcl(agent) == []
-    assert [found.instance.service for found in hcl(agent + block % "a" + block % "b")] == ["a", "b"]
+    assert [service_entry.instance.service for service_entry in hcl(agent + block % "a" + block % "b")] == [
+        "a",
+        "b",
+    ]
     text = '{"enable_script_checks": true, "service": {"name": "web", "port": 80}}'
-    (found,) = read_services(text.encode("utf-8-sig"), is_json=True)  # with a byte order mark
-    assert found.service == "web"
+    (service_entry,) = read_services(text.encode("utf-8-sig"), is_json=True)  # with a byte order mark
+    assert service_entry.service == "web"
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""From the JSON of a Docker engine to the instances that are announced."""
+"""How a Docker engine's container descriptions and events become announced instances."""
 
 import contextlib
 import tracemalloc
@@ -12,7 +12,7 @@ from tests.support.fixtures.docker import HOST, containers_with, document, event
 
 
 @pytest.mark.parametrize(
-    ("said", "address"),
+    ("fields", "address"),
     [
         ({}, "172.18.0.2:80"),
         ({"ports": published("::", "0.0.0.0")}, "10.0.0.5:8080"),
@@ -23,12 +23,12 @@ from tests.support.fixtures.docker import HOST, containers_with, document, event
         ({"networks": {"six": {"IPAddress": "", "GlobalIPv6Address": "fd00::2"}}}, "[fd00::2]:80"),
     ],
 )
-def test_address_of_a_container(said, address):
-    assert states(containers_with(document(**said))) == {address: State.READY}
+def test_address_of_a_container(fields, address):
+    assert states(containers_with(document(**fields))) == {address: State.READY}
 
 
 @pytest.mark.parametrize(
-    ("said", "text"),
+    ("fields", "text"),
     [
         ({"exposed": {"80/tcp": {}, "81/tcp": {}}}, "it exposes 2 ports: set the label kvstore.port"),
         ({"exposed": {"80/udp": {}}, "ports": {}}, "it exposes no port: set the label kvstore.port"),
@@ -44,19 +44,21 @@ def test_address_of_a_container(said, address):
         (labelled(check="cmd:true"), "kvstore.check: 'cmd:true' would run outside the container"),
     ],
 )
-def test_invalid_container_is_reported_and_affects_no_other(said, text):
+def test_invalid_container_is_reported_and_affects_no_other(fields, text):
     good = document("b", ports=published("127.0.0.1"))
-    wanted, wrong = containers_with(document(**said), good).desired()
-    assert [one.instance.address for one in wanted.values()] == ["127.0.0.1:8080"]
-    assert text in wrong.pop("a")
-    assert wrong == {}
+    wanted, problems = containers_with(document(**fields), good).desired()
+    assert [entry.instance.address for entry in wanted.values()] == ["127.0.0.1:8080"]
+    assert text in problems.pop("a")
+    assert problems == {}
 
 
 def test_labels_are_applied_to_the_instance():
-    said = labelled(id="x", weight="7", zone="z1", tags="blue, fast,,", protocol="grpc", check="/ok")
-    (one,) = containers_with(document(**said)).desired()[0].values()
-    assert one.instance == Instance("web", "x", "172.18.0.2:80", "grpc", 7, "z1", ("blue", "fast"), name="a")
-    assert one.check == "/ok"
+    labels = labelled(id="x", weight="7", zone="z1", tags="blue, fast,,", protocol="grpc", check="/ok")
+    (entry,) = containers_with(document(**labels)).desired()[0].values()
+    assert entry.instance == Instance(
+        "web", "x", "172.18.0.2:80", "grpc", 7, "z1", ("blue", "fast"), name="a"
+    )
+    assert entry.check == "/ok"
 
 
 def test_misspelled_labels_are_reported():
@@ -89,7 +91,7 @@ FOREIGN = {"Type": "container", "Action": "start", "Actor": {"ID": "f" * 64, "At
     [
         *(([event(end)], None, False) for end in ENDS),
         *(([event("kill", signal=number)], None, False) for number in ("9", "15", "28")),
-        # Java prints its threads on SIGQUIT, 3, and goes on. Podman names no signal.
+        # Java prints a thread dump on SIGQUIT (3) and keeps running. Podman's events name no signal.
         *(([event("kill", signal=number)], State.READY, True) for number in ("1", "3", "")),
         ([event("health_status: unhealthy")], State.FAILED, False),
         ([event("health_status: unhealthy"), event("health_status: healthy")], State.READY, False),
@@ -101,7 +103,7 @@ FOREIGN = {"Type": "container", "Action": "start", "Actor": {"ID": "f" * 64, "At
 )
 def test_events_of_a_ready_container(events, state, is_inspected):
     containers = containers_with(document(stop_signal="SIGWINCH"))
-    *_, to_inspect = [containers.apply_event(one) for one in events]
+    *_, to_inspect = [containers.apply_event(engine_event) for engine_event in events]
     assert to_inspect == ("a" * 64 if is_inspected else "")
     assert list(states(containers).values()) == ([state] if state else [])
 
@@ -109,7 +111,7 @@ def test_events_of_a_ready_container(events, state, is_inspected):
 def test_stopping_container_stays_withdrawn_until_its_next_start():
     containers = containers_with(document())
     containers.apply_event(event("kill", signal="15"))
-    # A new list of containers still has it.
+    # The engine still lists the container while it stops.
     containers.apply_description("a" * 64, document(), containers.version("a" * 64))
     assert states(containers) == {}
     containers.apply_event(event("start"))
@@ -120,45 +122,48 @@ def test_stopping_container_stays_withdrawn_until_its_next_start():
 def test_inspection_from_before_an_event_is_ignored():
     containers = Containers(Site(HOST))
     assert containers.apply_event(event("start")) == "a" * 64
-    asked_at = containers.version("a" * 64)
+    version_at_request = containers.version("a" * 64)
     containers.apply_event(event("die"))
-    assert not containers.apply_description("a" * 64, document(), asked_at)
+    assert not containers.apply_description("a" * 64, document(), version_at_request)
     assert states(containers) == {}
 
 
-def sharing(**said):
-    """A container without a network of its own: it uses that of "vpn"."""
-    containers, one = Containers(Site(HOST)), document(mode=f"container:{'v' * 64}", networks={}, ports={})
-    vpn = document("vpn", id="v" * 64, exposed={"1/tcp": {}}, **said)
-    assert containers.apply_description(one["Id"], one, containers.version(one["Id"]), vpn)
+def sharing_vpn_network(**vpn_fields):
+    """Returns Containers with one container that uses the network of the container "vpn"."""
+    containers, container = (
+        Containers(Site(HOST)),
+        document(mode=f"container:{'v' * 64}", networks={}, ports={}),
+    )
+    vpn = document("vpn", id="v" * 64, exposed={"1/tcp": {}}, **vpn_fields)
+    assert containers.apply_description(container["Id"], container, containers.version(container["Id"]), vpn)
     return containers
 
 
-def test_container_in_the_network_of_another_is_reached_there():
+def test_container_in_the_network_of_another_has_that_address():
     """As with `network_mode: service:vpn`."""
-    assert list(states(sharing())) == ["172.18.0.2:80"]
-    assert list(states(sharing(ports=published("0.0.0.0")))) == ["10.0.0.5:8080"]
-    assert list(states(sharing(mode="host"))) == ["10.0.0.5:80"]
+    assert list(states(sharing_vpn_network())) == ["172.18.0.2:80"]
+    assert list(states(sharing_vpn_network(ports=published("0.0.0.0")))) == ["10.0.0.5:8080"]
+    assert list(states(sharing_vpn_network(mode="host"))) == ["10.0.0.5:80"]
 
 
-def test_container_is_inspected_when_the_other_one_s_network_changes():
-    containers = sharing()
-    theirs = event("disconnect", kind="network", container="v" * 64)
-    for change in (event("die", "v"), event("start", "v"), theirs):
+def test_container_is_inspected_when_the_network_that_it_shares_changes():
+    containers = sharing_vpn_network()
+    vpn_disconnect = event("disconnect", kind="network", container="v" * 64)
+    for change in (event("die", "v"), event("start", "v"), vpn_disconnect):
         assert containers.sharing_network(change) == ["a" * 64]
     assert containers.sharing_network(event("exec_create", "v")) == []
     assert containers.sharing_network({}) == []
-    _, wrong = sharing(state={"StartedAt": "2026-01-31T12:00:00.123456789Z"}).desired()
-    assert wrong == {"a": "the container whose network it uses was restarted: restart this container too"}
+    _, problems = sharing_vpn_network(state={"StartedAt": "2026-01-31T12:00:00.123456789Z"}).desired()
+    assert problems == {"a": "the container whose network it uses was restarted: restart this container too"}
 
 
 def test_older_container_keeps_a_shared_instance_name():
-    same = labelled(id="x")
-    newer = document("a", **same, created="2026-01-31T12:00:01Z", ports=published("127.0.0.1", port="1"))
-    containers = containers_with(newer, document("b", **same, ports=published("127.0.0.1", port="2")))
-    wanted, wrong = containers.desired()
-    assert [one.instance.address for one in wanted.values()] == ["127.0.0.1:2"]
-    assert wrong == {"a": "web/x is already container b; set another name with the label kvstore.id"}
+    same_id = labelled(id="x")
+    newer = document("a", **same_id, created="2026-01-31T12:00:01Z", ports=published("127.0.0.1", port="1"))
+    containers = containers_with(newer, document("b", **same_id, ports=published("127.0.0.1", port="2")))
+    wanted, problems = containers.desired()
+    assert [entry.instance.address for entry in wanted.values()] == ["127.0.0.1:2"]
+    assert problems == {"a": "web/x is already container b; set another name with the label kvstore.id"}
     containers.apply_event(event("die", "b"))
     assert list(states(containers)) == ["127.0.0.1:1"]
 
@@ -166,7 +171,7 @@ def test_older_container_keeps_a_shared_instance_name():
 def test_containers_missing_in_a_list_are_removed():
     containers = containers_with(document("a", **labelled(id="a")), document("b", **labelled(id="b")))
     containers.remove_all_but(["b" * 64])
-    assert [one.instance.id for one in containers.desired()[0].values()] == ["b"]
+    assert [entry.instance.id for entry in containers.desired()[0].values()] == ["b"]
 
 
 def test_memory_for_removed_containers_is_bounded():
@@ -175,10 +180,11 @@ def test_memory_for_removed_containers_is_bounded():
     try:
         for number in range(16_000):
             containers.apply_event({**event("die"), "Actor": {"ID": str(number), "Attributes": {}}})
-        held, _ = tracemalloc.get_traced_memory()
+        retained_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert held < 1 << 20  # 4,096 entries take less than half of that, all of them more
+    # The 4,096 entries that are kept need under 0.5 MiB; all would exceed 1 MiB.
+    assert retained_bytes < 1 << 20
 
 
 def test_malformed_description_is_reported():
@@ -189,16 +195,16 @@ def test_malformed_description_is_reported():
     }
 
 
-def with_a_strange_part(value, strange):
-    """The value, each time with another part of it replaced."""
+def variants_with(value, strange):
+    """Yields copies of `value`, each with a different part replaced by `strange`."""
     yield strange
     for name, part in value.items() if isinstance(value, dict) else ():
-        for other in with_a_strange_part(part, strange):
+        for other in variants_with(part, strange):
             yield value | {name: other}
 
 
 @pytest.mark.parametrize("strange", [None, 1, "x", "", [], ["x"], {}, {"x": 1}])
 def test_strange_descriptions_raise_only_value_error(strange):
-    for said in with_a_strange_part(document(ports=published("10.0.0.1"), state={"Health": {}}), strange):
+    for description in variants_with(document(ports=published("10.0.0.1"), state={"Health": {}}), strange):
         with contextlib.suppress(ValueError):
-            read_container(said)
+            read_container(description)

@@ -1,4 +1,4 @@
-"""Following an engine's API over a real connection, with a small server in the engine's place."""
+"""Watching a fake Docker engine's API over a real connection."""
 
 import asyncio
 import ssl
@@ -19,7 +19,7 @@ from tools.launcher.waiting import until
 @pytest.mark.parametrize(
     "variables", [{"SSL_CERT_FILE": "{}/ca.pem"}, {"DOCKER_TLS_VERIFY": "1", "DOCKER_CERT_PATH": "{}"}]
 )
-async def test_the_engine_s_certificate_is_for_its_host(tmp_path, monkeypatch, caplog, variables):
+async def test_the_engine_certificate_must_name_its_host(tmp_path, monkeypatch, caplog, variables):
     authority = Authority(tmp_path)
     pair = authority.issue("cert", cn="localhost", hosts=())
     pair.key.rename(tmp_path / "key.pem")
@@ -36,7 +36,7 @@ async def test_the_engine_s_certificate_is_for_its_host(tmp_path, monkeypatch, c
 
 
 async def test_request_to_a_silent_engine_is_repeated(caplog):
-    """One that is cut off does not end the connection, and its events would be missed for ever."""
+    """If the network drops the connection silently, it never closes, and all further events would be missed."""
     silent, containers = SilentEngine(), Containers(Site("10.0.0.5"))
     async with http_server(silent.handle) as address:
         engine = Engine(f"tcp://{address}", containers, lambda: None, silence_s=0.05)

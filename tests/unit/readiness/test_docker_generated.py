@@ -1,4 +1,5 @@
-"""Generated histories of two engines: a ready instance leads to its own serving container from every host."""
+"""Generated histories of two Docker engines. Invariant: from every host, the address of a ready instance reaches the
+instance's own serving container."""
 
 import random
 from dataclasses import dataclass
@@ -31,7 +32,7 @@ class Modelled:
     kind: str
     place: str
     stop_signal: str
-    slot: int = 0  # 0: it is not running
+    slot: int = 0  # 0 if the container is not running
     runs: int = 0
     is_paused: bool = False
     is_stopping: bool = False
@@ -44,7 +45,7 @@ class Modelled:
 
     def describe(self, host):
         port = str(8000 + self.slot)
-        said = {
+        fields = {
             "published": {"ports": published("0.0.0.0", "::", port=port)},
             "published twice": {"ports": published("127.0.0.1", HOSTS[host], port=port)},
             "loopback": {"ports": published("127.0.0.1", port=port)},
@@ -54,22 +55,25 @@ class Modelled:
             "named bridge": labelled(network="front"),
             "none": {"mode": "none", "networks": {}},
         }.get(self.place, {})
-        said = {"networks": {"front": {"IPAddress": f"172.18.0.{self.slot + 1}"}}} | said
+        fields = {"networks": {"front": {"IPAddress": f"172.18.0.{self.slot + 1}"}}} | fields
         state = {
             "Running": bool(self.slot),
             "Paused": self.is_paused,
             "StartedAt": f"{2000 + self.runs}-01-01T00:00:00Z",
         }
-        one = document(self.name, id=self.id, state=state, stop_signal=self.stop_signal, **said)
+        description = document(self.name, id=self.id, state=state, stop_signal=self.stop_signal, **fields)
         if self.kind == "one-off":
-            one["Config"]["Labels"]["com.docker.compose.oneoff"] = "True"
+            description["Config"]["Labels"]["com.docker.compose.oneoff"] = "True"
         elif self.kind == "build":
-            one["Config"]["Image"], one["HostConfig"]["LogConfig"] = "sha256:0", {"Type": "none"}
+            description["Config"]["Image"], description["HostConfig"]["LogConfig"] = (
+                "sha256:0",
+                {"Type": "none"},
+            )
         elif self.kind == "announcer":
-            one["Config"]["Cmd"] = ["sh", "-c", "kvctl --debug announce docker"]
+            description["Config"]["Cmd"] = ["sh", "-c", "kvctl --debug announce docker"]
         elif self.kind == "opted out":
-            one["Config"]["Labels"]["kvstore.service"] = ""
-        return one
+            description["Config"]["Labels"]["kvstore.service"] = ""
+        return description
 
 
 class ModelledEngine:
@@ -78,40 +82,50 @@ class ModelledEngine:
         self.containers = Containers(Site(name=host, store_addresses=(HOSTS["alpha"],)))
         self.containers.site.set_networks(NETWORKS)
         self.existing = {}
-        self.inspections = []  # responses that are on their way: container ID, description, version
+        self.inspections = []  # pending responses: (container ID, description, version)
 
     def change(self):
         rng = self.rng
         name = f"web-{rng.randrange(4)}"
         if name not in self.existing:
-            traits = (rng.choice(each) for each in (KINDS, PLACES, list(STOP_SIGNALS)))
+            traits = (rng.choice(choices) for choices in (KINDS, PLACES, list(STOP_SIGNALS)))
             self.existing[name] = Modelled(f"{rng.getrandbits(256):064x}", name, *traits)
-        one = self.existing[name]
-        action = rng.choice(["kill", "reload", "die", "pause"] if one.slot else ["start", "start", "destroy"])
+        container = self.existing[name]
+        action = rng.choice(
+            ["kill", "reload", "die", "pause"] if container.slot else ["start", "start", "destroy"]
+        )
         number = ""
         if action == "start":
-            one.slot = min(set(range(1, 6)) - {each.slot for each in self.existing.values()})
-            one.runs += 1
+            container.slot = min(set(range(1, 6)) - {other.slot for other in self.existing.values()})
+            container.runs += 1
         elif action == "die":
-            one.slot, one.is_paused, one.is_stopping = 0, False, False
+            container.slot, container.is_paused, container.is_stopping = 0, False, False
         elif action == "pause":
-            action, one.is_paused = "unpause" if one.is_paused else "pause", not one.is_paused
+            action, container.is_paused = (
+                "unpause" if container.is_paused else "pause",
+                not container.is_paused,
+            )
         elif action == "kill":
-            number, one.is_stopping = STOP_SIGNALS[one.stop_signal], True
+            number, container.is_stopping = STOP_SIGNALS[container.stop_signal], True
         elif action == "reload":
             action, number = "kill", "1"
         else:
             del self.existing[name]
         sent = event(action, signal=number)
-        sent["Actor"]["ID"] = one.id
+        sent["Actor"]["ID"] = container.id
         if self.containers.apply_event(sent):
-            self.inspect(one.id)
+            self.inspect(container.id)
 
     def inspect(self, container_id):
-        found = next(
-            (one.describe(self.host) for one in self.existing.values() if one.id == container_id), None
+        description = next(
+            (
+                container.describe(self.host)
+                for container in self.existing.values()
+                if container.id == container_id
+            ),
+            None,
         )
-        self.inspections.append((container_id, found, self.containers.version(container_id)))
+        self.inspections.append((container_id, description, self.containers.version(container_id)))
 
     def deliver(self):
         response = self.inspections.pop(self.rng.randrange(len(self.inspections)))
@@ -119,21 +133,25 @@ class ModelledEngine:
             self.inspect(response[0])
 
     def ready(self):
-        instances = (one.instance for one in self.containers.desired()[0].values())
+        instances = (entry.instance for entry in self.containers.desired()[0].values())
         return {
-            (one.id, one.name, HOSTS[self.host] + one.address if one.address[0] == ":" else one.address)
-            for one in instances
-            if one.is_ready
+            (
+                instance.id,
+                instance.name,
+                HOSTS[self.host] + instance.address if instance.address[0] == ":" else instance.address,
+            )
+            for instance in instances
+            if instance.is_ready
         }
 
     def serving(self):
         return {
-            (f"{self.host}:{one.name}", one.name, one.address(self.host))
-            for one in self.existing.values()
-            if one.kind == "server"
-            and one.slot
-            and not (one.is_paused or one.is_stopping)
-            and one.address(self.host)
+            (f"{self.host}:{container.name}", container.name, container.address(self.host))
+            for container in self.existing.values()
+            if container.kind == "server"
+            and container.slot
+            and not (container.is_paused or container.is_stopping)
+            and container.address(self.host)
         }
 
 
@@ -151,7 +169,7 @@ def test_ready_instances_are_the_serving_containers(seed):
         assert engine.inspections or engine.ready() == engine.serving()
 
 
-def test_restart_while_the_engine_was_unreachable_ends_the_stop():
+def test_restart_during_an_engine_outage_clears_the_stopping_state():
     containers = containers_with(document())
     containers.apply_event(event("kill", signal="15"))
     containers.remove_all_but(["a" * 64])
@@ -173,8 +191,8 @@ def test_bridge_address_is_used_if_the_store_is_local(site, is_ready):
     containers = containers_with(document())
     containers.site = Site(**site)
     containers.site.set_networks(NETWORKS)
-    (one,) = containers.desired()[0].values()
-    assert one.instance.is_ready == is_ready
+    (entry,) = containers.desired()[0].values()
+    assert entry.instance.is_ready == is_ready
 
 
 @pytest.mark.parametrize(
@@ -188,10 +206,10 @@ def test_bridge_address_is_used_if_the_store_is_local(site, is_ready):
     ],
 )
 def test_check_decides_until_the_healthcheck_has_a_result(health, check, ports, state):
-    one = document(state={"Health": {"Status": health}}, ports=ports, **labelled(check=check))
-    assert list(states(containers_with(one)).values()) == [state]
+    description = document(state={"Health": {"Status": health}}, ports=ports, **labelled(check=check))
+    assert list(states(containers_with(description)).values()) == [state]
 
 
 def test_long_names_give_distinct_valid_ids():
     ids = {Site(name="_host 1").instance_id("x" * 200 + end) for end in "ab"}
-    assert [(len(each), each[:7]) for each in ids] == [(128, "host1:x")] * 2
+    assert [(len(instance_id), instance_id[:7]) for instance_id in ids] == [(128, "host1:x")] * 2

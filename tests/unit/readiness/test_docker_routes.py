@@ -8,17 +8,17 @@ from kvstore.services.readiness.docker.labels import service_of_route, unknown_l
 from kvstore.shared.routes import NAME, parse_route
 from tests.support.fixtures.docker import containers_with, document, event
 
-TWO = {"route": "shop.example", "port": "80", "admin.v1.port": "81", "zone": "z1", "check": "/up"}
+TWO_SERVICES = {"route": "shop.example", "port": "80", "admin.v1.port": "81", "zone": "z1", "check": "/up"}
 
 
 def container(labels):
-    made = document()
-    made["Config"]["Labels"] = {f"kvstore.{name}": value for name, value in labels.items()}
-    return made
+    description = document()
+    description["Config"]["Labels"] = {f"kvstore.{name}": value for name, value in labels.items()}
+    return description
 
 
 def services(containers):
-    return {one.instance.service: one for one in containers.desired()[0].values()}
+    return {entry.instance.service: entry for entry in containers.desired()[0].values()}
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def services(containers):
 )
 def test_services_and_their_routes(labels, expected):
     containers = containers_with(container(labels))
-    assert {name: one.instance.routes for name, one in services(containers).items()} == expected
+    assert {name: entry.instance.routes for name, entry in services(containers).items()} == expected
     assert containers.desired()[1] == {}
 
 
@@ -59,13 +59,13 @@ def test_different_routes_get_different_valid_names(routes):
 
 
 def test_named_service_inherits_only_the_labels_of_the_whole_container():
-    admin = services(containers_with(container(TWO)))["admin.v1"]
+    admin = services(containers_with(container(TWO_SERVICES)))["admin.v1"]
     assert (admin.instance.address, admin.instance.zone) == ("172.18.0.2:81", "z1")
     assert (admin.instance.routes, admin.check) == ((), "")
 
 
 def test_invalid_service_does_not_affect_the_others():
-    containers = containers_with(container({**TWO, "admin.v1.route": "a b"}))
+    containers = containers_with(container({**TWO_SERVICES, "admin.v1.route": "a b"}))
     assert list(services(containers)) == ["shop.example"]
     assert (
         "kvstore.admin.v1.route: 'a b' is not a route"
@@ -74,30 +74,32 @@ def test_invalid_service_does_not_affect_the_others():
 
 
 def test_events_apply_to_every_service():
-    made = container(TWO)
-    containers = containers_with(made)
+    description = container(TWO_SERVICES)
+    containers = containers_with(description)
     start, kill = event("start"), event("kill", signal="15")
-    start["Actor"]["Attributes"] = made["Config"]["Labels"]
-    kill["Actor"]["Attributes"] = {**made["Config"]["Labels"], "signal": "15"}
-    assert containers.apply_event(start) == made["Id"]
+    start["Actor"]["Attributes"] = description["Config"]["Labels"]
+    kill["Actor"]["Attributes"] = {**description["Config"]["Labels"], "signal": "15"}
+    assert containers.apply_event(start) == description["Id"]
     assert len(services(containers)) == 2
     containers.apply_event(kill)
-    containers.apply_description(made["Id"], made, containers.version(made["Id"]))
+    containers.apply_description(description["Id"], description, containers.version(description["Id"]))
     assert services(containers) == {}
 
 
 def test_services_inherited_from_an_image_with_another_command_are_checked():
-    made, containers = container({"route": "shop.example", "admin.port": "81"}), containers_with()
+    description, containers = container({"route": "shop.example", "admin.port": "81"}), containers_with()
     image = {"Config": {"Cmd": ["serve"], "Labels": {"kvstore.route": "shop.example"}}}
-    containers.apply_description(made["Id"], made, 0, image=image)
-    assert {name: one.check for name, one in services(containers).items()} == {
+    containers.apply_description(description["Id"], description, 0, image=image)
+    assert {name: entry.check for name, entry in services(containers).items()} == {
         "shop.example": "tcp",
         "admin": "",
     }
 
 
 def test_labels_without_effect_are_reported():
-    assert unknown_label_lines(container({**TWO, "b.prot": "1", "c.check": "/"})["Config"]["Labels"]) == [
+    assert unknown_label_lines(
+        container({**TWO_SERVICES, "b.prot": "1", "c.check": "/"})["Config"]["Labels"]
+    ) == [
         "label kvstore.b.prot has no effect; did you mean kvstore.b.port?",
         "label kvstore.c.check has no effect without kvstore.c.port or kvstore.c.route",
     ]

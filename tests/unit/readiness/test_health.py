@@ -8,8 +8,9 @@ from kvstore.services.readiness.checks.health import CheckPolicy, Health
 from kvstore.shared.instance import State
 
 
-def played(policy, results):
-    """The states after each result, as letters, at intervals of a second: + for a check that succeeds."""
+def states_after(policy, results):
+    """Records one result per second ("+" passes, "-" fails). Returns the state after each result as a letter: S for
+    starting, R for ready and F for failed."""
     health = Health(policy, now=0.0)
     states = []
     for at, result in enumerate(results):
@@ -29,10 +30,10 @@ def played(policy, results):
     ],
 )
 def test_successes_and_failures_in_a_row_decide(policy, results, states):
-    assert played(policy, results) == states
+    assert states_after(policy, results) == states
 
 
-def test_ready_at_once_and_how_long_it_took():
+def test_first_success_makes_ready_and_records_the_time_taken():
     health = Health(CheckPolicy(fall=1), now=10.0)
     assert health.next_probe_at == 10.0
     health.record(False, 10.0)
@@ -63,7 +64,7 @@ def test_invalid_policies_are_refused(wrong):
 
 
 def flip(health, at):
-    """Becomes ready at `at`, and fails 0.1 s later. Returns for how many seconds it is then held."""
+    """Makes the instance ready at `at` and fail 0.1 s later. Returns the resulting hold time in seconds."""
     assert health.record(True, at)
     assert health.record(False, at + 0.1)
     if health.held_s:
@@ -74,7 +75,7 @@ def flip(health, at):
 @pytest.mark.parametrize(
     ("policy", "flips"),
     [
-        (  # the last one was away, not ready, for a long time
+        (  # a long time in the failed state, before second 100, does not reset the hold
             CheckPolicy(fall=1, max_flips=2, flip_window_s=10.0, hold_s=1.0, max_hold_s=3.0),
             {1: 0, 2: 0, 3: 1, 5: 2, 8: 3, 12: 3, 100: 3},
         ),
@@ -83,11 +84,12 @@ def flip(health, at):
     ],
 )
 def test_flapping_holds_the_instance_for_growing_times(policy, flips):
+    """`flips` maps the time of each flip to the expected hold time, both in seconds."""
     health = Health(policy, now=0.0)
     assert {at: flip(health, float(at)) for at in flips} == flips
 
 
-def test_a_whole_window_ready_is_a_fresh_start():
+def test_staying_ready_for_a_whole_window_resets_the_hold():
     health = Health(CheckPolicy(fall=1, max_flips=1, flip_window_s=10.0, hold_s=1.0), now=0.0)
     assert [flip(health, at) for at in (0.0, 1.0)] == [0.0, 1.0]
     health.record(True, 10.0)

@@ -1,4 +1,4 @@
-"""The stored form of an instance: what is written, accepted and refused. Tables of instances, and Traefik's keys."""
+"""The stored format of an instance and its validation, instance tables, and the keys written for Traefik."""
 
 import json
 from dataclasses import replace
@@ -32,6 +32,7 @@ WEB = Instance(
 
 
 def document(**changes):
+    """Returns the stored JSON of WEB with these changes. The value `...` removes a field."""
     fields = {**json.loads(encode(WEB)), **changes}
     return json.dumps({name: value for name, value in fields.items() if value is not ...}).encode()
 
@@ -54,9 +55,9 @@ def test_optional_fields_are_stored_only_if_set():
 
 
 def test_unknown_fields_are_ignored_and_an_unknown_state_is_not_ready():
-    read = decode(WEB.key, document(version=7, colour="green", zone=..., weight=..., state="warming"))
-    assert (read.address, read.zone, read.weight) == ("10.0.0.5:8080", "", 100)
-    assert (read.state, read.is_ready) == (State.UNKNOWN, False)
+    decoded = decode(WEB.key, document(version=7, colour="green", zone=..., weight=..., state="warming"))
+    assert (decoded.address, decoded.zone, decoded.weight) == ("10.0.0.5:8080", "", 100)
+    assert (decoded.state, decoded.is_ready) == (State.UNKNOWN, False)
 
 
 @pytest.mark.parametrize(
@@ -95,7 +96,7 @@ def test_arbitrary_bytes_raise_only_invalid_instance(value):
         ("web-1.internal:65535", ("web-1.internal", 65535), "web-1.internal:65535"),
     ],
 )
-def test_addresses_and_the_ids_made_of_them(address, parts, name):
+def test_addresses_and_their_default_ids(address, parts, name):
     assert split_address(address) == parts
     assert check_name("id", default_id(address)) == name
 
@@ -113,7 +114,7 @@ def test_impossible_addresses(address):
 
 @pytest.mark.parametrize("address", ["[fe80::1%eth0]:80", "[fe80::1]:80", "[2001:db8::1%2]:80"])
 def test_machine_local_addresses_are_refused(address):
-    """RFC 4007, 6: a zone index is the machine's own."""
+    """A link-local address and its zone index are meaningful only on their own link and host (RFC 4007, section 6)."""
     with pytest.raises(InvalidInstance, match="other machines cannot use a link-local address"):
         encode(replace(WEB, address=address))
 
@@ -155,7 +156,7 @@ DRAIN, UNDO = Item(drain_key(WEB.key), drain_value(0)), Item(drain_key(WEB.key),
 def test_drain_lasts_until_it_is_undone(items, state):
     instances = InstanceTable()
     instances.apply(items)
-    assert [one.state.value for _, one in instances] == [state] * (state != "absent")
+    assert [instance.state.value for _, instance in instances] == [state] * (state != "absent")
     assert instances.absent == [WEB.key] * (state == "absent")
 
 
@@ -172,12 +173,15 @@ def test_an_instance_may_be_called_drain():
     assert drained_key(b"/kvstore/services/web/drain/drain") == b"/kvstore/services/web/drain"
 
 
-def test_keys_of_an_instance_and_of_all():
-    one = Instance(service="web", id="a", address="[::1]:80", protocol="h2c", weight=7)
-    at = "traefik/http/services/web/loadbalancer"
-    assert server_keys(one) == {f"{at}/servers/a/url": "h2c://[::1]:80", f"{at}/servers/a/weight": "7"}
+def test_traefik_keys_of_an_instance_and_of_its_service():
+    instance = Instance(service="web", id="a", address="[::1]:80", protocol="h2c", weight=7)
+    balancer = "traefik/http/services/web/loadbalancer"
+    assert server_keys(instance) == {
+        f"{balancer}/servers/a/url": "h2c://[::1]:80",
+        f"{balancer}/servers/a/weight": "7",
+    }
     assert shared_keys("web", Route("Host(`w`)", ("in", "out"))) == {
-        f"{at}/passhostheader": "true",
+        f"{balancer}/passhostheader": "true",
         "traefik/http/routers/web/rule": "Host(`w`)",
         "traefik/http/routers/web/service": "web",
         "traefik/http/routers/web/middlewares/99": "web-retry",

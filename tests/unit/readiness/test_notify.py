@@ -1,4 +1,4 @@
-"""The sd_notify messages of the command, which tell whether it is ready, and those to systemd."""
+"""The sd_notify messages that a command sends to report readiness, and the messages passed on to systemd."""
 
 import asyncio
 import logging
@@ -16,7 +16,7 @@ from kvstore.shared.instance import State
 from tools.launcher.waiting import until
 
 
-def said(*messages, watchdog_s=0.0):
+def state_after(*messages, watchdog_s=0.0):
     state = NotifyState(watchdog_s)
     for at, message in messages:
         state.apply(message, at)
@@ -24,7 +24,7 @@ def said(*messages, watchdog_s=0.0):
 
 
 NOT_YET = "the command has not sent READY=1 to NOTIFY_SOCKET yet (sd_notify)"
-RELOADING = b"RELOADING=1\nMONOTONIC_USEC=5"  # sd_notify(3) says nothing of not serving meanwhile
+RELOADING = b"RELOADING=1\nMONOTONIC_USEC=5"  # in sd_notify(3), a service keeps serving while it reloads
 
 
 @pytest.mark.parametrize(
@@ -38,12 +38,12 @@ RELOADING = b"RELOADING=1\nMONOTONIC_USEC=5"  # sd_notify(3) says nothing of not
         ([RELOADING], NOT_YET),
     ],
 )
-def test_messages_that_decide(messages, reason):
-    assert said(*((1.0, message) for message in messages)).reason(1.0) == reason
+def test_messages_determine_readiness(messages, reason):
+    assert state_after(*((1.0, message) for message in messages)).reason(1.0) == reason
 
 
 def test_late_watchdog_message_makes_unready():
-    state = said((1.0, b"READY=1"), watchdog_s=5.0)
+    state = state_after((1.0, b"READY=1"), watchdog_s=5.0)
     assert (state.reason(5.9), state.deadline) == ("", 6.0)
     assert state.reason(6.0) == "no WATCHDOG=1 for 5 s"
     state.apply(b"WATCHDOG=1", 7.0)
@@ -55,37 +55,37 @@ def test_late_watchdog_message_makes_unready():
 
 
 def test_a_command_may_set_its_own_watchdog():
-    state = said((1.0, b"READY=1\nWATCHDOG_USEC=500000"))
+    state = state_after((1.0, b"READY=1\nWATCHDOG_USEC=500000"))
     assert (state.reason(1.4), state.reason(1.5)) == ("", "no WATCHDOG=1 for 0.5 s")
     state.apply(b"WATCHDOG_USEC=soon", 1.6)
     assert state.watchdog_s == 0.5
 
 
 def test_watchdog_starts_when_ready():
-    assert said(watchdog_s=1.0).deadline is None
+    assert state_after(watchdog_s=1.0).deadline is None
 
 
 class CountedState(NotifyState):
-    looks = 0
+    reason_calls = 0
 
     def reason(self, now):
-        self.looks += 1
+        self.reason_calls += 1
         return super().reason(now)
 
 
-async def test_a_command_that_missed_its_watchdog_is_waited_for():
+async def test_a_missed_watchdog_does_not_cause_a_busy_loop():
     probe = NotifyProbe(watchdog_s=0.01)
     state = probe._state = CountedState(0.01)
     state.apply(b"READY=1", asyncio.get_running_loop().time())
     assert (await probe.ask()).ok
     assert (await probe.ask()).reason == "no WATCHDOG=1 for 0.01 s"
-    state.looks = 0
+    state.reason_calls = 0
     asking = asyncio.create_task(probe.ask())
     for _ in range(100):
         await asyncio.sleep(0)
     asking.cancel()
     probe.close()
-    assert state.looks == 1, "it is asked again and again, without a pause"
+    assert state.reason_calls == 1, "the probe must wait instead of polling"
 
 
 async def test_barrier_ends_when_the_messages_before_it_have_taken_effect(caplog):
@@ -105,7 +105,7 @@ async def test_barrier_ends_when_the_messages_before_it_have_taken_effect(caplog
     assert "status: warming up" in caplog.text
 
 
-async def test_messages_take_effect_at_once_and_not_while_the_command_is_held():
+async def test_messages_take_effect_immediately_unless_the_instance_is_held():
     changes = []
     probe = NotifyProbe(watchdog_s=0.0)
     policy = CheckPolicy(max_flips=1, hold_s=0.05)
@@ -121,7 +121,7 @@ async def test_messages_take_effect_at_once_and_not_while_the_command_is_held():
             await until(lambda: changes == expected, lambda: str(changes))
         command.send(b"READY=1")
         await asyncio.sleep(0.02)
-        assert changes == expected, "it flaps"
+        assert changes == expected, "the instance is held because it flaps"
         await until(lambda: changes == [*expected, "ready"], lambda: str(changes))
         task.cancel()
 
@@ -136,10 +136,10 @@ def systemd(tmp_path):
 
 def test_only_messages_about_the_service_are_forwarded(systemd):
     manager = ServiceManager({"NOTIFY_SOCKET": systemd.getsockname()})
-    manager.forward(b"MAINPID=7\nFDSTORE=1")  # about a process and descriptors that systemd does not know
+    manager.forward(b"MAINPID=7\nFDSTORE=1")  # systemd does not know this process or its descriptors
     manager.forward(b"RELOADING=1\nMONOTONIC_USEC=5\nMAINPID=7\nX_OWN=1")
     assert systemd.recv(100) == b"RELOADING=1\nMONOTONIC_USEC=5"
-    ServiceManager({}).notify(b"READY=1")  # to nobody
+    ServiceManager({}).notify(b"READY=1")  # does nothing without NOTIFY_SOCKET
 
 
 @pytest.mark.parametrize(
@@ -152,14 +152,14 @@ def test_only_messages_about_the_service_are_forwarded(systemd):
     ],
 )
 def test_watchdog_variables_apply_only_to_the_named_process(variables, watchdog_s):
-    """sd_watchdog_enabled(3), "Description": ours if WATCHDOG_PID is unset or the number of this process."""
+    """The watchdog applies if WATCHDOG_PID is unset or is this process's ID (sd_watchdog_enabled(3))."""
     manager = ServiceManager({"NOTIFY_SOCKET": "/s", "PATH": "/bin", **variables})
     assert manager.watchdog_s == watchdog_s
     assert manager.command_environment() == {"NOTIFY_SOCKET": "/s", "PATH": "/bin"}
 
 
 async def test_watchdog_messages_are_sent_twice_per_interval(systemd):
-    """sd_watchdog_enabled(3), "Description": a message every half of the time is recommended."""
+    """sd_watchdog_enabled(3) recommends a message at half of the watchdog interval."""
     manager = ServiceManager({"NOTIFY_SOCKET": systemd.getsockname(), "WATCHDOG_USEC": "20000"})
     task = asyncio.create_task(manager.keep_alive())
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""Probes against real servers on loopback: why they fail, what to change, and what a check's text may be."""
+"""Probes against real servers on loopback: failure reasons, the advice in them, and the syntax of checks."""
 
 import asyncio
 import base64
@@ -42,7 +42,7 @@ async def serving(answer, pair=None):
 
 
 async def ask(check, address=ADDRESS, *, timeout_s=5.0, verify=True, children=None):
-    """children: for checks that run a command."""
+    """Runs the check once. `children` is needed only for checks that run a command."""
     with contextlib.closing(make_probe(check, address, timeout_s, children, verify=verify)) as probe:
         return await probe.ask()
 
@@ -63,9 +63,9 @@ async def ask(check, address=ADDRESS, *, timeout_s=5.0, verify=True, children=No
 )
 async def test_http_responses_and_reasons(answer, reason):
     async with serving(answer) as (address, _):
-        found = await ask("/health", address)
-        assert not found.ok
-        assert found.reason.endswith(reason)
+        result = await ask("/health", address)
+        assert not result.ok
+        assert result.reason.endswith(reason)
 
 
 async def test_redirect_counts_as_ready_and_is_logged():
@@ -74,7 +74,7 @@ async def test_redirect_counts_as_ready_and_is_logged():
         assert await ask("/", address) == Answer(True, note=note)
 
 
-async def test_interim_answers_come_before_the_final_one():
+async def test_interim_responses_are_skipped():
     """RFC 9110, section 15.2: a client must be able to parse one or more 1xx responses before the final one."""
     hints = b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\n"
     async with serving(b"HTTP/1.1 100 Continue\r\n\r\n" + hints + OK) as (address, _):
@@ -118,9 +118,9 @@ async def test_connection_timeout_and_response_timeout_are_distinguished():
             False, f"no response within 0.1 s; {address} accepts connections"
         )
         for _ in range(3):  # with its queue full, the kernel leaves further connections unanswered
-            one = opened.enter_context(socket.socket())
-            one.setblocking(False)
-            one.connect_ex(full.getsockname())
+            client = opened.enter_context(socket.socket())
+            client.setblocking(False)
+            client.connect_ex(full.getsockname())
         assert await ask("tcp", address, timeout_s=0.1) == Answer(
             False, f"no connection to {address} within 0.1 s: a wrong address, or a firewall?"
         )
@@ -163,23 +163,23 @@ async def test_certificates(tmp_path, monkeypatch):
         )
 
 
-def test_other_failures_of_tls():
-    wanted = ssl.SSLError(1, "alert")
-    wanted.reason = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
-    assert tls_reason(wanted, "h").startswith("the server requires a client certificate")
+def test_a_required_client_certificate_is_explained():
+    error = ssl.SSLError(1, "alert")
+    error.reason = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
+    assert tls_reason(error, "h").startswith("the server requires a client certificate")
 
 
 @pytest.fixture
 async def children():
-    async with Children() as made:
-        yield made
+    async with Children() as started:
+        yield started
 
 
 HEALTH = {"": HealthCheckResponse.SERVING, "sick": HealthCheckResponse.NOT_SERVING}
 
 
-async def say_health(request, context):
-    """grpc.health.v1. The service `hang` is not answered for."""
+async def check_health(request, context):
+    """Implements grpc.health.v1.Health/Check. It does not respond for the service `hang`."""
     service = HealthCheckRequest.FromString(request).service
     if service == "hang":
         await asyncio.sleep(60)
@@ -190,7 +190,7 @@ async def say_health(request, context):
 
 async def test_grpc_health():
     server = grpc.aio.server()
-    methods = {"Check": grpc.unary_unary_rpc_method_handler(say_health)}
+    methods = {"Check": grpc.unary_unary_rpc_method_handler(check_health)}
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("grpc.health.v1.Health", methods),))
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
@@ -228,7 +228,7 @@ async def test_several_checks_all_have_to_succeed(children):
 async def test_hanging_check_command_is_killed_with_its_children(children, tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    reading = asyncio.create_task(asyncio.to_thread(pipe.read_bytes))  # until no process has it open
+    reading = asyncio.create_task(asyncio.to_thread(pipe.read_bytes))  # returns when all writers have exited
     reason = "the check command did not exit within 1 s and was killed"
     check = f"cmd:sleep 60 >{pipe} & wait"
     assert await ask(check, timeout_s=1.0, children=children) == Answer(False, reason)
@@ -245,7 +245,7 @@ def test_invalid_checks_are_refused(check):
         make_probe(check, ADDRESS, 1.0, None)
 
 
-async def test_a_check_that_breaks_is_a_failed_one():
+async def test_a_check_that_raises_counts_as_failed():
     class Broken(Probe):
         async def _ask(self):
             raise KeyError("nobody expects it")

@@ -23,18 +23,18 @@ from tools.launcher.waiting import until
 
 async def test_registration_restarts_after_an_unexpected_exception():
     """A bug in the announcer must not take the traffic away from a healthy service."""
-    again = asyncio.Event()
+    restarted = asyncio.Event()
     failures = [KeyError("unexpected")]
 
     async def prefer_leader():
         if failures:
             raise failures.pop()
-        again.set()
+        restarted.set()
         await asyncio.Event().wait()
 
     client = SimpleNamespace(caller=None, prefer_leader=prefer_leader)
     running = asyncio.create_task(Registration(client, 2000).run())
-    await asyncio.wait_for(again.wait(), 10)
+    await asyncio.wait_for(restarted.wait(), 10)
     running.cancel()
 
 
@@ -66,9 +66,8 @@ async def test_instance_stays_announced_while_a_login_waits_for_20_s(monkeypatch
             await until(lambda: leases, "the announcement after the first login")
             (before,) = (await client.get(instance.key)).kvs
             logins.clear()
-            client.caller._login.token = (
-                "lost.1"  # a restart of the member loses the token and breaks the stream
-            )
+            # Simulate a restart of the member, which loses the token and breaks the stream.
+            client.caller._login.token = "lost.1"
             registration._stream.cancel()
             await until(lambda: len(leases) > 1, "the announcement after the second login")
             (after,) = (await client.get(instance.key)).kvs
@@ -81,13 +80,15 @@ async def test_instance_stays_announced_while_a_login_waits_for_20_s(monkeypatch
 
 
 @given(st.floats(0, 1e6), st.floats(0, 1e6), st.floats(0, 0.999))
-def test_instances_of_a_process_are_renewed_together(one, other, phase):
-    """After one pause, two instances are at a multiple of the same interval, whenever they were announced."""
+def test_instances_of_a_process_are_renewed_together(first_at, second_at, phase):
+    """After one pause, both instances renew at a multiple of the same interval, whenever they were announced."""
     every_s = 0.5
-    pauses = [renewal_pause_s(every_s, now, phase) for now in (one, other)]
+    pauses = [renewal_pause_s(every_s, now, phase) for now in (first_at, second_at)]
     assert all(every_s / 10 <= pause_s <= 1.1 * every_s for pause_s in pauses)
-    turns = [(now + pause_s + phase * every_s) / every_s for now, pause_s in zip((one, other), pauses)]
-    assert all(abs(turn - round(turn)) < 1e-6 for turn in turns)
+    multiples = [
+        (now + pause_s + phase * every_s) / every_s for now, pause_s in zip((first_at, second_at), pauses)
+    ]
+    assert all(abs(multiple - round(multiple)) < 1e-6 for multiple in multiples)
 
 
 def test_instance_with_only_a_port_gets_the_host_and_a_name_from_it():

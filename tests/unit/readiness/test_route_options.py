@@ -118,7 +118,9 @@ async def test_options_survive_in_the_state_directory(tmp_path):
     saved = SavedDirectory(tmp_path / "directory.json", lambda *_: None)
     saved.update(Directory({"web": [FULL]}), {"web"})
     saved.file._write(saved.file._content())
-    SavedDirectory(tmp_path / "directory.json", lambda found, _: restored.extend(found.instances)).restore()
+    SavedDirectory(
+        tmp_path / "directory.json", lambda directory, _: restored.extend(directory.instances)
+    ).restore()
     assert restored == [FULL]
 
 

@@ -1,4 +1,4 @@
-"""Files of `kvctl announce folder`: what they say, the line of each mistake, and a folder of them that changes."""
+"""The files of `kvctl announce folder`: their content, the line numbers of errors, and changes to the directory."""
 
 import pytest
 
@@ -9,7 +9,8 @@ from kvstore.shared.instance import Instance
 
 
 def read(path):
-    """A file holds the names of its instances; "!" is a mistake, and "?" nobody expects."""
+    """Parses a fake service file that lists instance names. "!" makes the file invalid, and "?" causes an unexpected
+    exception."""
     names = path.read_text().split()
     if "?" in names:
         raise KeyError("?")
@@ -33,7 +34,7 @@ def test_files_that_change(tmp_path, caplog):
 
     (tmp_path / "b.json").write_text("b !")
     for _ in range(2):
-        assert names(folder.scan()) == "a b c", "a mistake changes nothing"
+        assert names(folder.scan()) == "a b c", "an invalid file keeps its previous instances"
     assert folder.problems == [f"{tmp_path}/b.json:1: wrong"]
     assert caplog.text.count("b.json:1: wrong") == 1
 
@@ -62,12 +63,12 @@ def test_duplicate_service_uses_the_first_file(tmp_path):
 
 
 def test_missing_folder_keeps_the_services(tmp_path):
-    place = tmp_path / "services"
-    place.mkdir()
-    (place / "a.yaml").write_text("a")
-    folder = ServiceFolder(place, read)
+    directory = tmp_path / "services"
+    directory.mkdir()
+    (directory / "a.yaml").write_text("a")
+    folder = ServiceFolder(directory, read)
     folder.scan()
-    place.rename(tmp_path / "elsewhere")
+    directory.rename(tmp_path / "elsewhere")
     assert names(folder.scan()) == "a"
     assert "no such file or directory; nothing changes" in folder.problems[0]
 
@@ -80,32 +81,34 @@ def test_a_file_that_cannot_be_read_for_an_unknown_reason_does_not_stop_the_othe
     assert folder.problems == [f"{tmp_path}/a.yaml: it cannot be read: KeyError('?')"]
 
 
-def only(text, *, is_json=False):
-    (found,) = read_services(text.encode(), is_json=is_json)
-    return found
+def read_one(text, *, is_json=False):
+    (service,) = read_services(text.encode(), is_json=is_json)
+    return service
 
 
-def given(found):
-    return {name: setting.values for name, setting in found.settings.items()}
+def setting_values(service):
+    return {name: setting.values for name, setting in service.settings.items()}
 
 
 def test_values_are_kept_as_written_with_their_lines():
-    found = only("service: web\naddress: :8080\nweight: 010\ntags:\n  - blue\n  - 1.0\ncommand: run 'a b'\n")
-    assert (found.service, found.command) == ("web", ("run", "a b"))
-    assert given(found) == {"address": (":8080",), "weight": ("010",), "tags": ("blue", "1.0")}
-    assert [setting.line for setting in found.settings.values()] == [2, 3, 4]
+    service = read_one(
+        "service: web\naddress: :8080\nweight: 010\ntags:\n  - blue\n  - 1.0\ncommand: run 'a b'\n"
+    )
+    assert (service.service, service.command) == ("web", ("run", "a b"))
+    assert setting_values(service) == {"address": (":8080",), "weight": ("010",), "tags": ("blue", "1.0")}
+    assert [setting.line for setting in service.settings.values()] == [2, 3, 4]
 
 
 def test_json_may_have_tabs_and_escapes():
     text = '{\n\t"service": "web",\n\t"zone": "\\ud83d\\ude00",\n\t"command": ["a", "b c"]\n}'
-    found = only(text, is_json=True)
-    assert (given(found), found.settings["zone"].line) == ({"zone": ("😀",)}, 3)
-    assert found.command == ("a", "b c")
+    service = read_one(text, is_json=True)
+    assert (setting_values(service), service.settings["zone"].line) == ({"zone": ("😀",)}, 3)
+    assert service.command == ("a", "b c")
 
 
 def test_a_file_may_have_several_services():
-    found = read_services(b"services:\n- service: a\n- service: b\n", is_json=False)
-    assert [(one.service, one.line) for one in found] == [("a", 2), ("b", 3)]
+    services = read_services(b"services:\n- service: a\n- service: b\n", is_json=False)
+    assert [(entry.service, entry.line) for entry in services] == [("a", 2), ("b", 3)]
 
 
 @pytest.mark.parametrize(

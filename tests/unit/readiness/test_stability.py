@@ -22,27 +22,27 @@ class Store:
 
     def change(self, now):
         name = self.random.choice(NAMES)
-        what = self.random.choice(
+        action = self.random.choice(
             ["ready"] * 5 + ["undrain"] * 2 + ["restart", "fail", "gone", "retag", "drain"]
         )
         was_counted = name in self.healthy - self.drained
-        self.since_ms[name] += what == "restart"
-        one = Instance(
+        self.since_ms[name] += action == "restart"
+        instance = Instance(
             "web",
             name,
             "10.0.0.1:80",
             weight=self.random.randrange(1, 99),  # a new weight is no interruption
-            tags=("v1" if what == "retag" else "v2",),
-            state=State.FAILED if what == "fail" else State.READY,
+            tags=("v1" if action == "retag" else "v2",),
+            state=State.FAILED if action == "fail" else State.READY,
             since_ms=self.since_ms[name],
         )
-        if what in ("drain", "undrain"):
-            item = Item(drain_key(one.key), b"{}" if what == "drain" else None)
-            (self.drained.add if what == "drain" else self.drained.discard)(name)
+        if action in ("drain", "undrain"):
+            item = Item(drain_key(instance.key), b"{}" if action == "drain" else None)
+            (self.drained.add if action == "drain" else self.drained.discard)(name)
         else:
-            item = Item(one.key, None if what == "gone" else encode(one))
-            (self.healthy.add if what in ("ready", "restart") else self.healthy.discard)(name)
-        if what == "restart" or not was_counted or name not in self.healthy - self.drained:
+            item = Item(instance.key, None if action == "gone" else encode(instance))
+            (self.healthy.add if action in ("ready", "restart") else self.healthy.discard)(name)
+        if action == "restart" or not was_counted or name not in self.healthy - self.drained:
             self.disturbed[name].append(now)
         self.keys[item.key] = item
         self.unsent.append(item)
@@ -88,8 +88,8 @@ def test_only_time_in_contact_with_the_store_counts():
 
 
 def test_a_slow_network_is_not_an_outage_and_time_in_transit_does_not_count():
-    one, stability = Instance("web", "a", "10.0.0.1:80"), Stability("", 3)
-    stability.load([Item(one.key, encode(one))], 0, 1.5)
+    instance, stability = Instance("web", "a", "10.0.0.1:80"), Stability("", 3)
+    stability.load([Item(instance.key, encode(instance))], 0, 1.5)
     stability.confirm(3, 4.5)
     assert stability.stable_count == 0
     stability.confirm(4.5, 6)

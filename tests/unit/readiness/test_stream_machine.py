@@ -170,7 +170,7 @@ def test_stop_withdraws_the_instance_or_leaves_it_for_a_successor(linger_ms):
         world = World(random.Random(seed))
         world.run(seed % 100)
         machine, wanted = world.machine, world.machine.wanted
-        if world.has_rival or any(isinstance(one, InstanceTaken) for one in world.responses):
+        if world.has_rival or any(isinstance(response, InstanceTaken) for response in world.responses):
             continue
         state, world.is_stopping = machine.state, True
         world.send(machine.stop(linger_ms))

@@ -1,4 +1,4 @@
-"""kvstore/relay/event_log.py: what is kept of a watched range, and what is dropped."""
+"""kvstore/relay/event_log.py: which events of a watched range are retained, and which are dropped."""
 
 from kvstore.client import KeyValue
 from kvstore.member.state.watch.hub import WatchHub

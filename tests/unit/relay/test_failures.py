@@ -1,4 +1,4 @@
-"""An exception that nobody expects is answered, and ends none of the relay's background tasks."""
+"""An unexpected exception is reported to the client, and does not stop the relay's background tasks."""
 
 import asyncio
 from types import SimpleNamespace
@@ -34,19 +34,19 @@ async def test_work_is_repeated_after_an_exception():
 
 
 async def test_clients_are_told_that_their_watch_has_ended():
-    told = []
-    observer = SimpleNamespace(failed=lambda _, problem: told.append(problem))
+    problems = []
+    observer = SimpleNamespace(failed=lambda _, problem: problems.append(problem))
     client = SimpleNamespace(watch=fail)
     source = WatchSource(client, "", b"a", b"", 0, Namespace(b""), observer)
     with pytest.raises(ClientError, match="internal error"):
         await source.ready()
-    assert [problem.code for problem in told] == [Status.INTERNAL]
+    assert [problem.code for problem in problems] == [Status.INTERNAL]
 
 
 async def test_clients_are_told_that_their_lease_cannot_be_renewed():
     client = SimpleNamespace(caller=SimpleNamespace(order=fail))
     renewals = LeaseRenewals(Upstream(lambda token: client))
-    for _ in range(2):  # the shared stream is opened again for the second
+    for _ in range(2):  # the second call reopens the shared stream
         call = FakeCall()
         renewals.open(call).message(LeaseKeepAliveRequest(ID=5).SerializeToString())
         await until(lambda call=call: call.ended)

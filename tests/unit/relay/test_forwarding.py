@@ -1,4 +1,4 @@
-"""kvstore/relay/forwarding.py: what the relay hands on of a call, and what it answers when the call fails."""
+"""kvstore/relay/forwarding.py: the deadline that the relay forwards, and its response when a call fails."""
 
 import asyncio
 from types import SimpleNamespace
@@ -17,11 +17,11 @@ PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
 
 
 async def forwarded(path, problem, left_s):
-    """A call that fails in the cluster, and what the cluster was asked with."""
-    asked = {}
+    """Forwards a call that fails with `problem`. Returns the client's call and the options of the upstream request."""
+    upstream_options = {}
 
     async def answer(method, request, **options):
-        asked.update(options)
+        upstream_options.update(options)
         raise problem
 
     upstream = SimpleNamespace(default=SimpleNamespace(caller=SimpleNamespace(read=answer, write=answer)))
@@ -30,20 +30,20 @@ async def forwarded(path, problem, left_s):
     call.deadline = None if left_s is None else asyncio.get_running_loop().time() + left_s
     forwarder.unary(path).handler(cast(UnaryCall, call), b"")
     await asyncio.gather(*forwarder._tasks)
-    return call, asked
+    return call, upstream_options
 
 
 @pytest.mark.parametrize("code", [Status.DEADLINE_EXCEEDED, Status.CANCELLED])
-async def test_no_write_ends_as_if_its_client_had_ended_it(code):
-    """etcd's Go client would make it again."""
-    for left_s, told in ((5.0, Status.UNAVAILABLE), (None, Status.UNAVAILABLE), (-1.0, code)):
+async def test_write_reports_a_deadline_or_cancellation_only_after_the_clients_deadline(code):
+    """Otherwise etcd's Go client would retry the write."""
+    for left_s, expected in ((5.0, Status.UNAVAILABLE), (None, Status.UNAVAILABLE), (-1.0, code)):
         call, _ = await forwarded(PUT, OutcomeUnknown("gone", code=code), left_s)
-        assert call.ended == (told, "gone")
+        assert call.ended == (expected, "gone")
     call, _ = await forwarded(RANGE, RequestTimeout("gone", code=code), 5.0)
     assert call.ended == (code, "gone")
 
 
-async def test_the_cluster_gets_the_time_that_is_left_and_the_client_its_error():
-    call, asked = await forwarded(PUT, KeyNotFound("etcdserver: key not found"), 5.0)
+async def test_the_remaining_time_is_forwarded_and_the_error_is_returned():
+    call, upstream_options = await forwarded(PUT, KeyNotFound("etcdserver: key not found"), 5.0)
     assert call.ended == (Status.INVALID_ARGUMENT, "etcdserver: key not found")
-    assert 4.0 < asked["timeout_s"] <= 5.0
+    assert 4.0 < upstream_options["timeout_s"] <= 5.0

@@ -22,13 +22,15 @@ def call():
 
 
 class Clients(dict):
+    """A client factory that keeps one fake client per token."""
+
     def __call__(self, token):
         return self.setdefault(token, Client(token))
 
 
 async def test_the_end_of_a_watch_leaves_the_renewals_of_its_client_open():
-    made = Clients()
-    upstream = Upstream(made)
+    clients = Clients()
+    upstream = Upstream(clients)
     watches, renewals = WatchRelay(upstream, Namespace(b"")), LeaseRenewals(upstream)
     renewing = renewals.open(call())
     watches.open(TOKEN, b"a", b"", 0)
@@ -36,11 +38,11 @@ async def test_the_end_of_a_watch_leaves_the_renewals_of_its_client_open():
         await watches.close_idle(now)
         await renewals.close_idle(now)
     assert not watches.sources
-    assert made[TOKEN].is_open
+    assert clients[TOKEN].is_open
     renewing.cancelled()
     for now in (0, IDLE_S + 1):
         await renewals.close_idle(now)
-    assert not made[TOKEN].is_open
+    assert not clients[TOKEN].is_open
     await upstream.close()
 
 
@@ -62,7 +64,7 @@ async def test_an_unused_range_is_evicted_from_the_cache():
     for _ in range(CACHED_AFTER):
         reads.range(call(), READ)
     (cache,) = reads.caches
-    for _ in range(10):  # turns of the event loop, in which it is loaded
+    for _ in range(10):  # let the event loop load the cache
         await asyncio.sleep(0)
     assert cache.is_complete
     await watches.close_idle(0)

@@ -15,7 +15,7 @@ from kvstore.pb.v3electionpb_pb2 import CampaignRequest, CampaignResponse, Procl
 from kvstore.pb.v3lockpb_pb2 import LockRequest, LockResponse
 from kvstore.relay.namespace import Namespace
 
-INSIDE = Namespace(b"a/")
+NAMESPACE = Namespace(b"a/")
 RANGE, RANGE_STREAM, PUT = (f"/etcdserverpb.KV/{name}" for name in ("Range", "RangeStream", "Put"))
 DELETE, TXN = "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/Txn"
 TIME_TO_LIVE, HINTS = "/etcdserverpb.Lease/LeaseTimeToLive", "/kvstore.v1.Readiness/Hints"
@@ -32,18 +32,18 @@ CHANGES, VERSIONS = "/kvstore.v1.Changes/List", "/kvstore.v1.Changes/Versions"
     ],
 )
 def test_a_range_stays_below_the_prefix(given, expected):
-    assert INSIDE.range(*given) == expected
+    assert NAMESPACE.range(*given) == expected
     assert Namespace(b"").range(*given) == given
 
 
-def sent(path, message):
-    """The request as the cluster gets it."""
-    return type(message).FromString(INSIDE.request(path, message.SerializeToString()))
+def to_cluster(path, message):
+    """Returns the request as the cluster receives it."""
+    return type(message).FromString(NAMESPACE.request(path, message.SerializeToString()))
 
 
-def shown(path, message):
-    """The response as the client gets it."""
-    return type(message).FromString(INSIDE.response(path, message.SerializeToString()))
+def to_client(path, message):
+    """Returns the response as the client receives it."""
+    return type(message).FromString(NAMESPACE.response(path, message.SerializeToString()))
 
 
 def test_every_key_of_a_transaction_gets_the_prefix():
@@ -56,63 +56,72 @@ def test_every_key_of_a_transaction_gets_the_prefix():
         ],
         failure=[pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"d"))],
     )
-    below = sent(TXN, txn)
-    assert below.compare[0].key == b"a/c"
-    assert (below.success[0].request_range.key, below.success[0].request_range.range_end) == (b"a/r", b"a/s")
-    assert below.success[1].request_txn.success[0].request_put.key == b"a/deep"
-    assert below.failure[0].request_delete_range.key == b"a/d"
+    prefixed = to_cluster(TXN, txn)
+    assert prefixed.compare[0].key == b"a/c"
+    assert (prefixed.success[0].request_range.key, prefixed.success[0].request_range.range_end) == (
+        b"a/r",
+        b"a/s",
+    )
+    assert prefixed.success[1].request_txn.success[0].request_put.key == b"a/deep"
+    assert prefixed.failure[0].request_delete_range.key == b"a/d"
 
 
-def test_answers_come_back_without_it():
+def test_the_prefix_is_removed_from_responses():
     kv = {"key": b"a/k", "value": b"v"}
-    found = pb.TxnResponse(
+    response = pb.TxnResponse(
         responses=[
             pb.ResponseOp(response_range=pb.RangeResponse(kvs=[kv])),
             pb.ResponseOp(response_put=pb.PutResponse(prev_kv=kv)),
             pb.ResponseOp(response_delete_range=pb.DeleteRangeResponse(prev_kvs=[kv])),
         ]
     )
-    ranged, put, deleted = shown(TXN, found).responses
+    ranged, put, deleted = to_client(TXN, response).responses
     assert ranged.response_range.kvs[0].key == b"k"
     assert put.response_put.prev_kv.key == b"k"
     assert deleted.response_delete_range.prev_kvs[0].key == b"k"
-    assert shown(TIME_TO_LIVE, pb.LeaseTimeToLiveResponse(keys=[b"a/k", b"other"])).keys == [b"k"]
+    assert to_client(TIME_TO_LIVE, pb.LeaseTimeToLiveResponse(keys=[b"a/k", b"other"])).keys == [b"k"]
 
 
 def test_a_missing_key_stays_missing():
-    """The cluster refuses it. With the prefix it would be another request."""
+    """The cluster rejects an empty key. Adding the prefix would make the request valid."""
     for path in (RANGE, RANGE_STREAM, PUT, DELETE):
-        assert INSIDE.request(path, b"") == b""
+        assert NAMESPACE.request(path, b"") == b""
     txn = pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(value=b"v"))]).SerializeToString()
-    assert INSIDE.request(TXN, txn) == txn
+    assert NAMESPACE.request(TXN, txn) == txn
 
 
 def test_locks_elections_and_announcements_are_below_the_prefix():
-    assert sent("/v3lockpb.Lock/Lock", LockRequest(name=b"l", lease=7)) == LockRequest(name=b"a/l", lease=7)
-    assert shown("/v3lockpb.Lock/Lock", LockResponse(key=b"a/l/7")) == LockResponse(key=b"l/7")
+    assert to_cluster("/v3lockpb.Lock/Lock", LockRequest(name=b"l", lease=7)) == LockRequest(
+        name=b"a/l", lease=7
+    )
+    assert to_client("/v3lockpb.Lock/Lock", LockResponse(key=b"a/l/7")) == LockResponse(key=b"l/7")
     leader = {"name": b"e", "key": b"e/7", "rev": 3, "lease": 7}
-    below = {**leader, "name": b"a/e", "key": b"a/e/7"}
-    assert sent("/v3electionpb.Election/Campaign", CampaignRequest(name=b"e")).name == b"a/e"
-    assert shown("/v3electionpb.Election/Campaign", CampaignResponse(leader=below)).leader.key == b"e/7"
-    proclaimed = sent("/v3electionpb.Election/Proclaim", ProclaimRequest(leader=leader, value=b"v"))
-    assert proclaimed == ProclaimRequest(leader=below, value=b"v")
-    announce = sent("/kvstore.v1.Readiness/Announce", AnnounceRequest(announce={"key": b"s"}))
+    prefixed = {**leader, "name": b"a/e", "key": b"a/e/7"}
+    assert to_cluster("/v3electionpb.Election/Campaign", CampaignRequest(name=b"e")).name == b"a/e"
+    assert (
+        to_client("/v3electionpb.Election/Campaign", CampaignResponse(leader=prefixed)).leader.key == b"e/7"
+    )
+    proclaimed = to_cluster("/v3electionpb.Election/Proclaim", ProclaimRequest(leader=leader, value=b"v"))
+    assert proclaimed == ProclaimRequest(leader=prefixed, value=b"v")
+    announce = to_cluster("/kvstore.v1.Readiness/Announce", AnnounceRequest(announce={"key": b"s"}))
     assert announce.announce.key == b"a/s"
     keep_alive = AnnounceRequest(keep_alive={})
-    assert sent("/kvstore.v1.Readiness/Announce", keep_alive) == keep_alive
-    assert sent(HINTS, HintsRequest(key=b"s", range_end=b"t")) == HintsRequest(key=b"a/s", range_end=b"a/t")
+    assert to_cluster("/kvstore.v1.Readiness/Announce", keep_alive) == keep_alive
+    assert to_cluster(HINTS, HintsRequest(key=b"s", range_end=b"t")) == HintsRequest(
+        key=b"a/s", range_end=b"a/t"
+    )
     part = RangeStreamResponse(range_response={"kvs": [{"key": b"a/k"}]})
-    assert shown(RANGE_STREAM, part).range_response.kvs[0].key == b"k"
-    assert shown(HINTS, Hint(key=b"a/s", value=b"v")) == Hint(key=b"s", value=b"v")
+    assert to_client(RANGE_STREAM, part).range_response.kvs[0].key == b"k"
+    assert to_client(HINTS, Hint(key=b"a/s", value=b"v")) == Hint(key=b"s", value=b"v")
     listed = ChangesListRequest(key=b"s", range_end=b"\0")
-    assert sent(CHANGES, listed) == ChangesListRequest(key=b"a/s", range_end=b"a0")
-    assert sent(VERSIONS, ChangesVersionsRequest(key=b"s")).key == b"a/s"
-    assert shown(CHANGES, ChangesListResponse(changes=[{"key": b"a/k"}])).changes[0].key == b"k"
+    assert to_cluster(CHANGES, listed) == ChangesListRequest(key=b"a/s", range_end=b"a0")
+    assert to_cluster(VERSIONS, ChangesVersionsRequest(key=b"s")).key == b"a/s"
+    assert to_client(CHANGES, ChangesListResponse(changes=[{"key": b"a/k"}])).changes[0].key == b"k"
     version = {"change": {"key": b"a/k"}, "kv": {"key": b"a/k"}}
-    (shown_version,) = shown(VERSIONS, ChangesVersionsResponse(versions=[version])).versions
-    assert (shown_version.change.key, shown_version.kv.key) == (b"k", b"k")
+    (client_version,) = to_client(VERSIONS, ChangesVersionsResponse(versions=[version])).versions
+    assert (client_version.change.key, client_version.kv.key) == (b"k", b"k")
 
 
-def test_permissions_and_quotas_have_the_keys_of_the_cluster():
+def test_permissions_and_quotas_are_not_prefixed():
     for path in ("/etcdserverpb.Auth/RoleGrantPermission", "/kvstore.v1.Quota/Get"):
-        assert INSIDE.request(path, b"unread") == INSIDE.response(path, b"unread") == b"unread"
+        assert NAMESPACE.request(path, b"unread") == NAMESPACE.response(path, b"unread") == b"unread"

@@ -1,4 +1,4 @@
-"""kvstore/relay/range_reads.py: a cached range answers as a member does."""
+"""kvstore/relay/range_reads.py: a cached range gives the same responses as a member."""
 
 import asyncio
 from types import SimpleNamespace
@@ -22,36 +22,37 @@ def event(key, revision, kind="PUT"):
     return Event(kind, KeyValue(key, b"%d" % revision, mod_revision=revision))
 
 
-def cache():
+def loaded_cache():
+    """Returns a cache that received events at revisions 4 and 8 while it was loading revision 7."""
     source = SimpleNamespace(revision=9, encoded_header=lambda revision: b"")
-    made = RangeCache(source)
-    made.apply(event(b"a", 4))  # older than what is read
-    made.apply(event(b"d", 8))
-    made.load([KeyValue(key, b"x", mod_revision=5) for key in (b"c", b"a", b"b")], 7)
-    return made
+    cache = RangeCache(source)
+    cache.apply(event(b"a", 4))  # older than the loaded revision
+    cache.apply(event(b"d", 8))
+    cache.load([KeyValue(key, b"x", mod_revision=5) for key in (b"c", b"a", b"b")], 7)
+    return cache
 
 
-def ask(made, **fields):
-    return RangeResponse.FromString(made.answer(RangeRequest(**fields)))
+def ask(cache, **fields):
+    return RangeResponse.FromString(cache.answer(RangeRequest(**fields)))
 
 
-def test_events_from_before_the_read_change_nothing_and_later_ones_do():
-    made = cache()
-    made.apply(event(b"b", 9, "DELETE"))
-    made.apply(event(b"z", 9, "DELETE"))
-    found = ask(made, key=b"a", range_end=b"\0")
-    assert [(kv.key, kv.value) for kv in found.kvs] == [(b"a", b"x"), (b"c", b"x"), (b"d", b"8")]
-    assert found.count == 3
-    assert made.bytes == 6
+def test_only_events_after_the_loaded_revision_are_applied():
+    cache = loaded_cache()
+    cache.apply(event(b"b", 9, "DELETE"))
+    cache.apply(event(b"z", 9, "DELETE"))
+    response = ask(cache, key=b"a", range_end=b"\0")
+    assert [(kv.key, kv.value) for kv in response.kvs] == [(b"a", b"x"), (b"c", b"x"), (b"d", b"8")]
+    assert response.count == 3
+    assert cache.bytes == 6
 
 
 def test_limits_single_keys_and_counts():
-    made = cache()
-    limited = ask(made, key=b"a", range_end=b"d", limit=2)
+    cache = loaded_cache()
+    limited = ask(cache, key=b"a", range_end=b"d", limit=2)
     assert ([kv.key for kv in limited.kvs], limited.more, limited.count) == ([b"a", b"b"], True, 3)
-    assert [kv.value for kv in ask(made, key=b"c", keys_only=True).kvs] == [b""]
-    assert ask(made, key=b"missing").count == 0
-    counted = ask(made, key=b"a", range_end=b"\0", count_only=True)
+    assert [kv.value for kv in ask(cache, key=b"c", keys_only=True).kvs] == [b""]
+    assert ask(cache, key=b"missing").count == 0
+    counted = ask(cache, key=b"a", range_end=b"\0", count_only=True)
     assert (len(counted.kvs), counted.count) == (0, 4)
 
 
@@ -88,7 +89,7 @@ async def test_reads_that_come_while_the_range_is_loaded_wait_for_it(problem):
 
 
 class CatchingUp(Client):
-    """Its watch has received the events up to revision 5 of a store that is at revision 9."""
+    """A client whose watch has received the events up to revision 5, while the store is at revision 9."""
 
     async def created(self):
         self.header = Header(revision=4)
@@ -100,11 +101,11 @@ class CatchingUp(Client):
 
 
 async def test_an_answer_does_not_claim_a_revision_whose_events_are_still_to_come():
-    """A client that watches from the next revision on would miss them."""
+    """Otherwise a client that watches from the next revision would miss those events."""
     source = WatchSource(CatchingUp(""), "", b"a", b"", 0, Namespace(b""), SimpleNamespace())
-    made = source.cache = RangeCache(source)
-    made.load([], 4)
+    cache = source.cache = RangeCache(source)
+    cache.load([], 4)
     await until(lambda: source.store_revision == 9)
-    found = ask(made, key=b"a")
-    assert (found.header.revision, found.count) == (5, 1)
+    response = ask(cache, key=b"a")
+    assert (response.header.revision, response.count) == (5, 1)
     await source.close()

@@ -1,4 +1,4 @@
-"""`kvstore gateway` and `kvstore grpc-proxy` beside mistakes in their flags: one line, and no traceback."""
+"""`kvstore gateway` and `kvstore grpc-proxy` report invalid flags without a traceback."""
 
 import socket
 
@@ -21,23 +21,23 @@ def log_of_this_process():
 def test_a_port_that_is_taken(command, capfd):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        ended = CliRunner().invoke(command, ["start", "--endpoints=127.0.0.1:1", f"--listen-addr={address}"])
-    said = ended.output + capfd.readouterr().err
-    assert (ended.exit_code, said.count("\n")) == (1, 1), said
-    assert address in said and "ddress already in use" in said
+        result = CliRunner().invoke(command, ["start", "--endpoints=127.0.0.1:1", f"--listen-addr={address}"])
+    output = result.output + capfd.readouterr().err
+    assert (result.exit_code, output.count("\n")) == (1, 1), output
+    assert address in output and "ddress already in use" in output
 
 
-def test_files_that_are_no_certificates(tmp_path, capfd):
+def test_invalid_certificate_files_are_reported(tmp_path, capfd):
     file = tmp_path / "text"
     file.write_text("x")
     flags = ["--listen-addr=127.0.0.1:0", f"--cert-file={file}", f"--key-file={file}"]
-    ended = CliRunner().invoke(grpc_proxy, ["start", "--endpoints=127.0.0.1:1", *flags])
-    said = ended.output + capfd.readouterr().err
-    assert (ended.exit_code, said.count("\n")) == (1, 1), said
-    assert f"cannot load certificate {file}" in said
+    result = CliRunner().invoke(grpc_proxy, ["start", "--endpoints=127.0.0.1:1", *flags])
+    output = result.output + capfd.readouterr().err
+    assert (result.exit_code, output.count("\n")) == (1, 1), output
+    assert f"cannot load certificate {file}" in output
 
 
-def test_a_gateway_to_nowhere():
-    ended = CliRunner().invoke(gateway, ["start", "--endpoints="])
-    assert ended.exit_code == 2
-    assert "--endpoints is empty" in ended.output
+def test_a_gateway_without_endpoints_is_rejected():
+    result = CliRunner().invoke(gateway, ["start", "--endpoints="])
+    assert result.exit_code == 2
+    assert "--endpoints is empty" in result.output
