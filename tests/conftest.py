@@ -12,8 +12,8 @@ from kvstore.version import COMPILED
 from tests.support.depth import scaled
 from tools.launcher.programs import NO_SLOW_LEADER_TRANSFER, MissingRequirement
 
-# Generated examples are the same in every run, so that no test fails by chance; --hypothesis-profile=search tries
-# others. There is no deadline, because the time of an example depends on the load of the machine.
+# Generated examples are the same in every run, so that no test fails by chance. Use --hypothesis-profile=search to try
+# other examples. There is no deadline, because the time of an example depends on the load of the machine.
 GENERATED = hypothesis.settings(
     deadline=None,
     max_examples=scaled(100),
@@ -112,7 +112,8 @@ def pytest_collection_modifyitems(items):
         reasons = [reason for reason, names in SOURCE_ONLY.items() if is_listed(item, names)]
         if COMPILED and reasons:
             item.add_marker(pytest.mark.skip(reason=f"cannot run on the compiled build: {reasons[0]}"))
-        # On the source, a test that the wheel skips has no marker, so that `make test EXCEPT=wheel` runs it.
+        # On the uncompiled build, a test that the compiled build skips gets no `wheel` marker, so that `make test
+        # EXCEPT=wheel` still runs it.
         if is_listed(item, ON_WHEEL) and (COMPILED or not reasons):
             item.add_marker("wheel")
 

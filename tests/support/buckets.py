@@ -26,8 +26,8 @@ def fake_credentials():
 
 @contextlib.contextmanager
 def running_bucket_server(folder):
-    """Yields a function that returns the URL of a path in a bucket. The environment has the test credentials
-    meanwhile. Raises MissingRequirement if SeaweedFS or obstore is not installed."""
+    """Starts SeaweedFS, and yields a function that returns the URL of a path in a bucket. Inside the block, the
+    environment has the test credentials. Raises MissingRequirement if SeaweedFS or obstore is not installed."""
     program = require_program("weed")
     require_module("obstore")
     from kvstore.member.archive.stores import StoreFailed, open_store

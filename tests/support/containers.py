@@ -12,8 +12,8 @@ WAIT_S = 30.0
 async def announced(env):
     """Returns the state of each announced instance by its address."""
     async with Client(env.endpoint) as client:
-        found = await client.get(prefix(env.service), prefix=True)
-    instances = [decode(kv.key, kv.value) for kv in found.kvs]
+        response = await client.get(prefix(env.service), prefix=True)
+    instances = [decode(kv.key, kv.value) for kv in response.kvs]
     return {instance.address: instance.state.value for instance in instances}
 
 

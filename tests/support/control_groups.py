@@ -14,11 +14,17 @@ class MemoryGroup:
     """A control group with a memory limit and no swap, nested in the group of this process."""
 
     def __init__(self, name, limit_bytes):
-        """Raises MissingRequirement unless root, and OSError if the group cannot be created."""
+        """Raises MissingRequirement if the user is not root, and OSError if the group cannot be created."""
         require_root("create control groups")
-        own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
-        self._is_v1 = "memory" in own
-        parent = ROOT / "memory" / own["memory"].lstrip("/") if self._is_v1 else ROOT / own[""].lstrip("/")
+        current_groups = dict(
+            line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines()
+        )
+        self._is_v1 = "memory" in current_groups
+        parent = (
+            ROOT / "memory" / current_groups["memory"].lstrip("/")
+            if self._is_v1
+            else ROOT / current_groups[""].lstrip("/")
+        )
         self.path = parent / f"kv-test-{os.getpid()}-{name}"
         self.path.mkdir()
         limit, swap = (

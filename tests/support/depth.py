@@ -9,7 +9,7 @@ DEPTH = float(os.environ.get("DEPTH") or 1)
 
 
 def scaled(count):
-    """Returns count multiplied by DEPTH, but at least 5."""
+    """Returns `count` multiplied by DEPTH. Scaling never reduces a count below 5."""
     return max(min(count, 5), round(count * DEPTH))
 
 

@@ -55,8 +55,8 @@ class FakeS3(ThreadingHTTPServer):
 
     def operations(self):
         """Returns the operations that were requested since the previous call."""
-        found, self.requests = self.requests, []
-        return [each.operation for each in found]
+        requests, self.requests = self.requests, []
+        return [request.operation for request in requests]
 
 
 def _error(status, code, message=""):
@@ -105,12 +105,12 @@ class _Handler(BaseHTTPRequestHandler):
         cut = fault if isinstance(fault, Cut) else Cut(len(body))
         if cut.after is not None:
             self.send_response(status)
-            usual = {
+            default_headers = {
                 "Content-Length": len(body),
                 "ETag": '"0"',
                 "Last-Modified": "Thu, 01 Jan 2026 00:00:00 GMT",
             }
-            for name, value in (usual | headers).items():
+            for name, value in (default_headers | headers).items():
                 self.send_header(name, value)
             self.end_headers()
             for start, end in self._blocks(min(cut.after, len(body)), fault):
@@ -134,12 +134,12 @@ class _Handler(BaseHTTPRequestHandler):
         objects, uploads = self.server.objects, self.server.uploads
         if "uploadId" in query and query["uploadId"] not in uploads:
             return _error(404, "NoSuchUpload")
-        answer = ""
+        xml = ""
         match operation:
             case "get":
                 return self._get(key)
             case "list":
-                answer = self._list(query)
+                xml = self._list(query)
             case "put":
                 objects[key] = received
             case "delete":
@@ -147,18 +147,18 @@ class _Handler(BaseHTTPRequestHandler):
             case "create":
                 upload = f"upload{next(self.server.numbers)}"
                 uploads[upload] = {}
-                answer = f"<Result><UploadId>{upload}</UploadId></Result>"
+                xml = f"<Result><UploadId>{upload}</UploadId></Result>"
             case "part":
                 uploads[query["uploadId"]][int(query["partNumber"])] = received
             case "complete":
                 parts = uploads.pop(query["uploadId"])
                 objects[key] = b"".join(parts[int(n)] for n in re.findall(rb"<PartNumber>(\d+)", received))
-                answer = "<Result><ETag>0</ETag></Result>"
+                xml = "<Result><ETag>0</ETag></Result>"
             case "abort":
                 del uploads[query["uploadId"]]
             case _:
                 return _error(501, "NotImplemented")
-        return 200, answer.encode(), {}
+        return 200, xml.encode(), {}
 
     def _get(self, key):
         data = self.server.objects.get(key)
@@ -167,10 +167,10 @@ class _Handler(BaseHTTPRequestHandler):
         headers = {"ETag": f'"{hashlib.sha1(data).hexdigest()}"'}
         if self.headers.get("If-Match", headers["ETag"]) != headers["ETag"]:
             return _error(412, "PreconditionFailed")
-        wanted = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", ""))
-        if not wanted:
+        byte_range = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", ""))
+        if not byte_range:
             return 200, data, headers
-        first, last = int(wanted[1]), min(int(wanted[2] or len(data)), len(data) - 1)
+        first, last = int(byte_range[1]), min(int(byte_range[2] or len(data)), len(data) - 1)
         if first >= len(data):
             return _error(416, "InvalidRange")
         return 206, data[first : last + 1], headers | {"Content-Range": f"bytes {first}-{last}/{len(data)}"}
@@ -194,7 +194,9 @@ class _Handler(BaseHTTPRequestHandler):
                     )
         names = [name for name in rows if name > after]
         page = names[: self.server.page_size]
-        more = f"<NextContinuationToken>{escape(page[-1])}</NextContinuationToken>" if page != names else ""
-        if more and not self.server.sends_tokens:
-            more = f"<IsTruncated>true</IsTruncated><NextMarker>{escape(page[-1])}</NextMarker>"
-        return f"<ListBucketResult>{''.join(sorted(rows[name] for name in page))}{more}</ListBucketResult>"
+        continuation = (
+            f"<NextContinuationToken>{escape(page[-1])}</NextContinuationToken>" if page != names else ""
+        )
+        if continuation and not self.server.sends_tokens:
+            continuation = f"<IsTruncated>true</IsTruncated><NextMarker>{escape(page[-1])}</NextMarker>"
+        return f"<ListBucketResult>{''.join(sorted(rows[name] for name in page))}{continuation}</ListBucketResult>"

@@ -16,7 +16,7 @@ from tools.launcher.programs import clean_environment
 FORK_SERVER = multiprocessing.get_context("forkserver")
 PRELOADED = [
     "kvstore.__main__",
-    *(f"kvstore.member.server.{each}" for each in ("fatal", "member", "services")),
+    *(f"kvstore.member.server.{module}" for module in ("fatal", "member", "services")),
 ]
 
 
@@ -59,11 +59,11 @@ class Forked:
 
 
 def start_forked(member, program, **environment):
-    """Makes a member, which is not started yet, run the module `program` from the fork server."""
+    """Replaces member.start(), so that it runs the module `program` from the fork server. Does not start the member."""
     member.program = (sys.executable, "-m", program)
 
-    def start(**more):
-        member.process = Forked(member.command, member.log_path, {**environment, **more})
+    def start(**extra_environment):
+        member.process = Forked(member.command, member.log_path, {**environment, **extra_environment})
 
     member.start = start
 

@@ -18,20 +18,22 @@ class Scrape:
 
     def samples(self, name):
         """Returns the labels and value of each sample of a metric."""
-        found = re.findall(rf"^{name}(?:{{(.*)}})? (\S+)$", self.text, re.MULTILINE)
-        return [(dict(re.findall(r'(\w+)="([^"]*)"', labels)), float(value)) for labels, value in found]
+        matches = re.findall(rf"^{name}(?:{{(.*)}})? (\S+)$", self.text, re.MULTILINE)
+        return [(dict(re.findall(r'(\w+)="([^"]*)"', labels)), float(value)) for labels, value in matches]
 
     @property
     def labels(self):
         """The sets of label names that each metric's samples have, by the metric's name."""
-        found = {}
+        label_sets = {}
         for name, labels in re.findall(r"^([a-z_0-9]+)(?:{(.*)})? \S+$", self.text, re.MULTILINE):
-            found.setdefault(name, set()).add(frozenset(re.findall(r'(\w+)="', labels)))
-        return found
+            label_sets.setdefault(name, set()).add(frozenset(re.findall(r'(\w+)="', labels)))
+        return label_sets
 
     def value(self, metric, **labels):
         """Returns the sum of all samples that have these labels."""
-        values = [value for given, value in self.samples(metric) if labels.items() <= given.items()]
+        values = [
+            value for sample_labels, value in self.samples(metric) if labels.items() <= sample_labels.items()
+        ]
         assert values, f"no {metric} with {labels}"
         return sum(values)
 

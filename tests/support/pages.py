@@ -69,21 +69,23 @@ def run(page, folder, *, replaced=None, varying=(), more="", only="", endpoints=
     for old, new in (replaced or {}).items():
         assert old in text, f"{page} does not mention {old}"
         text = text.replace(old, new)
-    named = sorted({"2379", "2380", *_PORT.findall(text)})
-    ports = dict(zip(named, map(str, free_ports(len(named))), strict=True))
+    page_ports = sorted({"2379", "2380", *_PORT.findall(text)})
+    ports = dict(zip(page_ports, map(str, free_ports(len(page_ports))), strict=True))
     if endpoints:
         ports["2379"] = endpoints[0].rpartition(":")[2]
-    found = blocks(_replace_ports(text, ports))
-    for each in found:
-        if each.language != "sh" and each.label:
-            (folder / each.label).write_text(each.text)
-        assert each.language != "sh" or not each.label or each.label in NOT_RUN, each
-    ran = [each for each in (blocks(_replace_ports(only, ports)) if only else found) if each.is_runnable]
+    page_blocks = blocks(_replace_ports(text, ports))
+    for block in page_blocks:
+        if block.language != "sh" and block.label:
+            (folder / block.label).write_text(block.text)
+        assert block.language != "sh" or not block.label or block.label in NOT_RUN, block
+    runnable = [
+        block for block in (blocks(_replace_ports(only, ports)) if only else page_blocks) if block.is_runnable
+    ]
     with _session(folder, ports, varying, ",".join(endpoints), variables or {}) as session:
         if not endpoints and not starts_kvstore(page):
             session.run(Block("sh", "", "kvstore --data-dir store.etcd &\nkvctl get started\n", None))
-        to_page_ports = {here: there for there, here in ports.items()}
-        return [_replace_ports(session.run(each), to_page_ports) for each in ran]
+        to_page_ports = {actual: on_page for on_page, actual in ports.items()}
+        return [_replace_ports(session.run(block), to_page_ports) for block in runnable]
 
 
 def run_readme(folder, variables=None):
@@ -94,12 +96,12 @@ def run_readme(folder, variables=None):
 
 def starts_kvstore(page):
     """Returns whether the page's own commands start a member."""
-    ran = filter(lambda each: each.is_runnable, blocks((ROOT / page).read_text()))
-    return any(re.search(r"^\s*kvstore\b", each.text, re.MULTILINE) for each in ran)
+    runnable = filter(lambda block: block.is_runnable, blocks((ROOT / page).read_text()))
+    return any(re.search(r"^\s*kvstore\b", block.text, re.MULTILINE) for block in runnable)
 
 
 def _replace_ports(text, ports):
-    return re.sub(rf"(?<!\d)(?:{'|'.join(ports)})(?!\d)", lambda found: ports[found[0]], text)
+    return re.sub(rf"(?<!\d)(?:{'|'.join(ports)})(?!\d)", lambda match: ports[match[0]], text)
 
 
 class _Session:
@@ -110,7 +112,7 @@ class _Session:
         self._varying = varying
         self._failed, self._log = folder / "failed.txt", folder / "log.txt"
         self._deadline = time.monotonic() + TIMEOUT_S
-        self._read = b""
+        self._buffer = b""
 
     def run(self, block):
         """Runs a block, and returns its output. Queries (curl, dig) are repeated until they return the output on the
@@ -147,15 +149,15 @@ class _Session:
         return printed
 
     def _read_output(self):
-        while (end := self._read.find(f"{_END_OF_BLOCK}\n".encode())) < 0:
+        while (end := self._buffer.find(f"{_END_OF_BLOCK}\n".encode())) < 0:
             left_s = self._deadline - time.monotonic()
             ready, _, _ = select.select([self._shell.stdout], [], [], max(left_s, 0.0))
             data = os.read(self._shell.stdout.fileno(), 1 << 16) if ready else b""
             assert data, (
-                f"{'the shell exited' if ready else 'timed out'}: {self._read.decode()}{self.error_output}"
+                f"{'the shell exited' if ready else 'timed out'}: {self._buffer.decode()}{self.error_output}"
             )
-            self._read += data
-        printed, self._read = self._read[:end], self._read[end + len(_END_OF_BLOCK) + 1 :]
+            self._buffer += data
+        printed, self._buffer = self._buffer[:end], self._buffer[end + len(_END_OF_BLOCK) + 1 :]
         return _NOT_SHOWN.sub("", printed.decode())
 
     @property
@@ -202,8 +204,8 @@ def _stop(shell):
     """Stops the shell and its background programs: first with SIGTERM, so that announcers can stop their commands, and
     after STOP_TIMEOUT_S with SIGKILL."""
     os.killpg(shell.pid, signal.SIGTERM)
-    until = time.monotonic() + STOP_TIMEOUT_S
-    while select.select([shell.stdout], [], [], max(until - time.monotonic(), 0.0))[0]:
+    deadline = time.monotonic() + STOP_TIMEOUT_S
+    while select.select([shell.stdout], [], [], max(deadline - time.monotonic(), 0.0))[0]:
         if not os.read(shell.stdout.fileno(), 1 << 16):
             break  # all programs have exited
     with contextlib.suppress(ProcessLookupError):

@@ -24,10 +24,10 @@ def run_kvctl(words, stdin=b"", variables=None):
     would take longer than most commands."""
     from kvstore.cli.start import main as kvctl
 
-    given, out = (io.TextIOWrapper(io.BytesIO(data)) for data in (stdin, b""))
+    stdin_stream, out = (io.TextIOWrapper(io.BytesIO(data)) for data in (stdin, b""))
     err = io.TextIOWrapper(io.BytesIO(), errors="backslashreplace")  # like the real sys.stderr
     with (
-        mock.patch.object(sys, "stdin", given),
+        mock.patch.object(sys, "stdin", stdin_stream),
         mock.patch.object(sys, "argv", ["kvctl", *words]),
         contextlib.redirect_stdout(out),
         contextlib.redirect_stderr(err),

@@ -25,7 +25,9 @@ def running_prometheus(folder, endpoint, **options):
     def targets():
         status, text = fetch(f"http://127.0.0.1:{port}/api/v1/targets")
         return (
-            [each["labels"] for each in json.loads(text)["data"]["activeTargets"]] if status == 200 else None
+            [target["labels"] for target in json.loads(text)["data"]["activeTargets"]]
+            if status == 200
+            else None
         )
 
     with subprocess.Popen(command) as process:

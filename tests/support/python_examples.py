@@ -23,7 +23,7 @@ NEED_FULL_DISTRIBUTION = ("running_member(", "from prometheus_client import")
 
 
 def run(page, endpoint, not_run=NOT_RUN):
-    """Runs the examples, and returns the number of those that ran. An exception in an example propagates."""
+    """Runs the examples, and returns how many ran. An exception in an example propagates."""
     names, count = {"__name__": "__main__"}, 0
     for example in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL):
         source = example.replace("127.0.0.1:2379", endpoint)

@@ -13,7 +13,7 @@ CATCH_UP_TIMEOUT_S = 600.0  # enough for a gigabyte on a few cores
 
 
 def with_server(server, member):
-    """Returns a member that is not started yet, with the same flags but another server program."""
+    """Returns an unstarted copy of the member that has the same flags but runs another server program."""
     command = [program_path(server), *member.command[1:]]
     return replace(member, command=command, log_path=member.log_path.with_suffix(f".{server}"), process=None)
 
@@ -29,7 +29,7 @@ def running_successors(cluster):
             successor.start()
         for successor in successors.members:
             wait_for(
-                lambda one=successor: one.has_logged(CAUGHT_UP),
+                lambda successor=successor: successor.has_logged(CAUGHT_UP),
                 "the member to catch up with etcd",
                 CATCH_UP_TIMEOUT_S,
             )

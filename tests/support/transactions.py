@@ -8,7 +8,7 @@ MAX_TXN_OPS = 128
 
 
 class Transactions:
-    """A source of transactions on sorted `keys`. A deletion covers at most `deleted_max` of them."""
+    """Generates transactions on `keys`, which must be sorted. A deletion covers at most `deleted_max` keys."""
 
     def __init__(self, rng, keys, new_value, deleted_max):
         self._rng, self._keys, self._new_value, self._deleted_max = rng, keys, new_value, deleted_max

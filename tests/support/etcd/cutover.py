@@ -45,9 +45,9 @@ class CounterLoad:
         while not self._stop.is_set():
             with contextlib.suppress(ClientError):
                 if not self._client.compare_and_swap("counter", current, wanted):
-                    found = self._client.value("counter")
+                    stored = self._client.value("counter")
                     # An earlier attempt may have succeeded without a response.
-                    assert found == wanted.encode(), f"{found} after {current}"
+                    assert stored == wanted.encode(), f"{stored} after {current}"
                 self.written += 1
                 return
 
@@ -78,8 +78,8 @@ class CounterLoad:
 
 
 def restore_into_etcd(cluster, folder, stack, prepare=lambda member: None):
-    """Restores a snapshot of the cluster into etcd members at other addresses, and starts them until `stack` exits.
-    `prepare` is called for each member before it starts."""
+    """Restores a snapshot of the cluster into new etcd members at other addresses, and returns their Cluster. They run
+    until `stack` exits. `prepare` is called for each member before it starts."""
     folder.mkdir()
     saved, flags = str(folder / "saved.db"), ["--max-txn-ops=10000"]
     output_of(ETCDCTL, f"--endpoints={cluster.running[0].endpoint}", "snapshot", "save", saved)
@@ -90,7 +90,7 @@ def restore_into_etcd(cluster, folder, stack, prepare=lambda member: None):
     for member in etcd_cluster.members:
         restore((program_path("etcdutl"),), saved, member)
         prepare(member)
-    for member in etcd_cluster.members:  # they start together, because leases begin to expire
+    for member in etcd_cluster.members:  # start all before waiting, because the leases begin to expire
         stack.callback(member.close)
         member.start()
     etcd_cluster.wait_ready()
@@ -101,6 +101,8 @@ def restore_into_etcd(cluster, folder, stack, prepare=lambda member: None):
 
 def cutover_command(cluster, etcd_cluster, folder):
     """Returns the command that makes the kvstore members forward their clients to the etcd members."""
-    source, target = (",".join(f"http://{one}" for one in each.endpoints) for each in (cluster, etcd_cluster))
+    source, target = (
+        ",".join(f"http://{endpoint}" for endpoint in side.endpoints) for side in (cluster, etcd_cluster)
+    )
     words = [f"--from={source}", f"--endpoints={target}", f"--state={folder}/state.json", "--cutover"]
     return [program_path("kvctl"), "migrate", *words]

@@ -1,4 +1,4 @@
-"""Generates real etcd clusters with a past: an operator performs random steps, before and during a takeover.
+"""Generates real etcd clusters on which an operator performs random steps, before and during a takeover.
 
 The steps follow from a seed, but their timing does not. No step has to succeed or to take effect exactly once, because
 the reference is whatever etcd contains at the end.
@@ -34,7 +34,7 @@ TRANSIENT = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 class Session(Calls):
-    """Sends requests as a user, or anonymously if the user cannot log in."""
+    """A connection that sends requests as a user, or anonymously if the user cannot log in."""
 
     def __init__(self, endpoint, user="root", password="root"):
         super().__init__(endpoint)
@@ -52,26 +52,26 @@ class Session(Calls):
 
 
 def retry_while_unavailable(member, action, *login):
-    """Returns action(session), which is repeated while the member is unavailable."""
-    last = []
+    """Returns action(session), and retries while the member is unavailable. `login` is a user and a password."""
+    last_error = []
 
     def attempt():
         assert member.is_running, f"{member.name} has exited:\n{member.log_tail()}"
         try:
             with contextlib.closing(Session(member.endpoint, *login)) as session:
-                return [action(session)]
+                return [action(session)]  # in a list, because wait_for() needs a true value
         except grpc.RpcError as error:
             if error.code() not in TRANSIENT:
                 raise
-            last[:] = [error.details()]
+            last_error[:] = [error.details()]
 
     return wait_for(
-        attempt, lambda: f"a response from {member.name}: {last}\n{member.log_tail()}", TIMEOUT_S
+        attempt, lambda: f"a response from {member.name}: {last_error}\n{member.log_tail()}", TIMEOUT_S
     )[0]
 
 
 class History:
-    """One cluster and its operator. `steps` lists what has been done."""
+    """An etcd cluster and the random steps that an operator performs on it. `steps` names the steps so far."""
 
     def __init__(self, seed, folder, server):
         self.random, self.folder, self.server = Random(seed), folder, server
@@ -149,7 +149,7 @@ class History:
             self.request(*random.choice(requests), *(() if as_root else login))
 
     def exceed_permissions(self):
-        """A restricted user sends transactions that only some releases of etcd deny, and one that all deny."""
+        """Sends, as a restricted user, two transactions that only some etcd releases deny, and one that all deny."""
         self.request("Auth/UserAdd", pb.AuthUserAddRequest(name="app", password="app"))
         self.request("Auth/RoleAdd", pb.AuthRoleAddRequest(name="app"))
         self.request("Auth/UserGrantRole", pb.AuthUserGrantRoleRequest(user="app", role="app"))
@@ -169,7 +169,8 @@ class History:
         assert response is None, "etcd permitted a write to a foreign key"
 
     def exceed_quota(self):
-        """One transaction raises the NOSPACE alarm. etcd then rejects a plain put, but not a nested one."""
+        """Raises the NOSPACE alarm with one transaction, sends more writes, and disarms the alarm. During the alarm,
+        etcd rejects a plain put, but not a nested one."""
         large = {"request_put": {"key": b"large", "value": bytes(QUOTA_BYTES)}}
         assert self.request("KV/Txn", pb.TxnRequest(success=[large])) is None
         put = {"request_put": {"key": b"k2", "value": b"over the quota"}}
@@ -225,7 +226,8 @@ class History:
         self._wait_ready()
 
     def fall_behind(self):
-        """A member misses entries that the others no longer have in memory, so it may receive a snapshot."""
+        """Stops a member until the others no longer have its missing entries in memory, so that it may be sent a
+        snapshot."""
         if len(self.voters) < 3:
             return self.restart()
         *others, behind = self.voters
@@ -239,10 +241,14 @@ class History:
         return self._wait_ready()
 
     def _stop(self, member):
-        """Stops an etcd member. That aborts its takeover, if any, before or after kvstore has noticed."""
-        successor, late, gently = self.successors.get(member), *(self.random.random() < 0.5 for _ in "12")
-        follows = successor is not None and successor.is_running
-        if follows and late and self.voters != [member]:
+        """Stops an etcd member, and aborts its takeover if one is in progress. The abort comes either before or after
+        kvstore has noticed that etcd stopped."""
+        successor, aborts_late, stops_gracefully = (
+            self.successors.get(member),
+            *(self.random.random() < 0.5 for _ in "12"),
+        )
+        is_following = successor is not None and successor.is_running
+        if is_following and aborts_late and self.voters != [member]:
             self.steps.append("abort while electing")
             count = _count_logged(successor, "took over the data of etcd")
             member.kill()
@@ -252,10 +258,10 @@ class History:
                 ),
                 successor.log_tail,
             )
-        if follows:
+        if is_following:
             successor.close()
         if member.is_running:
-            member.stop() if gently and len(self.members) == 1 else member.kill()
+            member.stop() if stops_gracefully and len(self.members) == 1 else member.kill()
 
     # Membership
 
@@ -270,12 +276,12 @@ class History:
         if self.request("Cluster/MemberAdd", request) is None:
             assert learner  # etcd allows only one learner
             return
-        if len(self.voters) > 1:  # the new member asks any of them
+        if len(self.voters) > 1:  # the new member may ask any voter for the membership
             wait_for(
-                lambda: all(self._id_of(new, asked) for asked in self.voters),
+                lambda: all(self._id_of(new, voter) for voter in self.voters),
                 "all voters to know the new member",
             )
-        new.join(",".join(f"{each.name}={each.peer_url}" for each in (*self.members, new)))
+        new.join(",".join(f"{member.name}={member.peer_url}" for member in (*self.members, new)))
         new.start()
         (self.learners if learner else self.voters).append(new)
         self._wait_ready()
@@ -291,7 +297,7 @@ class History:
 
             def is_promoted(request=request):
                 self.request("Cluster/MemberPromote", request)
-                return not any(each.isLearner for each in self._listed())
+                return not any(listed.isLearner for listed in self._member_list())
 
             wait_for(is_promoted, "a promotion")
             self.voters.append(self.learners.pop())
@@ -316,27 +322,27 @@ class History:
         self.add_member()
 
     def update_member(self):
-        """Adds a learner that is never started, changes its peer URL, and removes it. If the second round is within the
-        same second, the URL yields the same ID, which etcd rejects as removed."""
+        """Adds a learner that is never started, changes its peer URL, and removes it, twice. If both rounds fall in the
+        same second, the URL yields the same member ID, which etcd rejects because that ID was removed."""
         first, second = (f"http://127.0.0.1:{port}" for port in free_ports(2))
         for _ in range(2):
             if added := self.request(
                 "Cluster/MemberAdd", pb.MemberAddRequest(peerURLs=[first], isLearner=True)
             ):
-                own = added.member.ID
-                self.request("Cluster/MemberUpdate", pb.MemberUpdateRequest(ID=own, peerURLs=[second]))
+                member_id = added.member.ID
+                self.request("Cluster/MemberUpdate", pb.MemberUpdateRequest(ID=member_id, peerURLs=[second]))
                 self.request("Cluster/MemberAdd", pb.MemberAddRequest(peerURLs=[second]))  # rejected
-                self.request("Cluster/MemberRemove", pb.MemberRemoveRequest(ID=own))
+                self.request("Cluster/MemberRemove", pb.MemberRemoveRequest(ID=member_id))
 
     def rejected_change(self):
         """Requests changes that etcd commits to its log and then rejects."""
-        one, other = self.members[0], self.members[-1]
+        first, last = self.members[0], self.members[-1]
         changes = [
-            ("MemberAdd", pb.MemberAddRequest(peerURLs=[other.peer_url])),
-            ("MemberAdd", pb.MemberAddRequest(peerURLs=[one.peer_url], isLearner=True)),
+            ("MemberAdd", pb.MemberAddRequest(peerURLs=[last.peer_url])),
+            ("MemberAdd", pb.MemberAddRequest(peerURLs=[first.peer_url], isLearner=True)),
             ("MemberRemove", pb.MemberRemoveRequest(ID=12345)),
             ("MemberUpdate", pb.MemberUpdateRequest(ID=12345, peerURLs=["http://127.0.0.1:1"])),
-            ("MemberUpdate", pb.MemberUpdateRequest(ID=self._id_of(one), peerURLs=[other.peer_url])),
+            ("MemberUpdate", pb.MemberUpdateRequest(ID=self._id_of(first), peerURLs=[last.peer_url])),
         ]
         for name, request in self.random.sample(changes, 3):
             self.request(f"Cluster/{name}", request)
@@ -347,14 +353,16 @@ class History:
         )
         return self.created[-1]
 
-    def _listed(self, asked=None):
-        return retry_while_unavailable(asked or self.voters[0], Calls.members)
+    def _member_list(self, via=None):
+        return retry_while_unavailable(via or self.voters[0], Calls.members)
 
-    def _id_of(self, member, asked=None):
-        return next((each.ID for each in self._listed(asked) if member.peer_url in each.peerURLs), None)
+    def _id_of(self, member, via=None):
+        return next(
+            (listed.ID for listed in self._member_list(via) if member.peer_url in listed.peerURLs), None
+        )
 
     def _wait_ready(self):
-        """Returns when every member serves, and the voters have applied all that the cluster has committed."""
+        """Waits until every member serves requests, and the voters have applied every committed entry."""
         for member in self.members:
             wait_for(lambda member=member: _is_serving(member), member.log_tail, TIMEOUT_S)
         for member in self.voters:
@@ -371,7 +379,7 @@ class History:
         return self.successors.setdefault(member, with_server("kvstore", member))
 
     def follow(self):
-        """Starts kvstore alongside each voter where it does not run, and waits until it has caught up. Saves a new
+        """Starts kvstore alongside each voter that has none yet, and waits until all have caught up. Saves a new
         snapshot if kvstore asks for one, as an operator would."""
         self.steps.append("follow")
         for _ in range(3):
@@ -380,34 +388,33 @@ class History:
                 successor = self.successor(member)
                 if not successor.is_running:
                     if successor.process is not None and successor.process.returncode > 0:
-                        said = successor.log_tail(600)
-                        assert "snapshot save" in said or UNCERTAIN in said, successor.log_tail()
+                        log_tail = successor.log_tail(600)
+                        assert "snapshot save" in log_tail or UNCERTAIN in log_tail, successor.log_tail()
                     if not (member.data_dir / "kvstore").exists():
                         (member.data_dir / "snapshot.db").write_bytes(
                             retry_while_unavailable(member, _snapshot)
                         )
                     waiting[successor] = _count_logged(successor, CAUGHT_UP)
                     successor.start()
-            for each, count in waiting.items():
+            for started, count in waiting.items():
                 wait_for(
-                    lambda e=each, c=count: _count_logged(e, CAUGHT_UP) > c or not e.is_running,
-                    each.log_tail,
+                    lambda e=started, c=count: _count_logged(e, CAUGHT_UP) > c or not e.is_running,
+                    started.log_tail,
                     TIMEOUT_S,
                 )
-            if all(each.is_running for each in waiting):
+            if all(started.is_running for started in waiting):
                 return
         raise AssertionError("kvstore does not follow etcd")
 
     def store_log(self):
-        """Waits until every member's database has the steps so far, and then adds ordinary writes. A takeover would
-        refuse a killed etcd whose last requests have an uncertain result (test_verified_takeover.py)."""
+        """Waits until every member's database contains the steps so far, and then adds ordinary writes. Without this, a
+        takeover would reject a killed etcd whose last requests have an uncertain result (test_verified_takeover.py)."""
         self.request("KV/Put", pb.PutRequest(key=b"stored"))
         index = self.request("Maintenance/Status", pb.StatusRequest()).raftIndex
 
         def has_stored(member):
-            self.request(
-                "KV/Put", pb.PutRequest(key=b"stored")
-            )  # etcd stores its index only along with a change
+            # etcd stores its applied index only along with a change.
+            self.request("KV/Put", pb.PutRequest(key=b"stored"))
             with contextlib.suppress(BadDatabase):
                 return member_dir.find(str(member.data_dir)).database_position()[0] > index
 
@@ -416,7 +423,7 @@ class History:
         self.write(as_root=True)
 
     def take_over(self):
-        """Stops every etcd, and returns when kvstore runs in the place of each."""
+        """Kills every etcd member, starts the successors that are not running yet, and returns all successors."""
         self.steps.append("take over")
         for member in self.random.sample(self.members, len(self.members)):
             member.kill()
@@ -431,8 +438,11 @@ def _nested(operation):
 
 
 def _is_serving(member):
-    """An etcd that receives its own publish request inside a snapshot waits five seconds before it tries again. A
-    restart is faster."""
+    """Returns whether the member serves reads.
+
+    If etcd receives its own publish request inside a snapshot, it waits five seconds before it publishes again. Such a
+    member is restarted, which is faster.
+    """
     assert member.is_running, member.log_tail()
     try:
         member.calls.range(b"k", timeout_s=0.7, serializable=True)

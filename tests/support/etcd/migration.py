@@ -9,7 +9,7 @@ from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import KVCTL, clean_environment, program_path
 
 TIMEOUT_S = 30
-COMPACTED = 44  # the revision that populate() compacts
+COMPACTED = 44  # the revision at which populate() compacts
 
 
 class MigrationPair:
@@ -20,21 +20,21 @@ class MigrationPair:
         self.source, self.target = source.calls, target.calls
         self.state = folder / "state.json"
 
-    def start(self, *more):
+    def start(self, *flags):
         """Starts `kvctl migrate` with additional flags."""
         source, target = (member.endpoint for member in self.members)
         command = [*KVCTL, "migrate", "--from", f"http://{source}", "--endpoints", target]
         return subprocess.Popen(
-            [*command, "--state", str(self.state), *more],
+            [*command, "--state", str(self.state), *flags],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
             env=clean_environment(),
         )
 
-    def run(self, *more):
+    def run(self, *flags):
         """Runs `kvctl migrate`, and returns its exit status, stdout and stderr."""
-        process = self.start(*more)
+        process = self.start(*flags)
         out, errors = process.communicate(timeout=TIMEOUT_S)
         return process.returncode, out, errors
 
@@ -48,8 +48,8 @@ class MigrationPair:
 
 @contextlib.contextmanager
 def migration_pair(old, new, folder, short_ttl_s=6):
-    """Yields a cluster of the server `old`, and one of `new` that was restored from an earlier snapshot of the first.
-    The snapshot contains a lease with a TTL of `short_ttl_s`."""
+    """Yields a MigrationPair whose source runs the server `old` and whose target runs `new`. The target is restored
+    from an earlier snapshot of the source, which contains a lease with a TTL of `short_ttl_s`."""
     saved = folder / "saved.db"
     with running_cluster(old) as source:
         calls = source.members[0].calls

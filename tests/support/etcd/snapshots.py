@@ -16,7 +16,7 @@ RESTORE_FLAGS = (
     "initial-cluster",
     "initial-advertise-peer-urls",
 )
-LEASES = {0x1234ABCD: 3600, 7: 600, 2**62: 90_000}
+LEASES = {0x1234ABCD: 3600, 7: 600, 2**62: 90_000}  # the TTL in seconds by lease ID
 
 
 @dataclass(frozen=True)
@@ -24,7 +24,9 @@ class Contents:
     """Everything that a client can read from one store."""
 
     revision: int
+    # Each row is (key, value, create revision, mod revision, version, lease).
     newest: list[tuple[bytes, bytes, int, int, int, int]]
+    # Each row is the revision that was read, followed by the same fields.
     history: list[tuple[int, bytes, bytes, int, int, int, int]]
     leases: dict[int, tuple[int, list[bytes]]]
     users: dict[str, list[str]]
@@ -63,28 +65,28 @@ def populate(calls):
 
 def contents(calls, since):
     """Reads the store's Contents, with the history from revision `since` on."""
-    found = calls.range_all()
+    current = calls.range_all()
     newest = [
-        (kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in found.kvs
+        (kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in current.kvs
     ]
     history = []
-    for revision in range(since, found.header.revision + 1):
+    for revision in range(since, current.header.revision + 1):
         for kv in calls.range_all(revision).kvs:
             history.append(
                 (revision, kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
             )
     return Contents(
-        found.header.revision, newest, history, leases_of(calls), users_of(calls), roles_of(calls)
+        current.header.revision, newest, history, leases_of(calls), users_of(calls), roles_of(calls)
     )
 
 
 def leases_of(calls):
     """Returns the granted TTL and the keys of each lease."""
     leases = {}
-    for each in calls("Lease/LeaseLeases", pb.LeaseLeasesRequest()).leases:
-        request = pb.LeaseTimeToLiveRequest(ID=each.ID, keys=True)
+    for lease in calls("Lease/LeaseLeases", pb.LeaseLeasesRequest()).leases:
+        request = pb.LeaseTimeToLiveRequest(ID=lease.ID, keys=True)
         status = calls("Lease/LeaseTimeToLive", request)
-        leases[each.ID] = (status.grantedTTL, sorted(status.keys))
+        leases[lease.ID] = (status.grantedTTL, sorted(status.keys))
     return leases
 
 
@@ -92,8 +94,8 @@ def users_of(calls):
     """Returns the roles of each user."""
     users = {}
     for name in calls("Auth/UserList", pb.AuthUserListRequest()).users:
-        got = calls("Auth/UserGet", pb.AuthUserGetRequest(name=name))
-        users[name] = list(got.roles)
+        user = calls("Auth/UserGet", pb.AuthUserGetRequest(name=name))
+        users[name] = list(user.roles)
     return users
 
 
@@ -133,7 +135,7 @@ def output_of(program, *words):
     return finished.stdout
 
 
-def restore(program, snapshot, member, *more):
+def restore(program, snapshot, member, *extra_flags):
     """Restores a snapshot into a member's data directory, with the member's own flags."""
     flags = [word for name in RESTORE_FLAGS for word in (f"--{name}", member.flag(name))]
-    output_of(program, "snapshot", "restore", str(snapshot), *flags, *more)
+    output_of(program, "snapshot", "restore", str(snapshot), *flags, *extra_flags)

@@ -40,7 +40,7 @@ class Application:
 
     def __init__(self):
         self.released = asyncio.Event()
-        self.instances = []  # of HTTP_SERVICE
+        self.instances = []  # the instances of HTTP_SERVICE
 
     async def serve(self, name, reader, writer):
         while await self._respond(name, reader, writer):
@@ -58,9 +58,8 @@ class Application:
             return False
         if path == "/reject":
             writer.write(b"HTTP/1.1 413 Content Too Large\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
-            await (
-                reader.read()
-            )  # Closing with unread data would reset the connection, and race with the response.
+            # Closing with unread data would reset the connection, and the reset could overtake the response.
+            await reader.read()
             return False
         if path == "/socket":
             await _echo_message(headers, reader, writer)
@@ -73,7 +72,7 @@ class Application:
             writer.write(b"5\r\nlast\n\r\n0\r\n\r\n")
             return True
         body = json.dumps({"instance": name, "method": method, "headers": headers, "size": size})
-        cookies = "".join(f"Set-Cookie: {each}\r\n" for each in COOKIES if path == "/login")
+        cookies = "".join(f"Set-Cookie: {cookie}\r\n" for cookie in COOKIES if path == "/login")
         writer.write(f"HTTP/1.1 200 OK\r\n{cookies}Content-Length: {len(body)}\r\n\r\n{body}".encode())
         return True
 

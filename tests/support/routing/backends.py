@@ -117,9 +117,9 @@ class Fleet:
 
     async def announce(self, name, *, service="", **fields):
         """Starts a backend, and announces it. `fields` are passed to Backend."""
-        made = self.running[name] = await Backend(service or self.service, name, **fields).start()
-        await self.put(made.instance)
-        return made
+        backend = self.running[name] = await Backend(service or self.service, name, **fields).start()
+        await self.put(backend.instance)
+        return backend
 
     async def put(self, instance):
         await self.client.put(instance.key, encode(instance))
@@ -149,14 +149,16 @@ class Fleet:
 
 @contextlib.asynccontextmanager
 async def fleet(env, keys=lambda _: {}):
-    """Yields an empty Fleet, and withdraws and stops its backends afterward. Their keys have no lease, and the cases of
-    a parametrized test share a service, so a key that stayed would be a dead instance in the next case."""
+    """Yields an empty Fleet, and deregisters and stops its backends afterward. Their keys have no lease, and the cases
+    of a parametrized test share a service, so a leftover key would be a dead instance in the next case."""
     async with Client(env.endpoint, wait_for_endpoints=False) as client:
-        made = Fleet(env.service, client, keys)
+        backends = Fleet(env.service, client, keys)
         try:
-            yield made
+            yield backends
         finally:
             with contextlib.suppress(ClientError):  # The test may have stopped the store.
-                for one in made.running.values():
-                    await made.delete(one.instance)
-            await asyncio.gather(*(one.stop() for one in made.running.values()), return_exceptions=True)
+                for backend in backends.running.values():
+                    await backends.delete(backend.instance)
+            await asyncio.gather(
+                *(backend.stop() for backend in backends.running.values()), return_exceptions=True
+            )

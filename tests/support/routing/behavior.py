@@ -120,8 +120,12 @@ async def check_behavior(visitor, proxy, behaviors=BEHAVIORS):
             observed[behavior.name] = await behavior.probe(visitor)
         except Exception as error:  # reported with the other results
             observed[behavior.name] = error
-    expected = {each.name: each.result(proxy, visitor.url.startswith("https:")) for each in behaviors}
+    expected = {
+        behavior.name: behavior.result(proxy, visitor.url.startswith("https:")) for behavior in behaviors
+    }
     wrong = [
-        f"{name}: {got!r}, not {expected[name]!r}" for name, got in observed.items() if got != expected[name]
+        f"{name}: {result!r}, not {expected[name]!r}"
+        for name, result in observed.items()
+        if result != expected[name]
     ]
     assert not wrong, "\n".join(wrong)

@@ -51,13 +51,13 @@ class RequestLoop:
 
 async def count_responses(url, count, method="GET"):
     """Sends requests sequentially, and counts the responses by instance, or by status if that is not 200."""
-    found = Counter()
+    counts = Counter()
     async with aiohttp.ClientSession() as session:
         for _ in range(count):
             async with session.request(method, url) as response:
                 text = (await response.text()).strip()
-                found[text if response.status == 200 else str(response.status)] += 1
-    return found
+                counts[text if response.status == 200 else str(response.status)] += 1
+    return counts
 
 
 @contextlib.asynccontextmanager

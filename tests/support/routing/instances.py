@@ -102,20 +102,20 @@ class LocalProxy:
 async def local_proxy(*instances, **options):
     """Yields a proxy with the instances a, b, c and d. Each argument is an address, a request handler, or a connection
     handler, which has two parameters. `options` are passed to Options or Listener."""
-    listening = {name: options.pop(name) for name in signature(Listener).parameters if name in options}
+    listener_options = {name: options.pop(name) for name in signature(Listener).parameters if name in options}
     proxy = BuiltinProxy("web", Options(**options))
-    listener = Listener(proxy, "127.0.0.1", 0, **{"stop_timeout_s": 0.0, **listening})
+    listener = Listener(proxy, "127.0.0.1", 0, **{"stop_timeout_s": 0.0, **listener_options})
     async with contextlib.AsyncExitStack() as stack:
         await listener.start()
         stack.push_async_callback(listener.stop)
         client = await stack.enter_async_context(aiohttp.ClientSession(f"http://{listener.address}"))
         local = LocalProxy(proxy, listener, client)
-        for name, each in zip("abcd", instances, strict=False):
-            if callable(each):
-                server = tcp_server(each) if len(signature(each).parameters) == 2 else http_server(each)
+        for name, target in zip("abcd", instances, strict=False):
+            if callable(target):
+                server = tcp_server(target) if len(signature(target).parameters) == 2 else http_server(target)
                 local.announce(name, await stack.enter_async_context(server))
             else:
-                local.announce(name, each)
+                local.announce(name, target)
         yield local
 
 

@@ -1,4 +1,4 @@
-"""A model of instances and claims, from which the table of every router follows (docs/how-to/routes.md)."""
+"""A model of instances and claims that predicts the route table of every router (docs/how-to/routes.md)."""
 
 from dataclasses import dataclass, field
 
@@ -17,20 +17,23 @@ class Model:
     def ready(self):
         """Returns the IDs of the ready instances, by service."""
         by_service = {}
-        for one in self.instances.values():
-            if one.is_ready:
-                by_service.setdefault(one.service, set()).add(one.id)
+        for instance in self.instances.values():
+            if instance.is_ready:
+                by_service.setdefault(instance.service, set()).add(instance.id)
         return by_service
 
     def listed(self, *, by_ready=False):
-        """Returns the (service, route) pairs that the instances list."""
-        chosen = [one for one in self.instances.values() if one.is_ready or not by_ready]
-        return {(one.service, route) for one in chosen for route in one.routes}
+        """Returns the (service, route) pairs that the instances list. With `by_ready`, only ready instances count."""
+        chosen = [instance for instance in self.instances.values() if instance.is_ready or not by_ready]
+        return {(instance.service, route) for instance in chosen for route in instance.routes}
 
     def settle(self, owners_before):
-        """Does what the announcers do after a step. Returns the new claims whose order is not specified, which are
-        those that come after the previous owner's."""
-        running, listed = {one.service for one in self.instances.values()}, self.listed()
+        """Updates the claims as the announcers do after a step: drops unlisted claims of running services, and adds the
+        missing claims.
+
+        A route's previous owner claims first. The other new claims may be made in any order, and are returned.
+        """
+        running, listed = {instance.service for instance in self.instances.values()}, self.listed()
         self.claims = [claim for claim in self.claims if claim in listed or claim[0] not in running]
         missing = sorted(self.listed(by_ready=True) - set(self.claims))
         unordered = [(service, route) for service, route in missing if owners_before.get(route) != service]

@@ -43,7 +43,7 @@ class SiteProxy:
 
 def snippet(page, containing):
     """Returns the one code block of a guide that contains the text."""
-    (text,) = (each.text for each in blocks((ROOT / path_of(page)).read_text()) if containing in each.text)
+    (text,) = (block.text for block in blocks((ROOT / path_of(page)).read_text()) if containing in block.text)
     return text
 
 
@@ -97,6 +97,7 @@ async def start_builtin(env, folder, https=False):
 
 
 def _listening_sockets(port):
+    # In /proc/net/tcp, 0100007F is 127.0.0.1 and the state 0A is LISTEN.
     return len(re.findall(f" 0100007F:{port:04X} 0+:0+ 0A ", Path("/proc/net/tcp").read_text()))
 
 
@@ -212,7 +213,7 @@ async def start_caddy(env, folder, https=False, more=""):
     caddy = require_program("caddy")
     admin, dns, redirect_port, port = free_ports(4)
     options = f"local_certs\ndefault_bind 127.0.0.1\nhttp_port {redirect_port}\nhttps_port {port}"
-    # replaced() fails without the first text, so Caddy never contacts a public certificate authority.
+    # replaced() fails if the email line is missing, so Caddy never contacts a public certificate authority.
     replacements = {"# email you@example.com": options, ":2019": f":{admin}", ":8053": f":{dns}"}
     template, output = folder / "Caddyfile.j2", folder / "Caddyfile"
     template.write_text(replaced(caddyfile_template(), replacements) + more)

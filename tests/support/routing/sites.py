@@ -28,8 +28,8 @@ SITES = {
     "admin:ui": ["admin.apps.example/ui", "admin.apps.example/assets"],
     "intruder": ["shop.example", "intruder.example"],  # announced last, so it loses shop.example
 }
-IDLE_ROUTES = ["idle.example", "shop.example/idle"]  # of a service without instances
-CASES = [
+IDLE_ROUTES = ["idle.example", "shop.example/idle"]  # the routes of a service without instances
+CASES = [  # (Host header, request target, the service that responds or the proxy's status)
     ("shop.example", "/", "shop"),
     ("www.shop.example", "/api", "shop"),
     ("SHOP.Example", "/api", "api"),

@@ -35,7 +35,7 @@ class _Loopback(AbstractResolver):
 
 
 class Visitor:
-    """Sends requests to a proxy's port. It uses TLS if `ca_file` is given, which has to exist only for gRPC."""
+    """Sends requests to a proxy's port, over TLS if `ca_file` is given. Only the gRPC probe reads that file."""
 
     def __init__(self, application, port, ca_file=None):
         self._application, self._port, self._ca_file = application, port, ca_file
@@ -93,14 +93,14 @@ class Visitor:
     async def wrong_forwarding_headers(self, sent=()):
         """Returns the headers that do not describe this client, with the values that the application received."""
         headers = (await self.request(headers=sent))["headers"]
-        right = dict(
+        expected = dict(
             zip(("Host", *SET_HEADERS), (AUTHORITY, CLIENT_IP, AUTHORITY, self._scheme), strict=True)
         )
-        received = {name: headers.get(name.lower()) for name in (*right, *sent)}
+        received = {name: headers.get(name.lower()) for name in (*expected, *sent)}
         return {
             name: value
             for name, value in received.items()
-            if (value != right[name] if name in right else sent[name] in (value or ""))
+            if (value != expected[name] if name in expected else sent[name] in (value or ""))
         }
 
     async def forged_headers(self):
@@ -116,7 +116,7 @@ class Visitor:
                 yield bytes(UPLOAD_SIZE // 100)
 
         length = {"Content-Length": str(UPLOAD_SIZE)}
-        return [await self._field("size", "POST", headers=each, data=chunks()) for each in (length, {})]
+        return [await self._field("size", "POST", headers=headers, data=chunks()) for headers in (length, {})]
 
     async def large_cookies(self):
         """Returns how many of COOKIES reach the client, and how many reach the application."""
@@ -124,7 +124,7 @@ class Visitor:
             received = set(response.headers.getall("Set-Cookie", ()))
         seen = await self.request(headers={"Cookie": "; ".join(COOKIES)})
         sent = seen.get("headers", {}).get("cookie", "").split("; ")
-        return [len(set(COOKIES).intersection(each)) for each in (received, sent)]
+        return [len(set(COOKIES).intersection(cookies)) for cookies in (received, sent)]
 
     async def streamed_response(self, meanwhile=None):
         """Returns the lines of a response that ends only after its first line has arrived and `meanwhile` has run."""
