@@ -1,9 +1,11 @@
-"""What our own parsers do with damaged input: they accept it or refuse it with their own exception, soon, and with
-little memory. Any other exception is a bug.
+"""A mutation fuzzer for the project's parsers.
 
-The samples are valid inputs made here. A new input is a sample changed at a few places: bytes flipped, removed,
-repeated, replaced by numbers at the edge of their range, or by a piece of another sample. Each parser's exceptions
-guide the search: an input that is refused in a new place becomes a sample, too.
+A parser must either accept an input or reject it with one of its own exceptions, within limits on time and memory. Any
+other exception is a bug.
+
+targets.py provides valid samples. Each new input is a sample with a few mutations: bytes are flipped, removed,
+repeated, or replaced by boundary values or by part of another sample. An input that is rejected at a new place in the
+code becomes a sample too, which guides the search.
 
   python -m tests.fuzz.parsers --minutes 10              all parsers in turn
   python -m tests.fuzz.parsers --only dns --seed 7
@@ -27,36 +29,36 @@ from tests.support.programs import argument_parser
 INPUT_SECONDS_MAX = 2  # of CPU time
 INPUT_BYTES_MAX = 32 << 10
 MEMORY_BYTES_MAX = 2 << 30  # address space of the whole process
-NUMBERS = (
+BOUNDARY_VALUES = (
     *(b"\x00", b"\x7f", b"\x80", b"\x7f\xff\xff\xff", b"\x80" + bytes(7)),
     *(b"\xff" * n for n in (1, 2, 4, 8)),
 )
 
 
 class TooSlow(BaseException):
-    """Not an Exception, so that no parser handles it."""
+    """Parsing exceeded the time limit. This is a BaseException, so that no parser catches it."""
 
 
 @dataclass
 class Parser:
     name: str
     parse: Callable[[bytes], object]
-    refusals: tuple[type[Exception], ...]  # what it may raise
+    rejections: tuple[type[Exception], ...]  # the exceptions that `parse` may raise
     samples: list[bytes]
-    words: tuple[bytes, ...] = ()  # of its language
-    inputs: int = 100  # in a test
-    # Lines of the calls at which inputs failed.
-    places: set[tuple[int | None, ...]] = field(default_factory=set)
+    words: tuple[bytes, ...] = ()  # tokens of the input language, which mutations insert
+    inputs: int = 100  # the number of inputs that test_parsers.py tries
+    # The line numbers of each distinct traceback with which an input was rejected.
+    rejection_sites: set[tuple[int | None, ...]] = field(default_factory=set)
 
     def try_one(self, data):
-        """Returns a traceback if the input shows a bug."""
+        """Parses one input. Returns a traceback if the input reveals a bug, and otherwise ""."""
         try:
             with _time_limit():
                 self.parse(data)
-        except self.refusals as refusal:
-            place = tuple(line for _, line in traceback.walk_tb(refusal.__traceback__))[-8:]
-            if place not in self.places:
-                self.places.add(place)
+        except self.rejections as rejection:
+            site = tuple(line for _, line in traceback.walk_tb(rejection.__traceback__))[-8:]
+            if site not in self.rejection_sites:
+                self.rejection_sites.add(site)
                 self.samples.append(data)
         except (Exception, TooSlow):
             return traceback.format_exc(limit=-6)
@@ -77,8 +79,8 @@ def _time_limit():
         signal.signal(signal.SIGVTALRM, previous)
 
 
-def changed(parser, random):
-    """Returns a new input."""
+def mutate(parser, random):
+    """Returns a random sample of the parser with random mutations."""
     data = bytearray(random.choice(parser.samples))
     for _ in range(random.choice((1, 1, 2, 3, 8))):
         at = random.randrange(len(data) + 1)
@@ -91,7 +93,7 @@ def changed(parser, random):
             case 2:
                 data[at:at] = data[at : at + size] * random.choice((1, 2, 50))
             case 3:
-                number = random.choice(NUMBERS)
+                number = random.choice(BOUNDARY_VALUES)
                 data[at : at + len(number)] = number
             case 4:
                 other = random.choice(parser.samples)
@@ -105,39 +107,45 @@ def changed(parser, random):
 
 
 def search(parser, random, *, inputs=0, seconds=0.0):
-    """Tries so many inputs, or for so long. Returns how many, and one input for each bug, by its traceback."""
+    """Tries `inputs` inputs or, if that is 0, runs for `seconds`. Returns the number of inputs tried, and a dictionary
+    that maps the traceback of each bug to an input that causes it."""
     end, tried = time.monotonic() + seconds, 0
-    found = {}
+    failures = {}
     while tried < inputs or ((tried % 64 or time.monotonic() < end) and not inputs):
-        data = changed(parser, random)
+        data = mutate(parser, random)
         if problem := parser.try_one(data):
-            found.setdefault(problem, data)
+            failures.setdefault(problem, data)
         tried += 1
-    return tried, found
+    return tried, failures
 
 
 def main():
     from tests.fuzz.targets import parsers
 
-    options = argument_parser(__doc__)
-    options.add_argument("--minutes", type=float, default=1.0, help="for all parsers together (default: 1)")
-    options.add_argument("--only", nargs="+", metavar="NAME")
-    options.add_argument("--seed", type=int, default=1)
-    given = options.parse_args()
+    command_line = argument_parser(__doc__)
+    command_line.add_argument(
+        "--minutes", type=float, default=1.0, help="for all parsers together (default: 1)"
+    )
+    command_line.add_argument("--only", nargs="+", metavar="NAME")
+    command_line.add_argument("--seed", type=int, default=1)
+    arguments = command_line.parse_args()
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
     bugs = 0
     with tempfile.TemporaryDirectory(prefix="kvstore-fuzz-") as folder:
-        chosen = [each for each in parsers(Path(folder)) if not given.only or each.name in given.only]
+        chosen = [
+            parser for parser in parsers(Path(folder)) if not arguments.only or parser.name in arguments.only
+        ]
         for parser in chosen:
-            seconds = 60 * given.minutes / len(chosen)
-            tried, found = search(parser, Random(f"{parser.name} {given.seed}"), seconds=seconds)
+            seconds = 60 * arguments.minutes / len(chosen)
+            tried, failures = search(parser, Random(f"{parser.name} {arguments.seed}"), seconds=seconds)
             print(
-                f"{parser.name}: {tried:,} inputs, {len(parser.places)} kinds of refusal, {len(found)} bugs",
+                f"{parser.name}: {tried:,} inputs, {len(parser.rejection_sites)} kinds of rejection, "
+                f"{len(failures)} bugs",
                 flush=True,
             )
-            for problem, data in found.items():
+            for problem, data in failures.items():
                 print(f"  {binascii.hexlify(data[:400]).decode()}\n{problem}", flush=True)
-            bugs += len(found)
+            bugs += len(failures)
     return 1 if bugs else 0
 
 

@@ -38,7 +38,7 @@ from tests.unit.etcd_db.etcd_log import Writer
 
 
 def parsers(folder):
-    """folder: for parsers that read files."""
+    """Returns all fuzz targets. The parsers that read files keep them in `folder`."""
     return [
         _http2(),
         _heads(),
@@ -107,7 +107,7 @@ def _log_records():
 
 
 def _log_segment():
-    """A segment whose checksums are right, whatever is in its frames: as another program would write it."""
+    """Wraps each input in frames with valid checksums, so that the mutations reach the record parser."""
     metadata = wal.WalMetadata(1, 2, 3, 4)
     salt = wal.salt_of(metadata)
     state = reading.Recovered(metadata, 1, HardState(3, 1, 6), CONF, None, 6, 2, [])
@@ -129,14 +129,14 @@ def _log_segment():
 
 
 def _raft_messages():
-    made = [
+    messages = [
         m.AppendEntries(1, 2, 3, 6, 2, ENTRIES, 6),
         m.InstallSnapshot(1, 2, 3, SnapshotMeta(6, 2, CONF)),
         m.Heartbeat(1, 2, 3, 6, 1),
         m.VoteRequest(1, 2, 3, 6, 2),
     ]
     samples = []
-    for message in made:
+    for message in messages:
         parts = []
         raft_codec.encode_message(message, parts)
         samples.append(b"".join(parts))
@@ -172,13 +172,13 @@ def _commands():
 
 
 def _etcd_database(folder):
-    """The pages behind the two that have a checksum."""
+    """Mutates only the pages after the two meta pages, because those two have a checksum."""
     path = folder / "etcd.db"
     keys = [(encode_revision(number, 0), b"value" * (number % 9)) for number in range(150)]
     with path.open("wb") as file:
         write_database(file, [(b"key", keys), (b"lease", []), (b"meta", [(b"term", bytes(8))])])
-    made = path.read_bytes()
-    meta, sample = made[:8192], made[8192:]
+    database = path.read_bytes()
+    meta, sample = database[:8192], database[8192:]
 
     def parse(data):
         path.write_bytes(meta + data.ljust(len(sample), b"\x00")[: len(sample)])
@@ -233,12 +233,12 @@ def _json():
 
 def _dns():
     zone = Zone("kv.test", ["web", "api"], ttl_s=1, random=Random(1))
-    made = [
+    instances = [
         instance.Instance("web", "10.0.0.1:80", "10.0.0.1:80"),
         instance.Instance("web", "b", "[fd00::1]:81"),
     ]
     for records in zone.services.values():
-        records.update(made)
+        records.update(instances)
     names = ("web.kv.test", "_web._tcp.kv.test", "kv.test", "10-0-0-1.web.kv.test", "ns.kv.test", "no.test")
     samples = [
         dns.message.make_query(name, kind, use_edns=edns, payload=payload).to_wire()
@@ -254,7 +254,7 @@ def _dns():
     return Parser("dns", parse, (), samples)
 
 
-# Words of YAML, between commas.
+# YAML tokens. The commas in the first string separate them.
 YAML_WORDS = (
     *b"&a ,*a,!!int ,!!timestamp ,!!binary ,!!set ,!!float ,!!python/none ,<<: ,? ,- ,: ,  ,{,null,',0x,~".split(
         b","
@@ -302,8 +302,8 @@ def _service_files():
 
 
 def _instances():
-    made = instance.Instance("web", "10.0.0.1:80", "10.0.0.1:80")
-    key, value = made.key, instance.encode(made)
+    valid = instance.Instance("web", "10.0.0.1:80", "10.0.0.1:80")
+    key, value = valid.key, instance.encode(valid)
 
     def parse(data):
         instance.decode(key, data)

@@ -1,4 +1,4 @@
-"""A valid HTTP/2 client with random behaviour: the server keeps to its windows, and no byte of a response is lost."""
+"""A valid HTTP/2 client acts randomly. The server must respect the flow-control windows, and lose no response data."""
 
 from dataclasses import dataclass, field
 from random import Random
@@ -16,17 +16,18 @@ from tests.unit.wire.peer import CHAT, ECHO, HOLD, Peer, framed
 class ExpectedCall:
     """The client's state of one call."""
 
-    expected: bytes = b""  # sent by the service
-    got: bytearray = field(default_factory=bytearray)
+    expected: bytes = b""  # the bytes that the service has sent
+    received: bytearray = field(default_factory=bytearray)
     window: int = 0
     is_ended: bool = False
-    was_cut_short: bool = False  # by a reset or deadline: only the beginning of `expected` may have arrived
+    # After a reset or an expired deadline, only a prefix of `expected` may have arrived.
+    was_cut_short: bool = False
     is_unary: bool = False
     call: StreamCall | UnaryCall | None = None
 
 
 class Client:
-    """A valid client with random behaviour. It checks that the server keeps to the flow-control windows, and that
+    """A valid client with random behaviour. It checks that the server respects the flow-control windows, and that
     every response arrives complete."""
 
     def __init__(self, seed):
@@ -34,7 +35,7 @@ class Client:
         self.peer = Peer(
             Limits(queued_bytes=1 << 26, partial_bytes=1 << 20, resets_burst=1e9, control_frames_burst=1e9)
         )
-        self.window = self.initial = h2.DEFAULT_WINDOW
+        self.window = self.initial_window = h2.DEFAULT_WINDOW
         self.calls = {}
         self.next_stream = 1
 
@@ -58,21 +59,21 @@ class Client:
             assert size <= min(expected_call.window, self.window, h2.MAX_FRAME_BYTES), (frame.stream, size)
             expected_call.window -= size
             self.window -= size
-            expected_call.got += frame.payload
-            assert expected_call.expected.startswith(expected_call.got)
+            expected_call.received += frame.payload
+            assert expected_call.expected.startswith(expected_call.received)
         else:
             headers = self.peer.headers_of(frame)
             expected_call.is_ended = bool(frame.flags & h2.END_STREAM)
             assert expected_call.is_ended == ("grpc-status" in headers)
             if expected_call.is_ended and headers["grpc-status"] in ("0", "10"):
-                assert expected_call.got == expected_call.expected
+                assert expected_call.received == expected_call.expected
             elif expected_call.is_ended:
                 expected_call.was_cut_short = True
 
     def open(self):
         number, path = self.next_stream, self.random.choice((ECHO, HOLD, CHAT, CHAT))
         self.next_stream += 2
-        expected_call = self.calls[number] = ExpectedCall(window=self.initial)
+        expected_call = self.calls[number] = ExpectedCall(window=self.initial_window)
         message = self.random.randbytes(self.random.choice((0, 10, 1_000, 60_000)))
         extra = {"grpc-timeout": f"{self.random.randrange(1, 9)}S"} if self.random.random() < 0.2 else {}
         if path == CHAT:
@@ -86,11 +87,15 @@ class Client:
             expected_call.call = self.peer.service.held[-1][0]
 
     def pick_open_call(self):
-        live = [(number, one) for number, one in self.calls.items() if not one.is_ended]
+        live = [
+            (number, expected_call)
+            for number, expected_call in self.calls.items()
+            if not expected_call.is_ended
+        ]
         return self.random.choice(live) if live else None
 
     def respond(self):
-        """The service sends a message on a random open call, or ends it."""
+        """Makes the service send a message on a random open call, or end the call."""
         chosen = self.pick_open_call()
         if chosen is None or (call := chosen[1].call) is None or call.cancelled:
             return
@@ -117,21 +122,21 @@ class Client:
             self.peer.send(h2.RST_STREAM, 0, chosen[0], h2.U32.pack(h2.CANCEL))
 
     def open_window(self):
-        more = self.random.choice((1, 50, 5_000, 100_000))
+        increment = self.random.choice((1, 50, 5_000, 100_000))
         chosen = self.pick_open_call()
         if chosen is None or self.random.random() < 0.5:
-            self.window += more
-            self.peer.send(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(more))
+            self.window += increment
+            self.peer.send(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(increment))
         else:
-            chosen[1].window += more
-            self.peer.send(h2.WINDOW_UPDATE, 0, chosen[0], h2.U32.pack(more))
+            chosen[1].window += increment
+            self.peer.send(h2.WINDOW_UPDATE, 0, chosen[0], h2.U32.pack(increment))
 
     def change_settings(self, value=None):
         """Changes the initial window twice in one frame. The last value counts, for open and for new streams."""
         new = value if value is not None else self.random.choice((0, 1, 700, 65_535, 200_000))
         for expected_call in self.calls.values():
-            expected_call.window += new - self.initial
-        self.initial = new
+            expected_call.window += new - self.initial_window
+        self.initial_window = new
         both = h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, 7) + h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, new)
         self.peer.send(h2.SETTINGS, 0, 0, both)
 
@@ -162,7 +167,9 @@ class Client:
         self.read_frames()
         for number, expected_call in self.calls.items():
             assert expected_call.is_ended, f"{number} never ended"
-            assert expected_call.was_cut_short or bytes(expected_call.got) == expected_call.expected, number
+            assert expected_call.was_cut_short or bytes(expected_call.received) == expected_call.expected, (
+                number
+            )
         assert self.peer.connection.is_idle
         check(self.peer.connection)
 
@@ -170,10 +177,10 @@ class Client:
 @pytest.mark.parametrize("seed", range(40))
 def test_flow_control_windows_are_respected_and_no_data_is_lost(seed):
     client = Client(seed)
-    acts = (client.open, *(client.respond, client.open_window) * 2, client.change_settings)
+    common = (client.open, *(client.respond, client.open_window) * 2, client.change_settings)
     rare = (client.reset, client.change_socket_state, client.advance_time)
     for _ in range(150):
-        act = client.random.choice(rare if client.random.random() < 0.2 else acts)
-        act()
+        action = client.random.choice(rare if client.random.random() < 0.2 else common)
+        action()
         client.read_frames()
     client.finish_all()

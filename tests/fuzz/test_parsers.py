@@ -1,4 +1,4 @@
-"""A few seeded inputs for each parser; python -m tests.fuzz.parsers searches for longer."""
+"""Tries a few seeded inputs on each parser. `python -m tests.fuzz.parsers` runs a longer search."""
 
 from random import Random
 
@@ -6,12 +6,12 @@ from tests.fuzz.parsers import search
 from tests.fuzz.targets import parsers
 
 
-def test_damaged_input_is_refused_or_accepted(tmp_path):
+def test_parsers_accept_or_cleanly_reject_mutated_input(tmp_path):
     bugs = {}
     for parser in parsers(tmp_path):
         for sample in parser.samples:
             parser.parse(sample)  # the samples are valid
-        _, found = search(parser, Random(parser.name), inputs=parser.inputs)
-        assert parser.places or not parser.refusals, f"nothing was refused by {parser.name}"
-        bugs |= {f"{parser.name}: {data!r}": problem for problem, data in found.items()}
+        _, failures = search(parser, Random(parser.name), inputs=parser.inputs)
+        assert parser.rejection_sites or not parser.rejections, f"{parser.name} rejected no input"
+        bugs |= {f"{parser.name}: {data!r}": problem for problem, data in failures.items()}
     assert not bugs, "\n".join(f"{data}\n{problem}" for data, problem in bugs.items())

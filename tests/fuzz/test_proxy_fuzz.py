@@ -37,7 +37,7 @@ from tests.support.tcp_server import tcp_server
 from tools.launcher.certificates import Authority, client_context
 
 SEED = os.environ.get("FUZZ_SEED", "0")
-CASE_S = 20  # below every timeout of the proxy, so that a case that needs one counts as a hang
+CASE_S = 20  # shorter than every timeout of the proxy, so that waiting for one counts as a hang
 TOKEN = b"t" * 22
 HOSTS = (b"shop.example", b"SHOP.example:80", b"a.apps.example", b"a.apps.example:8080", b"localhost")
 TARGETS = (
@@ -76,7 +76,7 @@ def fragments(data, random):
 
 
 def framed(body, random):
-    """Returns the last header of a message and its body."""
+    """Returns the end of a message: a Content-Length or Transfer-Encoding header, and the body in that framing."""
     if random.random() < 0.5:
         return b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
     sizes = (b"%x\r\n", b"%X\r\n", b"00%x;a=b\r\n")
@@ -120,13 +120,13 @@ async def send(writer, data, random):
             await asyncio.sleep(0)
 
 
-class Bench:
+class Harness:
     """A proxy with one instance. It records what the instance and the proxy see during one case."""
 
     def __init__(self):
         self.proxy = BuiltinProxy("", Options(), self)
         self.port = 0
-        self.open_count = 0  # of the instance's connections
+        self.open_count = 0  # the number of open connections to the instance
         self.begin(Random(), mutates_responses=False)
 
     def begin(self, random, *, mutates_responses):
@@ -179,7 +179,7 @@ class Bench:
             return await output
 
     async def settle(self):
-        """Waits until only pooled connections are left, and closes them. A leak ends in the case's timeout."""
+        """Waits until only pooled connections are left, and closes them. A leak makes the case time out."""
         proxy = self.proxy
         while proxy.connections or proxy.busy_connections or proxy.clients.by_name:  # noqa: ASYNC110
             await asyncio.sleep(0)
@@ -216,14 +216,14 @@ def read_responses(output, exchanges, *, may_be_truncated=False):
     return responses
 
 
-def check_requests(bench, data, output):
+def check_requests(harness, data, output):
     """Compares what the client sent, what the proxy counted and what the instance received. Returns the responses."""
-    responses = read_responses(output, bench.exchanges)
-    parser, received, bodies = Reader(data), list(bench.received), list(bench.response_bodies)
-    for exchange, response in zip(bench.exchanges, responses, strict=True):
+    responses = read_responses(output, harness.exchanges)
+    parser, received, bodies = Reader(data), list(harness.received), list(harness.response_bodies)
+    for exchange, response in zip(harness.exchanges, responses, strict=True):
         assert response.start == (b"%d" % exchange.status,)
         if not exchange.request.is_complete or exchange.status == 400:
-            assert exchange is bench.exchanges[-1]
+            assert exchange is harness.exchanges[-1]
             break
         sent = parser.request(allows_spaces=True)
         if exchange.instance_id:
@@ -239,30 +239,30 @@ def check_requests(bench, data, output):
     return responses
 
 
-async def valid_requests(bench, random):
+async def valid_requests(harness, random):
     count = random.randint(1, 5)
     data = b"".join(random_request(random) for _ in range(count))
-    check_requests(bench, data, await bench.converse(data, random))
-    assert len(bench.received) == count
+    check_requests(harness, data, await harness.converse(data, random))
+    assert len(harness.received) == count
 
 
-async def mutated_requests(bench, random):
+async def mutated_requests(harness, random):
     data = mutated(b"".join(random_request(random) for _ in range(random.randint(1, 3))), random)
-    return check_requests(bench, data, await bench.converse(data, random))
+    return check_requests(harness, data, await harness.converse(data, random))
 
 
-async def mutated_responses(bench, random):
-    bench.mutates_responses = True
+async def mutated_responses(harness, random):
+    harness.mutates_responses = True
     requests = [random_request(random) for _ in range(random.randint(1, 3))]
-    output = await bench.converse(b"".join(requests), random)
-    assert 1 <= len(bench.exchanges) <= len(requests)
-    read_responses(output, bench.exchanges, may_be_truncated=True)
+    output = await harness.converse(b"".join(requests), random)
+    assert 1 <= len(harness.exchanges) <= len(requests)
+    read_responses(output, harness.exchanges, may_be_truncated=True)
     sent = [Reader(request).request() for request in requests]
-    for request in bench.received:
-        assert (request.start[0], request.body) in [(each.start[0], each.body) for each in sent]
+    for request in harness.received:
+        assert (request.start[0], request.body) in [(original.start[0], original.body) for original in sent]
 
 
-async def plain_http(bench, random):
+async def plain_http(harness, random):
     async def challenge_response(host, token):
         return f"{token}.key" if (host, token) == ("shop.example", TOKEN.decode()) else ""
 
@@ -275,23 +275,23 @@ async def plain_http(bench, random):
     )
     plain = PlainHttp(manager)
     plain.https_port = 8443
-    bench.proxy.intercept_plain = plain.intercept
-    for response in await mutated_requests(bench, random):
+    harness.proxy.intercept_plain = plain.intercept
+    for response in await mutated_requests(harness, random):
         if response.start == (b"308",):
             [location] = response.values(b"location")
             assert re.match(rb"https://(shop|[^./\\?#@:\s]+\.apps)\.example(:8443)?/", location), location
-    forwarded = [exchange.request.authority for exchange in bench.exchanges if exchange.instance_id]
+    forwarded = [exchange.request.authority for exchange in harness.exchanges if exchange.instance_id]
     assert all(b"localhost" in authority.lower() for authority in forwarded)
 
 
-async def tls_records(bench, random):
+async def tls_records(harness, random):
     """Sends requests over TLS in fragments. In some cases, one flight of the client is mutated."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-    tls = bench.trust.wrap_bio(incoming, outgoing, server_hostname="localhost")
+    tls = harness.trust.wrap_bio(incoming, outgoing, server_hostname="localhost")
     data = b"".join(random_request(random) for _ in range(random.randrange(3)))
     data += SMUGGLED.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
     unsent, output, flights_left = data, b"", random.choice((0, 1, 99, 99))
-    reader, writer = await asyncio.open_connection("127.0.0.1", bench.port)
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
     with contextlib.closing(writer):
         while True:
             with contextlib.suppress(ssl.SSLWantReadError):
@@ -315,29 +315,29 @@ async def tls_records(bench, random):
             received = await reader.read(1 << 20)
             assert received, "the connection was closed without close_notify"
             incoming.write(received)
-    assert check_requests(bench, data, output) and bench.received[-1].start[1] == b"/smuggled"
+    assert check_requests(harness, data, output) and harness.received[-1].start[1] == b"/smuggled"
 
 
 async def run_cases(case, count, folder):
-    bench, tls, pooled_before = Bench(), None, set(idle_connections)
+    harness, tls, pooled_before = Harness(), None, set(idle_connections)
     if case is tls_records:
         authority = Authority(folder)
-        pair, bench.trust = authority.issue("proxy"), client_context(authority.cert)
+        pair, harness.trust = authority.issue("proxy"), client_context(authority.cert)
         tls = Certificates(str(pair.cert), str(pair.key)).context()
-    listener = Listener(bench.proxy, "127.0.0.1", 0, stop_timeout_s=0.0, tls=tls)
+    listener = Listener(harness.proxy, "127.0.0.1", 0, stop_timeout_s=0.0, tls=tls)
     routes = [Claim("web", parse_route(text), 1) for text in ("shop.example", "*.apps.example", "localhost")]
-    async with tcp_server(bench.serve) as address:
-        bench.proxy.update(Directory({"web": [instance("a", address)]}, RouteTable(routes)), {"web"})
+    async with tcp_server(harness.serve) as address:
+        harness.proxy.update(Directory({"web": [instance("a", address)]}, RouteTable(routes)), {"web"})
         await listener.start()
-        bench.port = int(listener.address.rpartition(":")[2])
+        harness.port = int(listener.address.rpartition(":")[2])
         try:
             for number in range(count):
                 seed = f"{SEED}/{number}"
-                bench.begin(Random(f"instance {seed}"), mutates_responses=False)
+                harness.begin(Random(f"instance {seed}"), mutates_responses=False)
                 try:
                     async with asyncio.timeout(CASE_S):
-                        await case(bench, Random(seed))
-                        await bench.settle()
+                        await case(harness, Random(seed))
+                        await harness.settle()
                 except Exception as error:
                     error.add_note(f"FUZZ_SEED={SEED}, case {number}")
                     raise

@@ -1,5 +1,7 @@
-"""Fuzzes HTTP/2 connections. Whatever bytes arrive, a connection responds or ends with a ConnectionFault: it never
-raises another exception, and keeps its limits. The same seed gives the same bytes. parsers.py damages conversations.
+"""Fuzzes HTTP/2 connections.
+
+Whatever bytes arrive, a connection either responds or fails with a ConnectionFault. It never raises another exception,
+and stays within its limits. The same seed gives the same bytes. parsers.py covers mutations of valid conversations.
 """
 
 from random import Random
@@ -42,16 +44,18 @@ def test_arbitrary_frames(seed):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_fragmentation_does_not_change_the_result(seed):
-    """The output and the calls of the services do not depend on how the input is divided. Window updates may."""
+    """The output and the calls of the services do not depend on how the input is split, except window updates."""
     random = Random(seed)
     for _ in range(10):
         data = conversation(random)
         whole = Peer(SMALL, greet=False)
         whole.feed(data)
         expected = [frame for frame in whole.take() if frame.kind != h2.WINDOW_UPDATE]
-        cut = feed_in_pieces(data, random)
-        assert [frame for frame in cut.received if frame.kind != h2.WINDOW_UPDATE][1:] == expected
-        assert cut.service.ends == whole.service.ends
-        assert [message for _, message in cut.service.held] == [message for _, message in whole.service.held]
-        for connection in (cut.connection, whole.connection):
+        fragmented = feed_in_pieces(data, random)
+        assert [frame for frame in fragmented.received if frame.kind != h2.WINDOW_UPDATE][1:] == expected
+        assert fragmented.service.ends == whole.service.ends
+        assert [message for _, message in fragmented.service.held] == [
+            message for _, message in whole.service.held
+        ]
+        for connection in (fragmented.connection, whole.connection):
             check(connection)
