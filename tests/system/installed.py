@@ -35,14 +35,15 @@ def copy_tracked(target):
 
 
 def as_repository(folder):
+    """Turns a directory into a git repository with one commit."""
     git = ["git", "-C", folder, "-c", "user.name=test", "-c", "user.email=test@example.com"]
     for words in (["init", "--quiet"], ["add", "--all"], ["commit", "--quiet", "--message", "all"]):
         subprocess.run([*git, *words], check=True)
 
 
-def main(given="", python=sys.executable):
-    if given.endswith(".deb"):
-        run_debian_package(Path(given).absolute())
+def main(package="", python=sys.executable):
+    if package.endswith(".deb"):
+        run_debian_package(Path(package).absolute())
         return
     with tempfile.TemporaryDirectory(prefix="kvstore-installed-") as folder:
         home = Path(folder)
@@ -51,9 +52,9 @@ def main(given="", python=sys.executable):
         environment = {"PATH": f"{programs}:{os.defpath}", "HOME": folder}
         # The development environment has the newest protobuf, but many applications require one below 7.
         install = [programs / "pip", "install", "--quiet", "--disable-pip-version-check", "protobuf<7"]
-        if given:
-            subprocess.run([*install, Path(given).absolute()], cwd=home, check=True)
-            is_compiled = "-none-any" not in given and bool(shutil.which("cc"))
+        if package:
+            subprocess.run([*install, Path(package).absolute()], cwd=home, check=True)
+            is_compiled = "-none-any" not in package and bool(shutil.which("cc"))
         else:
             copy_tracked(home / "source")
             as_repository(home / "source")
@@ -79,11 +80,11 @@ def run_debian_package(package):
 
 
 def show_version(environment, *, is_compiled):
-    done = subprocess.run(
+    result = subprocess.run(
         ["kvstore", "--version"], env=environment, capture_output=True, text=True, check=True
     )
-    print(done.stdout, end="")
-    assert ("not compiled" not in done.stdout) == is_compiled
+    print(result.stdout, end="")
+    assert ("not compiled" not in result.stdout) == is_compiled
 
 
 def run_examples(home, environment, *, is_compiled):

@@ -1,9 +1,12 @@
-"""python -m tests.system.versions CPYTHON…: the lowest and the newest release of each dependency that pyproject.toml
-allows, with each CPython, such as 3.12. Writes docs/generated/versions.md.
+"""Tests the lowest and the newest allowed version of each dependency, and writes docs/generated/versions.md.
 
-Each environment has the product alone. It runs the examples of README.md and docs/tutorials/python.md, and `kvctl check
-guarantees` on a member of its own. With the newest releases, the unit tests follow. The first failure ends the program.
-`uv` has to be on PATH: pip cannot choose the lowest releases. It also brings the CPythons that are not here.
+    python -m tests.system.versions CPYTHON...    for example, 3.11 3.12
+
+Each environment contains only kvstore and its dependencies. It runs the examples of README.md and
+docs/tutorials/python.md, and `kvctl check guarantees` against a new member. With the newest versions, it also runs the
+unit tests. The program exits at the first failure.
+
+`uv` must be on PATH, because pip cannot select the lowest versions. uv also downloads any missing CPython.
 """
 
 import datetime
@@ -33,45 +36,46 @@ with running_member() as member:
 
 
 def main(*pythons):
-    chosen = {}
+    installed = {}
     with tempfile.TemporaryDirectory(prefix="kvstore-versions-") as folder:
         home = Path(folder)
-        copy_tracked(home / "source")  # else a folder build/ in the tree would be used again
-        pure = {**os.environ, "KVSTORE_COMPILE": "0"}  # for every Python
+        copy_tracked(home / "source")  # a copy, so that a stale build/ directory is not reused
+        pure = {**os.environ, "KVSTORE_COMPILE": "0"}  # one wheel for every CPython version
         _run("uv", "build", "--quiet", "--wheel", "--out-dir", home, home / "source", env=pure)
         [wheel] = home.glob("*.whl")
         for version in pythons:
             for name, resolution in RESOLUTIONS.items():
                 print(f"CPython {version}, the {name} releases", flush=True)
-                place = home / f"{version}-{name}"
-                _run("uv", "venv", "--quiet", "--python", version, place / "venv")
-                # With bytecode, as pip: the first start of all programs at once would take longer than kvctl waits.
+                directory = home / f"{version}-{name}"
+                _run("uv", "venv", "--quiet", "--python", version, directory / "venv")
+                # Compile bytecode as pip does. Otherwise the programs' first start would exceed kvctl's timeout.
                 install = ["uv", "pip", "install", "--quiet", "--only-binary=:all:", "--compile-bytecode"]
-                install.append(f"--python={place}/venv")
+                install.append(f"--python={directory}/venv")
                 _run(*install, "--resolution", resolution, "--requirements", ROOT / "pyproject.toml")
                 _run(*install, "--no-deps", wheel)
-                environment = {"PATH": f"{place}/venv/bin:{os.defpath}", "HOME": str(place)}
-                run_examples(place, environment, is_compiled=False)
+                environment = {"PATH": f"{directory}/venv/bin:{os.defpath}", "HOME": str(directory)}
+                run_examples(directory, environment, is_compiled=False)
                 _run("python", "-c", GUARANTEES, env=environment)
-                frozen = _run("uv", "pip", "freeze", "--quiet", "--python", place / "venv").lower()
-                chosen[version, name] = dict(re.findall(r"^([\w-]+)==(.*)", frozen, re.MULTILINE))
+                frozen = _run("uv", "pip", "freeze", "--quiet", "--python", directory / "venv").lower()
+                installed[version, name] = dict(re.findall(r"^([\w-]+)==(.*)", frozen, re.MULTILINE))
                 if name == "newest":
                     _run(*install, "--requirements", ROOT / "pyproject.toml", "--extra", "light")
-                    _run(place / "venv/bin/python", "-m", "pytest", *UNIT_TESTS, cwd=ROOT)
-    PAGE.write_text(page(chosen))
+                    _run(directory / "venv/bin/python", "-m", "pytest", *UNIT_TESTS, cwd=ROOT)
+    PAGE.write_text(page(installed))
 
 
-def page(chosen):
-    """chosen: (CPython, "lowest" or "newest") -> releases by name."""
-    versions = list(dict.fromkeys(version for version, _ in chosen))
+def page(installed):
+    """Returns the text of the page. `installed` maps (CPython version, "lowest" or "newest") to the version of each
+    package by name."""
+    versions = list(dict.fromkeys(version for version, _ in installed))
     columns = [*((version, "lowest") for version in versions), (versions[-1], "newest")]
     head = ["dependency", "allowed", *(f"lowest, CPython {version}" for version in versions), "newest"]
     rows = [head, ["---"] * len(head)]
-    for needed in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]:
-        if "python_version" in needed:  # a higher bound with one CPython, which its column shows
+    for requirement in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]:
+        if "python_version" in requirement:  # a stricter bound for one CPython, which its column shows
             continue
-        name, allowed = re.match(r"([\w-]+)(?:\[\w+\])?([^;]*)", needed).groups()
-        rows.append([name, f"`{allowed}`", *(chosen[column][name.lower()] for column in columns)])
+        name, allowed = re.match(r"([\w-]+)(?:\[\w+\])?([^;]*)", requirement).groups()
+        rows.append([name, f"`{allowed}`", *(installed[column][name.lower()] for column in columns)])
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
     return (
         "# Tested dependency versions\n\n"
@@ -85,10 +89,10 @@ def page(chosen):
 
 
 def _run(*words, **settings):
-    done = subprocess.run(words, stdout=subprocess.PIPE, text=True, **settings)
-    if done.returncode:
-        sys.exit(f"{' '.join(map(str, words[:4]))} … ended with {done.returncode}\n{done.stdout}")
-    return done.stdout
+    result = subprocess.run(words, stdout=subprocess.PIPE, text=True, **settings)
+    if result.returncode:
+        sys.exit(f"{' '.join(map(str, words[:4]))} … exited with status {result.returncode}\n{result.stdout}")
+    return result.stdout
 
 
 if __name__ == "__main__":

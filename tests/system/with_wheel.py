@@ -4,7 +4,7 @@
 
 The wheel is installed into a temporary environment, which borrows the libraries and programs of the current one. The
 module runs in a copy of the tree without kvstore/ and raft/. So every import and every program comes from the wheel,
-and a file that the wheel lacks is missed.
+and a file that is missing from the wheel causes a failure.
 """
 
 import os

@@ -1,1 +1,1 @@
-"""Real clusters under real faults: see docs/explanation/verification.md, and `python -m tests.system.chaos --help`."""
+"""Injects faults into real clusters. See docs/explanation/verification.md and `python -m tests.system.chaos --help`."""

@@ -1,4 +1,4 @@
-"""Runs one after another, or several at a time. While one goes, the next is built, and those before it are checked."""
+"""Schedules the runs. While one run injects faults, the next is set up and the previous one is checked."""
 
 import asyncio
 import json
@@ -11,37 +11,42 @@ from tools.launcher.hosts import OWN_NAMESPACES
 LINE_BYTES_MAX = 64 << 20
 
 
-async def campaign(plans, jobs, clocks, finished, ends):
-    """jobs: clusters at a time. clocks: a library for members with clocks of their own, which every second run has.
-    finished: is told the result of each run, and returns whether to go on. ends: whether to begin no more. Raises
-    RuntimeError if a run fails."""
+async def campaign(plans, jobs, clock_library, on_result, should_stop):
+    """Executes the plans, and raises RuntimeError if a worker process fails.
+
+    Args:
+        jobs: The number of clusters that run concurrently.
+        clock_library: The library that gives members fake wall clocks, or None. Every second worker uses it.
+        on_result: Is called with each plan and its Findings, and returns whether to continue.
+        should_stop: Returns whether to stop starting new runs.
+    """
     clusters, stopped = asyncio.Semaphore(jobs), False
 
-    async def work(clocks):
-        """Its process makes one run after another, as importing the server and the client takes long."""
+    async def work(clock_library):
+        """Feeds plans to one worker process. The process is reused, because its imports are slow."""
         nonlocal stopped
-        code = f"from tests.system.chaos.run import main; main({str(clocks or '')!r})"
+        code = f"from tests.system.chaos.run import main; main({str(clock_library or '')!r})"
         process = await asyncio.create_subprocess_exec(
             *(*OWN_NAMESPACES, sys.executable, "-c", code),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             limit=LINE_BYTES_MAX,
         )
-        while not stopped and not ends() and (plan := next(plans, None)):
+        while not stopped and not should_stop() and (plan := next(plans, None)):
             process.stdin.write(pickle.dumps(plan))
-            built = await process.stdout.readline()
+            built_line = await process.stdout.readline()
             async with clusters:
-                if stopped or ends():
+                if stopped or should_stop():
                     break
                 process.stdin.write(b"begin\n")
-                over = await process.stdout.readline()
-            line = await process.stdout.readline()
-            if not built or not over or not line:
+                over_line = await process.stdout.readline()
+            result_line = await process.stdout.readline()
+            if not built_line or not over_line or not result_line:
                 raise RuntimeError(f"the run of seed {plan.seed} failed; its logs are in {plan.folder}")
-            stopped = not finished(plan, Findings(**json.loads(line))) or stopped
+            stopped = not on_result(plan, Findings(**json.loads(result_line))) or stopped
         process.stdin.close()
         await process.wait()
 
     async with asyncio.TaskGroup() as group:
         for number in range(2 * jobs):
-            group.create_task(work(clocks if number % 2 == 0 else None))
+            group.create_task(work(clock_library if number % 2 == 0 else None))

@@ -1,6 +1,8 @@
-"""The clients of one run, in a process of their own: neither the faults nor another run's checks hold them up.
+"""The clients of one run. They have their own process, so that neither fault injection nor the checks of another run
+delay them.
 
-That process records what its clients see, and checks it when the cluster is gone and the next run has begun.
+The process records what the clients observe. It checks that history after the cluster has been removed, while the next
+run is already in progress.
 """
 
 import asyncio
@@ -19,48 +21,53 @@ from kvstore.guarantees.recording import Recording, RevisionLog
 from kvstore.guarantees.session import Session
 from kvstore.guarantees.traffic import Traffic
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.system.chaos.findings import OPERATIONS_MIN, Findings, Target, hits
+from tests.system.chaos.findings import OPERATIONS_MIN, Findings, Target, effective_faults
 from tests.system.chaos.go_client import call_as_go_does
 from tests.system.chaos.known_bugs import kinds
-from tests.system.chaos.machines import patience
+from tests.system.chaos.machines import load_factor
 
 QUIET_LIMIT_S = 20.0
 """After the last write, every watch must have received it and all members must be equal within this time."""
 
 
 class Clients:
-    """The process, as seen by the run that starts it. Every call raises the Violation that it finds."""
+    """The run's handle on the client process. Each asynchronous method raises any Violation that the process raises."""
 
     def __init__(self, folder, seed, think_s, *, routing):
-        """routing: clients of proxies, as routing.py describes."""
+        """If `routing` is true, the clients send HTTP requests through proxies (routing.py)."""
         context = multiprocessing.get_context("fork")
-        self._pipe, theirs = context.Pipe()
-        self._answers = context.Value("Q", 0)
+        self._pipe, child_pipe = context.Pipe()
+        self._response_count = context.Value("Q", 0)
         self._process = context.Process(
-            target=_serve, args=(theirs, self._answers, folder, seed, think_s, routing), daemon=True
+            target=_serve,
+            args=(child_pipe, self._response_count, folder, seed, think_s, routing),
+            daemon=True,
         )
         self._process.start()
-        theirs.close()
+        child_pipe.close()
 
     async def begin(self, target):
-        await self._ask("begin", target)
+        await self._call("begin", target)
 
-    def have_been_served(self):
-        """Whether so many calls were answered that the run is worth something."""
-        return self._answers.value >= OPERATIONS_MIN
+    def have_enough_responses(self):
+        """Returns whether enough requests have received a response for the run to count."""
+        return self._response_count.value >= OPERATIONS_MIN
 
     async def end(self, members):
-        """Ends the traffic, and checks that all watches and these members have the whole history."""
-        await self._ask("end", members)
+        """Stops the traffic, and checks that all watches and these members have the complete history."""
+        await self._call("end", members)
 
     async def read_again(self):
         """Checks that every member still has the history."""
-        await self._ask("read_again")
+        await self._call("read_again")
 
-    async def judge(self, size, found, faults):
-        """Checks the whole history. The last call. found: a violation that the run has met. faults: when each began, by
-        the monotonic clock."""
-        findings = await self._ask("judge", size, found, faults)
+    async def check_history(self, size, earlier_violation, fault_times):
+        """Checks the complete history, kills the process, and returns the Findings.
+
+        `size` is the number of members. `earlier_violation` is a Violation that the run has already raised, or None.
+        `fault_times` has the monotonic time at which each fault began.
+        """
+        findings = await self._call("check_history", size, earlier_violation, fault_times)
         self.kill()
         return findings
 
@@ -68,29 +75,30 @@ class Clients:
         self._process.kill()
         self._process.join()
 
-    async def _ask(self, name, *arguments):
+    async def _call(self, name, *arguments):
+        """Calls the method `name` of _Traffic or Routing in the client process."""
         self._pipe.send((name, arguments))
-        answer = await asyncio.to_thread(self._pipe.recv)
-        if isinstance(answer, Violation):
-            raise answer
-        return answer
+        result = await asyncio.to_thread(self._pipe.recv)
+        if isinstance(result, Violation):
+            raise result
+        return result
 
 
-def _serve(pipe, answers, folder, seed, think_s, routing):
+def _serve(pipe, response_count, folder, seed, think_s, routing):
     async def serve():
         if routing:
-            from tests.system.chaos.routing import Routing  # what it needs is heavy
+            from tests.system.chaos.routing import Routing  # slow to import
 
-            traffic = Routing(answers, folder, seed, think_s)
+            traffic = Routing(response_count, folder, seed, think_s)
         else:
-            traffic = _Traffic(answers, folder, seed, think_s)
+            traffic = _Traffic(response_count, folder, seed, think_s)
         while True:
             name, arguments = await asyncio.to_thread(pipe.recv)
             try:
-                answer = await getattr(traffic, name)(*arguments)
+                result = await getattr(traffic, name)(*arguments)
             except Violation as violation:
-                answer = violation
-            pipe.send(answer)
+                result = violation
+            pipe.send(result)
 
     with contextlib.suppress(EOFError):
         asyncio.run(serve())
@@ -99,12 +107,12 @@ def _serve(pipe, answers, folder, seed, think_s, routing):
 class _Traffic:
     """The implementation inside the client process. The public methods are those of Clients."""
 
-    def __init__(self, answers, folder, seed, think_s):
+    def __init__(self, response_count, folder, seed, think_s):
         self.folder, self.random = folder, Random(seed)
         self.target: Target
         self.session = Session(
             Traffic(self.random, RevisionLog(), think_s),
-            Recording(answers),
+            Recording(response_count),
             lambda *endpoints: self.target.client(*endpoints),
         )
 
@@ -121,22 +129,25 @@ class _Traffic:
 
     async def end(self, members):
         self.target = replace(self.target, members=members)
-        await self.session.end(members, patience() * QUIET_LIMIT_S)
+        await self.session.end(members, load_factor() * QUIET_LIMIT_S)
         await self._check_equal()
 
     async def read_again(self):
         await self._check_equal()
-        await self.session.read_again(self.target.members, patience() * QUIET_LIMIT_S)
+        await self.session.read_again(self.target.members, load_factor() * QUIET_LIMIT_S)
 
-    async def judge(self, size, found, faults):
+    async def check_history(self, size, earlier_violation, fault_times):
         await self.session.close()
         findings = Findings()
         history = self.session.recording.history(self.session.log.revisions)
-        violations = [*([found] if found else []), *find_violations(history, findings.counts)]
+        violations = [
+            *([earlier_violation] if earlier_violation else []),
+            *find_violations(history, findings.counts),
+        ]
         succeeded = [each for each in history.operations if each.succeeded]
-        findings.hits = hits([each.returned_s for each in succeeded], faults)
-        answered = Counter(int(each.returned_s - history.operations[0].invoked_s) for each in succeeded)
-        findings.rates = [answered[second] for second in range(max(answered, default=-1) + 1)]
+        findings.effective_faults = effective_faults([each.returned_s for each in succeeded], fault_times)
+        per_second = Counter(int(each.returned_s - history.operations[0].invoked_s) for each in succeeded)
+        findings.rates = [per_second[second] for second in range(max(per_second, default=-1) + 1)]
         findings.violations = [str(each) for each in violations]
         findings.kinds = sorted(kinds(violations, history, size))
         if violations:
@@ -146,7 +157,7 @@ class _Traffic:
 
     async def _check_equal(self):
         revision = self.session.log.last
-        deadline = asyncio.get_running_loop().time() + patience() * QUIET_LIMIT_S
+        deadline = asyncio.get_running_loop().time() + load_factor() * QUIET_LIMIT_S
         while True:
             hashes = {}
             for member in self.target.members:
@@ -154,8 +165,8 @@ class _Traffic:
                     [endpoint] = parse_endpoints(member)
                     request = pb.HashKVRequest(revision=revision)
                     with contextlib.suppress(ClientError):
-                        found = await client.caller.at(endpoint, HASH_KV, request)
-                        hashes[member] = (found.hash, found.compact_revision)
+                        response = await client.caller.at(endpoint, HASH_KV, request)
+                        hashes[member] = (response.hash, response.compact_revision)
             if len(hashes) == len(self.target.members) and len(set(hashes.values())) == 1:
                 return
             if asyncio.get_running_loop().time() > deadline:

@@ -1,5 +1,5 @@
-/* The wall clock of a process that loads this with LD_PRELOAD is wrong by as many seconds as a file says, a 64-bit integer:
-   the one that follow_clock() was given, or the variable CLOCK_FILE names. Its other clocks are right. */
+/* An LD_PRELOAD library that shifts the wall clock of a process. Other clocks are unaffected.
+   The offset in seconds is a 64-bit integer in a file, whose path is passed to follow_clock() or set in CLOCK_FILE. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -11,15 +11,15 @@
 #include <time.h>
 #include <unistd.h>
 
-static volatile int64_t *wrong_by_s;
+static volatile int64_t *offset_s;
 
 int follow_clock(const char *path) {
     int file = open(path, O_RDONLY);
-    void *mapped = mmap(0, sizeof *wrong_by_s, PROT_READ, MAP_SHARED, file, 0);
+    void *mapped = mmap(0, sizeof *offset_s, PROT_READ, MAP_SHARED, file, 0);
     close(file);
     if (mapped == MAP_FAILED)
         return -1;
-    wrong_by_s = mapped;
+    offset_s = mapped;
     return 0;
 }
 
@@ -34,8 +34,8 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     if (!real)
         real = dlsym(RTLD_NEXT, "clock_gettime");
     int status = real(clock, now);
-    if (!status && wrong_by_s && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE))
-        now->tv_sec += *wrong_by_s;
+    if (!status && offset_s && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE))
+        now->tv_sec += *offset_s;
     return status;
 }
 

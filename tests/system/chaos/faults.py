@@ -1,6 +1,7 @@
-"""The faults. Each is an async context manager: entering causes it, leaving ends it, and it yields its description.
+"""The faults. Each is an async context manager that injects the fault, yields its description, and repairs it on exit.
 
-Several run at a time. Those that stop or end a process reserve its machine; those of the network add up.
+Several faults are active concurrently. A fault that pauses or kills a process reserves its machine, whereas network
+faults may overlap on one machine.
 """
 
 import asyncio
@@ -20,60 +21,61 @@ from kvstore.client.rpc.methods import MEMBER_ADD_READ_ONLY
 from kvstore.guarantees.history import Violation
 from kvstore.guarantees.session import until_done
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.system.chaos.machines import Deployment, Machine, patience
+from tests.system.chaos.machines import Deployment, Machine, load_factor
 from tests.system.chaos.processes import set_clock
 from tools.launcher.hosts import CLIENT_ADDRESS, run_shell
 
 SLOW_LINKS_KBIT = (512, 4096)
 CHANGE_LIMIT_S = 300.0
-"""For a change of members, which other faults hold up, and other programs on this machine."""
+"""The time limit for a membership or authentication change. It is long because other faults, and other processes on the
+test host, delay the change."""
 SLOW_DISK_WRITES_PER_S = 20
 SPARE_MEMORY_BYTES = 4 << 20
-LONGER = 3
+EXTENSION_FACTOR_MAX = 3
 GUEST = "guest"
-MAJORITY_LOST = 0.1
-"""How often a fault may be caused that leaves no majority."""
+QUORUM_LOSS_PROBABILITY = 0.1
+"""The probability that a fault is injected even though it leaves the cluster without a quorum."""
 
 
-class Impossible(Exception):
-    """This fault cannot be caused at present."""
+class CannotInject(Exception):
+    """The fault cannot be injected in the cluster's current state."""
 
 
 @dataclass
-class Story:
+class Timeline:
     """The events of a run, with their times in seconds since its start."""
 
-    begun: float = field(default_factory=time.monotonic)
+    started_at: float = field(default_factory=time.monotonic)
     lines: list[str] = field(default_factory=list)
     faults: list[float] = field(default_factory=list)
-    """When each began."""
+    """The monotonic time at which each fault began."""
 
-    def tell(self, text):
-        self.lines.append(f"{time.monotonic() - self.begun:7.2f} s  {text}")
+    def record(self, text):
+        self.lines.append(f"{time.monotonic() - self.started_at:7.2f} s  {text}")
 
 
 @dataclass
-class Scene:
-    """The target of the faults. `client` is for administration, and its requests are not recorded."""
+class FaultContext:
+    """The state that all faults of a run share. `client` is for administration, and its requests are not recorded."""
 
     deployment: Deployment
     random: Random
     client: Client
-    story: Story
-    own_clocks: bool = False
-    users_in_use: bool = False
+    timeline: Timeline
+    has_fake_clocks: bool = False
+    is_auth_enabled: bool = False
     has_grown: bool = False
-    without: Counter[str] = field(default_factory=Counter)
-    """Machines that the others have to do without, and because of how many faults."""
+    unavailable: Counter[str] = field(default_factory=Counter)
+    """The number of active faults that make each machine unavailable, by the machine's name."""
 
     @contextlib.contextmanager
-    def reserved(self, suits=lambda machine: True):
-        """A machine whose process no other fault touches meanwhile."""
-        free = [each for each in self.deployment.machines if not each.reserved and suits(each)]
+    def reserved(self, is_eligible=lambda machine: True):
+        """Yields a random eligible machine. No other fault touches its process until the block exits."""
+        free = [each for each in self.deployment.machines if not each.reserved and is_eligible(each)]
         if not free:
-            raise Impossible
+            raise CannotInject
         machine = self.random.choice(free)
-        with self.missing(machine):
+        with self.counted_as_unavailable(machine):
             machine.reserved = True
             try:
                 yield machine
@@ -81,37 +83,44 @@ class Scene:
                 machine.reserved = False
 
     @contextlib.contextmanager
-    def missing(self, machine):
-        """While the others have to do without this machine. Mostly a majority is left, so that there is something to
-        check: clients that all wait see no wrong answer."""
-        missing = {machine.name, *(+self.without)}
-        if 2 * len(missing) >= len(self.deployment.machines) and self.random.random() > MAJORITY_LOST:
-            raise Impossible
-        self.without[machine.name] += 1
+    def counted_as_unavailable(self, machine):
+        """Counts the machine as unavailable during the block.
+
+        Usually raises CannotInject if the cluster would lose its quorum, because clients that are all blocked produce
+        no responses to check.
+        """
+        missing = {machine.name, *(+self.unavailable)}
+        if (
+            2 * len(missing) >= len(self.deployment.machines)
+            and self.random.random() > QUORUM_LOSS_PROBABILITY
+        ):
+            raise CannotInject
+        self.unavailable[machine.name] += 1
         try:
             yield
         finally:
-            self.without[machine.name] -= 1
+            self.unavailable[machine.name] -= 1
 
 
-def on_a_machine(text, cause, end, suits=lambda machine: True):
-    """cause, end: called with the machine, in a thread. suits: for which machines."""
+def machine_fault(text, inject, repair, is_eligible=lambda machine: True):
+    """Returns a fault that reserves one machine for which `is_eligible` is true. `inject` and `repair` are called with
+    that machine, in a thread."""
 
     @asynccontextmanager
-    async def fault(scene):
-        with scene.reserved(suits) as machine:
-            await asyncio.to_thread(cause, machine)
+    async def fault(context):
+        with context.reserved(is_eligible) as machine:
+            await asyncio.to_thread(inject, machine)
             yield f"{machine.name} {text}"
-            await asyncio.to_thread(end, machine)
+            await asyncio.to_thread(repair, machine)
 
     return fault
 
 
 @asynccontextmanager
-async def vanished(scene):
-    """Peers and clients get no FIN and no RST: their connections stay open."""
-    with scene.reserved() as machine:
-        others = [each for each in scene.deployment.machines if each is not machine]
+async def vanished(context):
+    """Kills a member without sending FIN or RST, so that the connections of its peers and clients stay open."""
+    with context.reserved() as machine:
+        others = [each for each in context.deployment.machines if each is not machine]
         addresses = [CLIENT_ADDRESS, *(each.address for each in others)]
         machine.block(*addresses)
         machine.shell("iptables -I OUTPUT ! -o lo -j DROP")
@@ -125,14 +134,17 @@ async def vanished(scene):
 # The network
 
 
-def between_members(text, links):
-    """links: called with a machine and the others, says who receives nothing from whom. Clients still reach all."""
+def partition_fault(text, links):
+    """Returns a fault that drops packets between members, while clients still reach all of them. `links` is called with
+    one machine and the list of the others, and returns the (receiver, sender) pairs to cut."""
 
     @asynccontextmanager
-    async def fault(scene):
-        machine, *others = scene.random.sample(scene.deployment.machines, len(scene.deployment.machines))
+    async def fault(context):
+        machine, *others = context.random.sample(
+            context.deployment.machines, len(context.deployment.machines)
+        )
         cut = [(receiver, sender.address) for receiver, sender in links(machine, others)]
-        with scene.missing(machine):
+        with context.counted_as_unavailable(machine):
             for receiver, sender in cut:
                 receiver.block(sender)
             yield text.format(machine, *others)
@@ -143,32 +155,34 @@ def between_members(text, links):
 
 
 @asynccontextmanager
-async def flapping(scene):
-    one, other = scene.random.sample(scene.deployment.machines, 2)
+async def flapping(context):
+    receiver, sender = context.random.sample(context.deployment.machines, 2)
 
     async def flap():
         while True:
-            one.block(other.address)
+            receiver.block(sender.address)
             try:
-                await asyncio.sleep(scene.random.uniform(0.1, 0.6))
+                await asyncio.sleep(context.random.uniform(0.1, 0.6))
             finally:
-                one.unblock(other.address)
-            await asyncio.sleep(scene.random.uniform(0.1, 0.6))
+                receiver.unblock(sender.address)
+            await asyncio.sleep(context.random.uniform(0.1, 0.6))
 
     task = asyncio.create_task(flap())
-    yield f"the link from {other.name} to {one.name} flaps"
+    yield f"the link from {sender.name} to {receiver.name} flaps"
     task.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await task
 
 
 @asynccontextmanager
-async def slowed(scene):
-    machine = scene.random.choice([each for each in scene.deployment.machines if not each.is_slow] or [None])
+async def slow_link(context):
+    machine = context.random.choice(
+        [each for each in context.deployment.machines if not each.is_slow] or [None]
+    )
     if machine is None:
-        raise Impossible
+        raise CannotInject
     machine.is_slow = True
-    rate = scene.random.choice(SLOW_LINKS_KBIT)
+    rate = context.random.choice(SLOW_LINKS_KBIT)
     machine.shell(f"tc qdisc add dev eth0 root tbf rate {rate}kbit burst 16kb latency 400ms")
     yield f"{machine.name} sends at {rate} kbit/s"
     machine.shell("tc qdisc del dev eth0 root")
@@ -176,9 +190,9 @@ async def slowed(scene):
 
 
 @asynccontextmanager
-async def reset(scene):
-    """Every connection to the machine is answered with RST for a moment."""
-    machine = scene.random.choice(scene.deployment.machines)
+async def reset(context):
+    """Responds to all TCP packets for one machine with RST, for 0.3 s."""
+    machine = context.random.choice(context.deployment.machines)
     rule = "INPUT -i eth0 -p tcp -j REJECT --reject-with tcp-reset"
     machine.shell(f"iptables -I {rule}")
     await asyncio.sleep(0.3)
@@ -190,10 +204,10 @@ async def reset(scene):
 
 
 @asynccontextmanager
-async def blackout(scene):
-    machines = scene.deployment.machines
+async def blackout(context):
+    machines = context.deployment.machines
     if any(machine.reserved for machine in machines):
-        raise Impossible
+        raise CannotInject
     with contextlib.ExitStack() as stack:
         for machine in machines:
             machine.reserved = True
@@ -205,43 +219,47 @@ async def blackout(scene):
 
 
 @asynccontextmanager
-async def disk_full(scene):
-    """A member may end itself when it cannot write; it is started again when there is space."""
-    with scene.reserved() as machine:
+async def disk_full(context):
+    """Fills a member's disk. The member may exit when it cannot write, and is then restarted once there is space."""
+    with context.reserved() as machine:
         ballast = machine.data_dir.parent / "ballast"
         free = os.statvfs(ballast.parent)
-        fill = f"fallocate -l {free.f_bavail * free.f_frsize} {ballast}"  # unless the member took some of it meanwhile
+        # fallocate fails if the member has used some of the space meanwhile, so dd is the fallback.
+        fill = f"fallocate -l {free.f_bavail * free.f_frsize} {ballast}"
         await asyncio.to_thread(run_shell, f"{fill} 2>&1 || dd if=/dev/zero of={ballast} bs=64K 2>&1 || true")
         yield f"the disk of {machine.name} is full"
         ballast.unlink()
-        run_shell(f"sync {ballast.parent}")  # or the next power cut brings it back
-        # XFS gives the space back a little later, and a member ends some time after the write that failed.
-        await asyncio.sleep(patience())
-        _restart_if_ended(machine)
+        run_shell(f"sync {ballast.parent}")  # otherwise the next power cut would restore the file
+        # XFS frees the space after a delay, and a member exits some time after its failed write.
+        await asyncio.sleep(load_factor())
+        _restart_if_exited(machine)
 
 
 # The machine
 
 
 @asynccontextmanager
-async def clock_wrong(scene):
-    """The wall clock jumps by hours or weeks, and back. That ends no lease and no connection."""
-    machines = [each for each in scene.deployment.machines if scene.own_clocks and each.clock.exists()]
+async def clock_jump(context):
+    """Moves a member's wall clock by hours or weeks, and back. No lease may expire and no connection may close as a
+    result."""
+    machines = [
+        each for each in context.deployment.machines if context.has_fake_clocks and each.clock.exists()
+    ]
     if not machines:
-        raise Impossible
-    machine = scene.random.choice(machines)
-    hours = scene.random.choice((-1, 1)) * scene.random.choice((1, 24, 24 * 40))
+        raise CannotInject
+    machine = context.random.choice(machines)
+    hours = context.random.choice((-1, 1)) * context.random.choice((1, 24, 24 * 40))
     set_clock(machine.clock, hours * 3600)
     yield f"the clock of {machine.name} is wrong by {hours:+} h"
     set_clock(machine.clock, 0)
 
 
-def give_memory_back(machine):
+def remove_memory_limit(machine):
     machine.limit_memory(None)
-    _restart_if_ended(machine)
+    _restart_if_exited(machine)
 
 
-def _restart_if_ended(machine):
+def _restart_if_exited(machine):
     if machine.exit_status is not None:
         machine.end(signal.SIGKILL, may_have_ended=True)
         machine.start()
@@ -251,7 +269,7 @@ def _restart_if_ended(machine):
 
 
 async def add_member(client, machine):
-    """Tells the cluster of a member, unless it has been told."""
+    """Adds the machine to the cluster's membership, unless it is already a member."""
     if any(machine.peer_url in member.peer_urls for member in await client.members()):
         return
     if machine.votes == "never":
@@ -262,10 +280,10 @@ async def add_member(client, machine):
 
 
 @asynccontextmanager
-async def replaced(scene):
-    """A member is removed, and an empty one takes its place."""
-    client, deployment = scene.client, scene.deployment
-    with scene.reserved() as machine:
+async def member_replaced(context):
+    """Removes a member, and adds a new member with an empty data directory on the same machine."""
+    client, deployment = context.client, context.deployment
+    with context.reserved() as machine:
 
         async def remove():
             for member in await client.members():
@@ -275,23 +293,27 @@ async def replaced(scene):
         async def add():
             await add_member(client, machine)
 
-        await until_done(remove, CHANGE_LIMIT_S, scene.story.tell)
+        await until_done(remove, CHANGE_LIMIT_S, context.timeline.record)
         machine.end(signal.SIGKILL, may_have_ended=True)
         shutil.rmtree(machine.data_dir, ignore_errors=True)
-        # A power cut would bring back the old data, which the cluster refuses.
+        # Without a sync, a power cut would restore the old data, which the cluster rejects.
         await asyncio.to_thread(run_shell, f"sync {machine.data_dir.parent}")
         if machine.newer:
             machine.upgrade()
         yield f"{machine.name} is replaced by an empty member"
-        await until_done(add, CHANGE_LIMIT_S, scene.story.tell)
+        await until_done(add, CHANGE_LIMIT_S, context.timeline.record)
         machine.join(deployment.machines)
         machine.start()
 
 
-async def _write_as_guest(scene):
-    """With a password, and so with tokens. Raises Violation if a write is not refused. It would delete what is not
-    there, as one that comes so late that nobody is asked any more takes effect."""
-    deployment, reads, denied = scene.deployment, 0, 0
+async def _write_as_guest(context):
+    """Reads and tries to write as a read-only user who logs in with a password, and therefore uses tokens. Raises
+    Violation if a write succeeds.
+
+    The write deletes a key that does not exist, because a delayed write can take effect after authentication is
+    disabled again.
+    """
+    deployment, reads, denied = context.deployment, 0, 0
     try:
         async with Client(
             deployment.endpoints, timeout_s=1.0, tls=deployment.tls, user=GUEST, password=GUEST
@@ -305,21 +327,23 @@ async def _write_as_guest(scene):
                 except PermissionDenied:
                     denied += 1
                 except ClientError:
-                    pass  # nobody has decided yet
+                    pass  # the outcome is unknown
                 else:
                     raise Violation("permission", "a guest has written")
                 await asyncio.sleep(0.05)
     finally:
-        scene.story.tell(f"a guest has read {reads} times, and was not allowed to write {denied} times")
+        context.timeline.record(
+            f"a guest has read {reads} times, and was not allowed to write {denied} times"
+        )
 
 
 @asynccontextmanager
-async def users_asked_for(scene):
-    """The cluster asks who clients are, which their certificates answer; then it does not any more."""
-    client = scene.client
-    if scene.users_in_use:
-        raise Impossible
-    scene.users_in_use = True
+async def auth_enabled(context):
+    """Enables authentication, and later disables it. The regular clients authenticate with their certificates."""
+    client = context.client
+    if context.is_auth_enabled:
+        raise CannotInject
+    context.is_auth_enabled = True
 
     async def enable():
         for name, password in (("root", ""), (GUEST, GUEST)):
@@ -332,47 +356,48 @@ async def users_asked_for(scene):
         await client.role_grant_permission(GUEST, "read", "ready")
         await client.auth_enable()
 
-    await until_done(enable, CHANGE_LIMIT_S, scene.story.tell)
-    guest = asyncio.create_task(_write_as_guest(scene))
-    yield "users are asked for"
+    await until_done(enable, CHANGE_LIMIT_S, context.timeline.record)
+    guest = asyncio.create_task(_write_as_guest(context))
+    yield "authentication is enabled"
     guest.cancel()
     await asyncio.wait([guest])
     if not guest.cancelled() and (error := guest.exception()):
         raise error
-    await until_done(client.auth_disable, CHANGE_LIMIT_S, scene.story.tell)
-    scene.users_in_use = False
+    await until_done(client.auth_disable, CHANGE_LIMIT_S, context.timeline.record)
+    context.is_auth_enabled = False
 
 
-def asked_of_a_member(text, ask):
-    """ask: called with the client, the machine and a path."""
+def maintenance_fault(text, send_request):
+    """Returns a fault that sends a maintenance request to one member. `send_request` is called with the client, the
+    machine, and a path for a snapshot."""
 
     @asynccontextmanager
-    async def fault(scene):
-        machine, result = scene.random.choice(scene.deployment.machines), ""
+    async def fault(context):
+        machine, result = context.random.choice(context.deployment.machines), ""
         try:
             async with asyncio.timeout(5):
-                await ask(scene.client, machine, scene.deployment.folder / "snapshot.db")
+                await send_request(context.client, machine, context.deployment.folder / "snapshot.db")
         except (ClientError, TimeoutError) as error:
-            result = f", in vain: {error!r}"
+            result = f", which failed: {error!r}"
         yield f"{machine.name} {text}{result}"
 
     return fault
 
 
 @asynccontextmanager
-async def grown(scene):
-    """A member is added on a new machine, and stays. Once in a run."""
-    deployment = scene.deployment
-    if scene.has_grown:
-        raise Impossible
-    scene.has_grown = True
+async def member_added(context):
+    """Permanently adds a member on a new machine, at most once per run."""
+    deployment = context.deployment
+    if context.has_grown:
+        raise CannotInject
+    context.has_grown = True
     machine = await asyncio.to_thread(deployment.add_machine)
 
     async def add():
-        await add_member(scene.client, machine)
+        await add_member(context.client, machine)
 
     try:
-        await until_done(add, CHANGE_LIMIT_S, scene.story.tell)
+        await until_done(add, CHANGE_LIMIT_S, context.timeline.record)
     except ClientError:
         machine.remove()
         raise
@@ -383,61 +408,69 @@ async def grown(scene):
 
 
 FAULTS = {
-    "kill": on_a_machine("is killed", Machine.kill, Machine.start),
-    "pause": on_a_machine(
-        "is paused", lambda one: one.signal(signal.SIGSTOP), lambda one: one.signal(signal.SIGCONT)
+    "kill": machine_fault("is killed", Machine.kill, Machine.start),
+    "pause": machine_fault(
+        "is paused",
+        lambda machine: machine.signal(signal.SIGSTOP),
+        lambda machine: machine.signal(signal.SIGCONT),
     ),
-    "restart": on_a_machine("is stopped in order", lambda one: one.end(signal.SIGTERM), Machine.start),
+    "restart": machine_fault(
+        "is stopped gracefully", lambda machine: machine.end(signal.SIGTERM), Machine.start
+    ),
     "vanish": vanished,
-    "isolate": between_members(
+    "isolate": partition_fault(
         "{0.name} is cut off from the other members",
-        lambda one, others: [(one, each) for each in others] + [(each, one) for each in others],
+        lambda machine, others: [(machine, peer) for peer in others] + [(peer, machine) for peer in others],
     ),
-    "deaf": between_members(
+    "deaf": partition_fault(
         "{0.name} sends to the other members, and receives nothing from them",
-        lambda one, others: [(one, each) for each in others],
+        lambda machine, others: [(machine, peer) for peer in others],
     ),
-    "split": between_members(  # a partial partition: all others reach both
+    "split": partition_fault(  # a partial partition: all others reach both
         "{0.name} and {1.name} do not reach each other",
-        lambda one, others: [(one, others[0]), (others[0], one)],
+        lambda machine, others: [(machine, others[0]), (others[0], machine)],
     ),
     "flap": flapping,
-    "slow": slowed,
+    "slow": slow_link,
     "reset": reset,
-    "power": on_a_machine("has a power cut", Machine.cut_power, Machine.restore_power),
+    "power": machine_fault("has a power cut", Machine.cut_power, Machine.restore_power),
     "blackout": blackout,
     "full": disk_full,
-    "io": on_a_machine("has a disk that fails", Machine.break_disk, Machine.restore_power),
-    "disk": on_a_machine(
-        f"has a disk that takes {SLOW_DISK_WRITES_PER_S} writes a second",
-        lambda one: one.slow_disk(SLOW_DISK_WRITES_PER_S),
-        lambda one: one.slow_disk(0),
-        lambda one: "blkio" in one.groups,
+    "io": machine_fault("has a disk that fails", Machine.break_disk, Machine.restore_power),
+    "disk": machine_fault(
+        f"has a disk that is limited to {SLOW_DISK_WRITES_PER_S} writes per second",
+        lambda machine: machine.slow_disk(SLOW_DISK_WRITES_PER_S),
+        lambda machine: machine.slow_disk(0),
+        lambda machine: "blkio" in machine.groups,
     ),
-    "clock": clock_wrong,
-    "memory": on_a_machine(  # the kernel ends the member if it needs more
+    "clock": clock_jump,
+    "memory": machine_fault(  # the kernel kills the member if it needs more
         f"gets {SPARE_MEMORY_BYTES >> 20} MiB more memory at most",
-        lambda one: one.limit_memory(SPARE_MEMORY_BYTES),
-        give_memory_back,
-        lambda one: "memory" in one.groups,
+        lambda machine: machine.limit_memory(SPARE_MEMORY_BYTES),
+        remove_memory_limit,
+        lambda machine: "memory" in machine.groups,
     ),
-    "replace": replaced,
-    "add": grown,
-    "defragment": asked_of_a_member(
-        "is defragmented", lambda client, one, _: client.defragment(one.endpoint, timeout_s=5)
+    "replace": member_replaced,
+    "add": member_added,
+    "defragment": maintenance_fault(
+        "is defragmented", lambda client, machine, _: client.defragment(machine.endpoint, timeout_s=5)
     ),
-    "users": users_asked_for,
-    "snapshot": asked_of_a_member(
-        "sends a snapshot", lambda client, one, path: client.save_snapshot(path, one.endpoint)
+    "users": auth_enabled,
+    "snapshot": maintenance_fault(
+        "sends a snapshot", lambda client, machine, path: client.save_snapshot(path, machine.endpoint)
     ),
 }
-CHANGES_OF_MEMBERS = "replace", "add"
-"""While etcd's members are followed by kvstore's, there are no others."""
+MEMBERSHIP_FAULTS = "replace", "add"
+"""The faults that change the membership. They are left out of runs in which kvstore takes over from etcd."""
 
 
 @dataclass(frozen=True)
 class Pattern:
-    """lanes: how many faults there may be at a time. hold_s: the longest one. rest_s: the longest pause in a lane."""
+    """The faults of a run and their timing.
+
+    Each of the `lanes` concurrent tasks injects one fault after another, chosen from `names`. A fault lasts up to
+    `hold_s` seconds, and is followed by a pause of up to `rest_s` seconds.
+    """
 
     names: tuple[str, ...]
     lanes: int
@@ -445,26 +478,28 @@ class Pattern:
     rest_s: float
 
 
-async def cause_faults(scene, pattern, seconds, has_served):
-    """For so many seconds, and up to LONGER times as long on a machine so busy that the cluster has hardly served its
-    clients. All have ended when this returns."""
-    begun = time.monotonic()
+async def inject_faults(context, pattern, seconds, has_enough_responses):
+    """Injects faults for `seconds`, and returns when all are repaired. If the host is so busy that the clients have too
+    few responses by then, it continues for up to EXTENSION_FACTOR_MAX times as long."""
+    started_at = time.monotonic()
 
-    def go_on():
-        passed_s = time.monotonic() - begun
-        return passed_s < seconds or (passed_s < LONGER * seconds and not has_served())
+    def should_continue():
+        elapsed_s = time.monotonic() - started_at
+        return elapsed_s < seconds or (
+            elapsed_s < EXTENSION_FACTOR_MAX * seconds and not has_enough_responses()
+        )
 
     async def lane():
-        while go_on():
-            name = scene.random.choice(pattern.names)
-            hold_s = scene.random.uniform(0.05, 1) * pattern.hold_s
-            with contextlib.suppress(Impossible):
-                async with FAULTS[name](scene) as text:
-                    scene.story.tell(text)
-                    scene.story.faults.append(time.monotonic())
+        while should_continue():
+            name = context.random.choice(pattern.names)
+            hold_s = context.random.uniform(0.05, 1) * pattern.hold_s
+            with contextlib.suppress(CannotInject):
+                async with FAULTS[name](context) as text:
+                    context.timeline.record(text)
+                    context.timeline.faults.append(time.monotonic())
                     await asyncio.sleep(hold_s)
-                scene.story.tell(f"over: {text}")
-            await asyncio.sleep(scene.random.uniform(0.1, 1) * pattern.rest_s)
+                context.timeline.record(f"over: {text}")
+            await asyncio.sleep(context.random.uniform(0.1, 1) * pattern.rest_s)
 
     try:
         async with asyncio.TaskGroup() as group:

@@ -10,7 +10,7 @@ from kvstore.client import Client, Tls
 CALL_LIMIT_S = 1.0
 SERVED_BEFORE_S = 1.0
 OPERATIONS_MIN = 1000
-"""A run with fewer does not count."""
+"""A run with fewer operations does not count."""
 
 
 @dataclass(frozen=True)
@@ -27,25 +27,35 @@ class Target:
 
 @dataclass
 class Findings:
-    """violations: all that were found, of which the first is the one to look at. kinds: what known_bugs.py calls them.
-    hits: faults that began while the cluster served its clients. rates: how many calls succeeded in each second.
-    seconds: from the start of the cluster to its end. failed: why the run could not go on, if it could not. That says
-    nothing of the cluster, and it does not count."""
+    """The result of one run.
+
+    Attributes:
+        effective_faults: The number of faults that began while the cluster was serving clients.
+        rates: The number of requests that succeeded in each second.
+        violations: All violations. Investigate the first one first.
+        kinds: The names that known_bugs.py gives to the violations.
+        recovery_s: The time from the last fault until every member served reads again.
+        seconds: The time from the start of the cluster to its removal.
+        failed: The traceback if the harness itself failed. Such a run says nothing about the cluster, and does not
+            count.
+    """
 
     counts: Counter[str] = field(default_factory=Counter)
-    hits: int = 0
+    effective_faults: int = 0
     rates: list[int] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
     kinds: list[str] = field(default_factory=list)
-    story: list[str] = field(default_factory=list)
-    served_again_s: float = 0.0
+    timeline: list[str] = field(default_factory=list)
+    recovery_s: float = 0.0
     seconds: float = 0.0
     failed: str = ""
 
 
-def hits(answered, faults):
-    """How many faults began within a second after an answer. All by the same clock, in seconds."""
-    answered = sorted(answered)
+def effective_faults(response_times, fault_times):
+    """Returns how many faults began within SERVED_BEFORE_S after a response. All times are seconds on the same
+    clock."""
+    response_times = sorted(response_times)
     return sum(
-        bisect.bisect(answered, fault) > bisect.bisect(answered, fault - SERVED_BEFORE_S) for fault in faults
+        bisect.bisect(response_times, fault) > bisect.bisect(response_times, fault - SERVED_BEFORE_S)
+        for fault in fault_times
     )

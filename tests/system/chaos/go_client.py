@@ -1,15 +1,15 @@
-"""Makes the calls of a client as etcd's Go client does, with its deadlines and its rules for repeating calls.
+"""Makes a client send its requests like etcd's Go client, with the same deadlines and retry rules.
 
-The rules are those of client/v3/retry_interceptor.go and retry.go of etcd, and of grpc-go:
+The rules come from grpc-go, and from client/v3/retry_interceptor.go and retry.go in etcd:
 
-  - The members take turns, and those without a connection are left out.
-  - A call that ends with DEADLINE_EXCEEDED or CANCELLED while the client's own deadline has not passed is made again,
-    a write too: the client believes that only this attempt had ended.
-  - After UNAVAILABLE, reads, lease grants and revocations are made again. Other calls are not.
-  - A call that no member has looked at is made again.
-  - grpc-timeout is the exact time that is left, and 0 if there is none.
+- Requests go to the connected members in round-robin order.
+- A request that fails with DEADLINE_EXCEEDED or CANCELLED before the client's own deadline is retried, even if it is a
+  write, because the client assumes that only this attempt has timed out.
+- After UNAVAILABLE, only reads, lease grants and lease revocations are retried.
+- A request that no member has processed is retried.
+- grpc-timeout is the exact remaining time, or 0 if none remains.
 
-So it is up to the members that no write takes effect twice.
+The members must therefore ensure that no write takes effect twice.
 """
 
 import asyncio
@@ -31,7 +31,8 @@ TIMEOUT_UNIT_MAX = 10**8
 
 
 def call_as_go_does(client, random):
-    """Replaces how this client makes unary calls. Each gets one of TIMEOUTS_S."""
+    """Replaces the client's unary calls with those of the Go client. Each call gets a random timeout from
+    TIMEOUTS_S."""
     go = _GoClient(client, random)
     caller = client.caller
     caller.read, caller.write = partial(go.call, write=False), partial(go.call, write=True)
@@ -68,7 +69,8 @@ class _GoClient:
         raise from_ending(ending, write=write)
 
     async def _next_endpoint(self, deadline):
-        """The next one that has a connection. The others are dialled meanwhile. Raises Unreachable."""
+        """Returns the next connected endpoint, and dials the others in the background. Raises Unreachable at the
+        deadline."""
         while self._clock() < deadline:
             for _ in self._endpoints:
                 self._turn = (self._turn + 1) % len(self._endpoints)
@@ -81,7 +83,8 @@ class _GoClient:
         raise Unreachable("no member accepts connections")
 
     async def _attempt(self, endpoint, method, request, deadline):
-        """How the call ended, for the client: it ends the call itself when the deadline has passed."""
+        """Sends the request once, and returns its Ending and the response. The client cancels the call at the
+        deadline."""
         answer = _Answer(asyncio.get_running_loop().create_future())
         metadata = (("grpc-timeout", _timeout(deadline - self._clock())),)
         try:
@@ -100,7 +103,7 @@ class _GoClient:
 
 
 def _timeout(left_s):
-    """As grpc-go encodes it: the finest unit that fits, rounded up."""
+    """Encodes a grpc-timeout header as grpc-go does: in the finest unit that fits, rounded up."""
     for unit, per_s in (("n", 10**9), ("u", 10**6)):
         value = math.ceil(max(left_s, 0.0) * per_s)
         if value < TIMEOUT_UNIT_MAX:

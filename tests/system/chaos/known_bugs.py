@@ -1,7 +1,7 @@
-"""Bugs of etcd 3.5.1 and 3.4.23 by what the checkers say of them.
+"""Recognizes known bugs of etcd 3.5.1 and 3.4.23 in the violations that the checkers report.
 
-A harness that finds nothing in our own store is worth something only if it finds what is known to be wrong in another
-one: `make chaos SERVER=PATH-OF-ETCD` counts how often each was found.
+A clean result for kvstore is meaningful only if the same harness finds the known bugs of another store. `make chaos
+SERVER=PATH-OF-ETCD` counts how often it finds each one. The numbers are those of etcd's bug reports.
 """
 
 import re
@@ -13,13 +13,15 @@ FUTURE_WATCH = "20221: a watch from a future revision is told of an earlier one"
 
 
 def kinds(violations, history, size):
-    """Returns what recognize() says of each. A lost write also leaves a log that contradicts itself."""
-    found = {recognize(each, history, size) for each in violations}
-    return found - {"log"} if LOST_WRITE in found else found
+    """Returns the set of recognize() results. A lost write also causes a "log" violation, which is not reported
+    separately."""
+    names = {recognize(violation, history, size) for violation in violations}
+    return names - {"log"} if LOST_WRITE in names else names
 
 
 def recognize(violation, history, size):
-    """Returns the known bug, or the name of the violation where it looks like none. size: of the cluster."""
+    """Returns the known bug that matches the violation, or else the violation's name. `size` is the number of
+    members."""
     text = str(violation)
     if violation.name == "watch bookmark" and "but the watch starts at" in text:
         return FUTURE_WATCH

@@ -1,5 +1,5 @@
-"""Machines that each run one member: a network of its own (tools/launcher/hosts.py), a disk of its own (an image in
-memory, with a real file system on it), and TLS everywhere."""
+"""Emulated machines that each run one member with TLS. Each machine has a network namespace (tools/launcher/hosts.py),
+and a disk that is an in-memory image with a real file system."""
 
 import contextlib
 import fcntl
@@ -23,16 +23,19 @@ from tools.launcher.programs import KVSTORE, clean_environment
 from tools.launcher.waiting import wait_for
 
 DISK_BYTES = 320 << 20
-"""The least that mkfs.xfs takes is 300 MiB."""
+"""The size of a disk. mkfs.xfs requires at least 300 MiB."""
 FILE_SYSTEMS = {"ext4": "mkfs.ext4 -q -F -m 0", "xfs": "mkfs.xfs -q"}
 SHUT_DOWN, WITHOUT_LOG_FLUSH = 0x8004587D, 2
-"""FS_IOC_GOINGDOWN and its flag: the file system drops all that is not on disk, as after a power cut."""
+"""The ioctl FS_IOC_GOINGDOWN and its flag. They make a file system drop all unsynced writes, like a power cut."""
 HEARTBEAT_MS, ELECTION_MS, ELECTION_FACTOR_MAX = 100, 1000, 4
 SNAPSHOT_ENTRIES = 1000
 EXIT_LIMIT_S = 20.0
 LOOP_SET_STATUS64, LOOP_GET_STATUS64, LOOP_STATUS_BYTES, SIZE_LIMIT_AT = 0x4C04, 0x4C05, 232, 32
-"""ioctls of loop devices, and struct loop_info64: a disk that ends after one sector fails for all others. If the file
-system of the image were full instead, the loop device would report some lost writes as done."""
+"""The loop device ioctls, the size of struct loop_info64, and the offset of its size limit.
+
+break_disk() limits a device to one sector, so that I/O to all other sectors fails. Filling the file system that holds
+the image would not work, because the loop device would then report some lost writes as successful.
+"""
 SECTOR_BYTES = 512
 CONTROL_GROUPS, CONTROLLERS = Path("/sys/fs/cgroup"), ("memory", "blkio")
 MACHINES_MAX = 9
@@ -41,21 +44,21 @@ CERTIFICATE_DAYS = 400
 
 
 def file_systems():
-    """Those that can be made here."""
+    """Returns the names of the file systems whose mkfs program is installed."""
     return [name for name, make in FILE_SYSTEMS.items() if shutil.which(make.split()[0])]
 
 
 IMAGES = Path("/run/chaos")
-"""In memory, and seen by this program only."""
+"""The directory of the disk images. It is a tmpfs that is visible only in this mount namespace."""
 
 
-def patience():
-    """By what to multiply time limits, so that they mean the same on a machine that is busy with other programs."""
+def load_factor():
+    """Returns the factor, at least 1, by which time limits are extended when the test host is overloaded."""
     return max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1))
 
 
 def prepare():
-    """The bridge, and the place of the disks. Once, within namespaces of one's own."""
+    """Creates the network bridge and the directory for disk images. Call it once, inside dedicated namespaces."""
     make_bridge()
     IMAGES.mkdir(exist_ok=True)
     run_shell(f"mount -t tmpfs none {IMAGES}")
@@ -63,7 +66,8 @@ def prepare():
 
 @dataclass
 class Machine:
-    """One machine and its member. reserved: a fault has stopped or replaced the process, so others leave it alone."""
+    """One machine and its member. `reserved` is true while a fault controls the process, so that other faults leave it
+    alone."""
 
     name: str
     address: str
@@ -71,24 +75,24 @@ class Machine:
     command: Sequence[str]
     """The server program."""
     certificates: Path
-    """The folder of make_certificates()."""
+    """The directory that make_certificates() has filled."""
     file_system: str = "ext4"
     votes: str = "yes"
     """The value is "yes" for a voter, "later" for a learner, or "never" for a read-only member."""
     newer: Sequence[str] = ()
-    """The program that it is to be upgraded to, if any."""
+    """The command to which the member will be upgraded, or () if no upgrade is pending."""
     flags: Sequence[str] = ()
     process: subprocess.Popen | Forked | None = None
     successor: subprocess.Popen | Forked | None = None
-    """A kvstore that follows the etcd here, and takes its place when that has stopped."""
+    """The kvstore process that follows this machine's etcd, and takes over when etcd stops."""
     reserved: bool = False
     is_slow: bool = False
-    own_exits: list[int] = field(default_factory=list)
-    """How it ended when nobody had ended it."""
+    unexpected_exits: list[int] = field(default_factory=list)
+    """The exit status of each exit that the harness did not cause."""
     _blocked: Counter[str] = field(default_factory=Counter)
     _host: Host | None = None
     groups: dict[str, Path] = field(default_factory=dict)
-    """Its control groups, where the kernel has version 1 of them."""
+    """The member's control groups by controller. It is empty unless the kernel has cgroup v1."""
 
     @property
     def endpoint(self):
@@ -115,7 +119,7 @@ class Machine:
         return self.folder / f"{self.name}.log"
 
     def build(self):
-        """The network and the disk."""
+        """Creates the machine's network namespace, disk and control groups."""
         self._host = Host(self.name, self.address)
         self._disk.mkdir()
         self._image.parent.mkdir(exist_ok=True)
@@ -133,7 +137,7 @@ class Machine:
                 self.groups[controller] = group
 
     def remove(self):
-        """Ends the member, and gives back the network and the disk."""
+        """Kills the member, and removes the network namespace, disk and control groups."""
         self.kill()
         self._host.remove()
         run_shell(f"umount -l {self._disk}; umount -l {self._image.parent}")
@@ -148,16 +152,16 @@ class Machine:
         """Sets the flags for a member without data, in a cluster of these machines."""
         cluster = ",".join(f"{machine.name}={machine.peer_url}" for machine in machines)
         trusted, pair = _authority(self.certificates), _pair(self.certificates, self.name)
-        patient = min(patience(), ELECTION_FACTOR_MAX)
+        factor = min(load_factor(), ELECTION_FACTOR_MAX)
         self.flags = [
             *member_flags(self.name, self.data_dir, f"https://{self.endpoint}", self.peer_url, cluster),
             *("--initial-cluster-state", state),
             *(*pair.flags(), f"--trusted-ca-file={trusted}", "--client-cert-auth"),
             *(*pair.flags("peer-"), f"--peer-trusted-ca-file={trusted}", "--peer-client-cert-auth"),
-            *("--heartbeat-interval", str(int(patient * HEARTBEAT_MS))),
-            *("--election-timeout", str(int(patient * ELECTION_MS))),
+            *("--heartbeat-interval", str(int(factor * HEARTBEAT_MS))),
+            *("--election-timeout", str(int(factor * ELECTION_MS))),
             *("--snapshot-count", str(SNAPSHOT_ENTRIES)),
-            *("--bcrypt-cost", "4"),  # or a guest has hardly logged in when users are not asked for any more
+            *("--bcrypt-cost", "4"),  # a fast login, before authentication is disabled again
         ]
 
     def cut_power(self):
@@ -170,7 +174,7 @@ class Machine:
         self.end(signal.SIGKILL, may_have_ended=True)
 
     def break_disk(self):
-        """Whatever is read from or written to it fails with EIO from now on."""
+        """Makes all further reads and writes of the disk fail with EIO."""
         number = os.minor(os.stat(self._disk).st_dev)
         with open(f"/dev/loop{number}", "rb+", buffering=0) as device:
             status = bytearray(LOOP_STATUS_BYTES)
@@ -179,16 +183,17 @@ class Machine:
             fcntl.ioctl(device, LOOP_SET_STATUS64, status)
 
     def slow_disk(self, writes_per_s):
-        """0: as fast as it is. Only what the member waits for is slowed, as by a disk of its own."""
+        """Limits the disk's writes per second, or removes the limit if given 0. Only writes that the member waits for
+        are throttled."""
         number = os.stat(self._disk).st_dev
         rule = f"{os.major(number)}:{os.minor(number)} {writes_per_s}"
         (self.groups["blkio"] / "blkio.throttle.write_iops_device").write_text(rule)
 
     def limit_memory(self, spare_bytes):
-        """To what the member has, and so much more. None: no limit."""
+        """Limits the member's memory to its current usage plus `spare_bytes`. None removes the limit."""
         group = self.groups["memory"]
-        held = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
-        limit = -1 if spare_bytes is None else int(held["total_rss"]) + spare_bytes
+        usage = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
+        limit = -1 if spare_bytes is None else int(usage["total_rss"]) + spare_bytes
         (group / "memory.limit_in_bytes").write_text(str(limit))
 
     @property
@@ -197,8 +202,11 @@ class Machine:
         return clock_path(self.log_path)
 
     def restore_power(self):
-        """The file system recovers by its journal. Processes that the member had started end soon after it. A disk that
-        was broken is replaced by one with the same data."""
+        """Remounts the disk, which replays its journal, and starts the member. A broken disk works again, with the same
+        data.
+
+        Unmounting is retried because the member's child processes exit slightly later than the member.
+        """
         self.end(signal.SIGKILL, may_have_ended=True)
         run_shell(
             f"""for attempt in $(seq 200); do umount {self._disk} 2>&1 && break; sleep 0.05; done
@@ -210,11 +218,11 @@ class Machine:
 
     def start(self):
         assert self.process is None
-        self.process = self._started(self.command)
+        self.process = self._spawn(self.command)
         if self.snapshot.exists():
             self.follow()
 
-    def _started(self, program):
+    def _spawn(self, program):
         if tuple(program) == KVSTORE:
             process = start_member(self.flags, self._host.pid, self.log_path)
         else:
@@ -225,27 +233,29 @@ class Machine:
 
     @property
     def snapshot(self):
-        """From which a successor begins."""
+        """The path of the etcd snapshot from which the successor starts."""
         return self.data_dir / "snapshot.db"
 
     def follow(self):
-        """Starts the successor, and again whenever the machine is started until succeed()."""
-        self.successor = self._started(self.newer)
+        """Starts the successor. Until take_over() is called, start() also restarts the successor."""
+        self.successor = self._spawn(self.newer)
 
-    def succeed(self, number):
-        """Ends etcd, and nothing else: its successor does the rest."""
+    def take_over(self, signal_number):
+        """Stops etcd with a signal. The successor then takes over automatically."""
         successor, self.successor = self.successor, None
         self.snapshot.unlink()
-        self.end(number)
+        self.end(signal_number)
         self.process = successor
         self.upgrade()
 
-    def end(self, number, *, may_have_ended=False):
+    def end(self, signal_number, *, may_have_ended=False):
+        """Sends a signal to the member, waits for it to exit, and kills its successor. An earlier exit is recorded as
+        unexpected unless `may_have_ended` is true."""
         if self.process is not None:
             status = self.process.poll()
             if status is not None and not may_have_ended:
-                self.own_exits.append(status)
-            self.process.send_signal(number)
+                self.unexpected_exits.append(status)
+            self.process.send_signal(signal_number)
             try:
                 self.process.wait(EXIT_LIMIT_S)
             except subprocess.TimeoutExpired:
@@ -260,9 +270,9 @@ class Machine:
     def kill(self):
         self.end(signal.SIGKILL)
 
-    def signal(self, number):
+    def signal(self, signal_number):
         if self.process is not None:
-            self.process.send_signal(number)
+            self.process.send_signal(signal_number)
 
     @property
     def exit_status(self):
@@ -270,20 +280,20 @@ class Machine:
         return None if self.process is None else self.process.poll()
 
     @property
-    def levels(self):
-        """(resident memory in MiB, open descriptors) of the member."""
+    def resource_usage(self):
+        """The member's resident memory in MiB, and its number of open file descriptors."""
         folder = Path("/proc", str(self.process.pid))
         pages = int((folder / "statm").read_text().split()[1])
         return pages * os.sysconf("SC_PAGE_SIZE") >> 20, len(list((folder / "fd").iterdir()))
 
     def upgrade(self):
-        """Takes effect when it is started again."""
+        """Switches to the newer command, which takes effect at the next start."""
         self.command, self.newer = self.newer, ()
 
     # The network
 
     def block(self, *senders):
-        """Drops what comes from these addresses. Counted: it ends when every fault that asked for it has ended."""
+        """Drops packets from these addresses. Blocks are counted, so each one needs its own unblock()."""
         for sender in senders:
             self._blocked[sender] += 1
             if self._blocked[sender] == 1:
@@ -298,7 +308,7 @@ class Machine:
 
 def _remove_group(group):
     def is_gone():
-        with contextlib.suppress(OSError):  # the kernel may not have ended the processes in it yet
+        with contextlib.suppress(OSError):  # the group's processes may not have exited yet
             group.rmdir()
         return not group.exists()
 
@@ -324,15 +334,15 @@ class Deployment:
         return Tls(str(_authority(self.certificates)), str(pair.cert), str(pair.key))
 
     def add_machine(self):
-        """Returns one more, which is built and belongs to no cluster yet."""
-        one, number = self.machines[0], len(self.machines)
-        command = one.newer or one.command
-        machine = _machine(self.folder, number, command, self.certificates, one.file_system)
+        """Builds and returns a new machine, which does not belong to the cluster yet."""
+        first, number = self.machines[0], len(self.machines)
+        command = first.newer or first.command
+        machine = _machine(self.folder, number, command, self.certificates, first.file_system)
         machine.build()
         return machine
 
     def start_relay(self):
-        """`kvstore grpc-proxy` beside the clients. Returns its endpoint."""
+        """Starts `kvstore grpc-proxy` at the clients' address, and returns its endpoint."""
         endpoint, trusted = f"{CLIENT_ADDRESS}:2379", _authority(self.certificates)
         pair = _pair(self.certificates, "relay")
         command = [*KVSTORE, "grpc-proxy", "start", f"--listen-addr={endpoint}"]
@@ -344,7 +354,7 @@ class Deployment:
         return endpoint
 
     def end(self):
-        """Ends all processes, and gives back the disks. The networks end with this program."""
+        """Kills all processes, and removes the machines."""
         if self._relay is not None:
             self._relay.kill()
             self._relay.wait()
@@ -353,8 +363,8 @@ class Deployment:
 
 
 def make_certificates(folder):
-    """Those of all machines, and of the clients, whose common name is root: that is who they are while the cluster asks
-    for users."""
+    """Issues certificates for all machines, the clients and the gRPC proxy. The clients and the proxy have the common
+    name root, which is their user while authentication is enabled."""
     authority = Authority(folder, days=CERTIFICATE_DAYS)
     for number in range(MACHINES_MAX):
         name, address = _name_and_address(number)
@@ -372,7 +382,8 @@ def _pair(certificates, name):
 
 
 def deploy(folder, certificates, size, program, file_system):
-    """A cluster that is not built yet. certificates: the folder of make_certificates()."""
+    """Returns a Deployment whose machines are not built yet. `certificates` is the directory that make_certificates()
+    has filled."""
     machines = [_machine(folder, number, program, certificates, file_system) for number in range(size)]
     for machine in machines:
         machine.join(machines, "new")

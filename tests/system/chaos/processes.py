@@ -1,4 +1,4 @@
-"""Members and other programs in the network of a machine, with wall clocks that can be set."""
+"""Starts members and other programs in a machine's network namespace, optionally with a fake wall clock."""
 
 import ctypes
 import os
@@ -14,11 +14,11 @@ from tools.launcher.programs import KVSTORE, clean_environment
 CLONE_NEWNET = 0x40000000
 
 
-def start_program(command, network, log_path):
-    """Runs a program in the network of a process. Returns its Popen, which Forked is like."""
+def start_program(command, namespace_pid, log_path):
+    """Starts a program in the network namespace of the process `namespace_pid`, and returns its Popen."""
     with log_path.open("ab") as log:
         return subprocess.Popen(
-            ["nsenter", f"--net=/proc/{network}/ns/net", *command],
+            ["nsenter", f"--net=/proc/{namespace_pid}/ns/net", *command],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -26,18 +26,19 @@ def start_program(command, network, log_path):
         )
 
 
-def start_member(flags, network, log_path):
-    """The same for `kvstore`. Its clock can be set if the library of make_clocks() was preloaded."""
+def start_member(flags, namespace_pid, log_path):
+    """Starts kvstore like start_program(), but from the fork server. Its wall clock can be set if the fork server has
+    preloaded the library from build_clock_library()."""
     clock = clock_path(log_path)
     if not clock.exists():
         clock.write_bytes(bytes(8))
     return Forked(
-        [*KVSTORE, "--slow-leader-transfer=true", *flags], log_path, {}, partial(_enter, network, clock)
+        [*KVSTORE, "--slow-leader-transfer=true", *flags], log_path, {}, partial(_enter, namespace_pid, clock)
     )
 
 
-def _enter(network, clock):
-    descriptor = os.open(f"/proc/{network}/ns/net", os.O_RDONLY)
+def _enter(namespace_pid, clock):
+    descriptor = os.open(f"/proc/{namespace_pid}/ns/net", os.O_RDONLY)
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.setns(descriptor, CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "setns")
@@ -46,8 +47,8 @@ def _enter(network, clock):
         raise OSError("the clock cannot be set")
 
 
-def make_clocks(folder):
-    """Compiles clock.c. Returns None where there is no C compiler."""
+def build_clock_library(folder):
+    """Compiles clock.c, and returns the path of the library, or None if there is no C compiler."""
     compiler, library = shutil.which("cc"), folder / "clock.so"
     if compiler is None:
         return None
@@ -61,6 +62,6 @@ def clock_path(log_path):
     return log_path.with_suffix(".clock")
 
 
-def set_clock(path, wrong_by_s):
+def set_clock(path, offset_s):
     with path.open("r+b") as file:
-        file.write(struct.pack("q", wrong_by_s))
+        file.write(struct.pack("q", offset_s))

@@ -1,7 +1,8 @@
-"""Clients that do not use the store themselves: they send requests to HAProxy and Envoy, which learn from it where the
-instances of a service are. Some runs have these in place of the clients of clients.py.
+"""Clients that send HTTP requests through HAProxy and Envoy, whose routers follow the instances in the store. Some runs
+use these clients in place of those in clients.py.
 
-Instances come and go all the time, and answer requests also when they are gone, so that it shows who still sends some.
+Instances are replaced continuously. A deregistered instance keeps responding, which reveals any proxy that still sends
+requests to it.
 """
 
 import asyncio
@@ -17,38 +18,39 @@ from kvstore.guarantees.history import Violation
 from kvstore.guarantees.session import until_done
 from kvstore.shared.instance import ROOT, encode
 from tests.support.routing.backends import Backend
-from tests.system.chaos.findings import Findings, hits
-from tests.system.chaos.machines import patience
+from tests.system.chaos.findings import Findings, effective_faults
+from tests.system.chaos.machines import load_factor
 from tools.launcher.process import Programs
 from tools.launcher.proxies import Envoy, Haproxy
 from tools.launcher.routing import Environment
 
 SERVICE = "web"
 INSTANCES = 4
-GONE_S = 10.0
-"""A proxy learns within this time that an instance is gone, also where the member that it asked has vanished: kvctl
-notices that after 8 s."""
+DEREGISTRATION_LIMIT_S = 10.0
+"""A proxy must stop using a deregistered instance within this time. That includes the 8 s that kvctl needs to notice
+that its member has vanished."""
 START_S = 60.0
 
 
-class Answer(NamedTuple):
-    """sent_s, answered_s: by the monotonic clock. name: of the instance, or what went wrong."""
+class Response(NamedTuple):
+    """The outcome of one request. The times are monotonic. `name` is the ID of the instance that responded, or a
+    description of the failure."""
 
     proxy: str
     sent_s: float
-    answered_s: float
+    received_s: float
     name: str
 
 
 class Routing:
-    """The public methods are those of Clients."""
+    """The implementation inside the client process. The public methods are those of Clients."""
 
-    def __init__(self, answers, folder, seed, think_s):
+    def __init__(self, response_count, folder, seed, think_s):
         self.folder, self.random, self.think_s = folder, Random(seed), think_s
-        self.count = answers
-        self.answers = []
-        self.webs = {}
-        self.gone_s = {}
+        self.response_count = response_count
+        self.responses = []
+        self.backends = {}
+        self.deregistered_s = {}
         self.is_ending = False
         self.stack = AsyncExitStack()
         self.tasks = []
@@ -68,88 +70,91 @@ class Routing:
             await proxy.route(*tls)
             await proxy.start()
             await self._wait_for(proxy.name, proxy.url)
-            self.tasks += [asyncio.create_task(self._ask(proxy.name, proxy.url)) for _ in range(2)]
+            self.tasks += [asyncio.create_task(self._send_requests(proxy.name, proxy.url)) for _ in range(2)]
         self.tasks.append(asyncio.create_task(self._replace()))
 
     async def end(self, members):
-        """Every instance that is left gets requests from every proxy, and no other does."""
-        self.is_ending = True  # and not cancelled: what became of an announcement must be known
+        """Checks that every proxy sends requests to exactly the registered instances."""
+        # _replace() is awaited instead of cancelled, because the outcome of its last write must be known.
+        self.is_ending = True
         await self.tasks.pop()
-        deadline = time.monotonic() + GONE_S * patience()
+        deadline = time.monotonic() + DEREGISTRATION_LIMIT_S * load_factor()
         while wrong := await self._misrouted():
             if time.monotonic() > deadline:
                 raise Violation("routed", wrong)
 
     async def _misrouted(self):
-        """Looks where requests go for a while. Returns what is wrong with that, if anything."""
-        there = await until_done(
-            lambda: self.client.get(f"{ROOT}{SERVICE}/", prefix=True), START_S * patience()
+        """Observes the requests for a second or more. Returns a description of any misrouting, or ""."""
+        registered = await until_done(
+            lambda: self.client.get(f"{ROOT}{SERVICE}/", prefix=True), START_S * load_factor()
         )
-        # A put without an answer is repeated, and its first attempt may take effect after the deletion. Such an
-        # instance is not gone.
-        for kv in there.kvs:
-            self.gone_s.pop(kv.key.decode().rpartition("/")[2], None)
-        begun = time.monotonic()
-        await asyncio.sleep(patience())
-        wanted = set(self.webs) - set(self.gone_s)
-        for proxy in {each.proxy for each in self.answers}:
-            found = {each.name for each in self.answers if each.proxy == proxy and each.sent_s > begun}
-            if found != wanted:
-                return f"{proxy} sends requests to {found}, and not to {wanted}"
+        # A put without a response is retried, and its first attempt may take effect after the deletion. Such an
+        # instance is registered again.
+        for kv in registered.kvs:
+            self.deregistered_s.pop(kv.key.decode().rpartition("/")[2], None)
+        started_at = time.monotonic()
+        await asyncio.sleep(load_factor())
+        expected = set(self.backends) - set(self.deregistered_s)
+        for proxy in {each.proxy for each in self.responses}:
+            responders = {
+                each.name for each in self.responses if each.proxy == proxy and each.sent_s > started_at
+            }
+            if responders != expected:
+                return f"{proxy} sends requests to {responders}, and not to {expected}"
         return ""
 
     async def read_again(self):
-        """There is nothing to read."""
+        """Does nothing, because these clients have no history in the store."""
 
-    async def judge(self, size, found, faults):
+    async def check_history(self, size, earlier_violation, fault_times):
         for task in self.tasks:
             task.cancel()
         await asyncio.wait(self.tasks)
         await self.stack.aclose()
-        violations = [] if found is None else [found]
-        limit_s = patience() * GONE_S
-        for answer in self.answers:
-            if answer.name not in self.webs:
-                violations.append(Violation("unserved", str(answer)))
-            elif answer.sent_s > self.gone_s.get(answer.name, answer.sent_s) + limit_s:
-                late_s = answer.sent_s - self.gone_s[answer.name]
-                violations.append(Violation("gone", f"{answer}, which was gone for {late_s:.1f} s"))
+        violations = [] if earlier_violation is None else [earlier_violation]
+        limit_s = load_factor() * DEREGISTRATION_LIMIT_S
+        for response in self.responses:
+            if response.name not in self.backends:
+                violations.append(Violation("unserved", str(response)))
+            elif response.sent_s > self.deregistered_s.get(response.name, response.sent_s) + limit_s:
+                late_s = response.sent_s - self.deregistered_s[response.name]
+                violations.append(Violation("gone", f"{response}, which was gone for {late_s:.1f} s"))
         return Findings(
-            Counter(requests=len(self.answers), instances=len(self.webs)),
-            hits([each.answered_s for each in self.answers], faults),
+            Counter(requests=len(self.responses), instances=len(self.backends)),
+            effective_faults([each.received_s for each in self.responses], fault_times),
             violations=[str(each) for each in violations],
             kinds=sorted({each.name for each in violations}),
         )
 
     async def _announce(self):
-        web = await Backend(SERVICE, f"w{len(self.webs)}").start()
-        self.webs[web.instance.id] = web
+        backend = await Backend(SERVICE, f"w{len(self.backends)}").start()
+        self.backends[backend.instance.id] = backend
         await until_done(
-            lambda: self.client.put(web.instance.key, encode(web.instance)), START_S * patience()
+            lambda: self.client.put(backend.instance.key, encode(backend.instance)), START_S * load_factor()
         )
 
     async def _replace(self):
         while not self.is_ending:
             await asyncio.sleep(self.random.uniform(0.2, 2))
             await self._announce()
-            name = self.random.choice([each for each in self.webs if each not in self.gone_s])
-            key = self.webs[name].instance.key
-            await until_done(lambda: self.client.delete(key), START_S * patience())  # noqa: B023
-            self.gone_s[name] = time.monotonic()
+            name = self.random.choice([each for each in self.backends if each not in self.deregistered_s])
+            key = self.backends[name].instance.key
+            await until_done(lambda: self.client.delete(key), START_S * load_factor())  # noqa: B023
+            self.deregistered_s[name] = time.monotonic()
 
     async def _wait_for(self, proxy, url):
-        deadline = time.monotonic() + START_S * patience()
+        deadline = time.monotonic() + START_S * load_factor()
         async with aiohttp.ClientSession() as session:
-            while (answer := await _request(session, proxy, url)).name not in self.webs:
+            while (response := await _request(session, proxy, url)).name not in self.backends:
                 if time.monotonic() > deadline:
-                    raise Violation("unserved", f"{answer}, {START_S:g} s after the start")
+                    raise Violation("unserved", f"{response}, {START_S:g} s after the start")
                 await asyncio.sleep(0.1)
 
-    async def _ask(self, proxy, url):
+    async def _send_requests(self, proxy, url):
         async with aiohttp.ClientSession() as session:
             while True:
-                self.answers.append(await _request(session, proxy, url))
-                self.count.value += 1
+                self.responses.append(await _request(session, proxy, url))
+                self.response_count.value += 1
                 await asyncio.sleep(self.random.expovariate(1 / self.think_s))
 
 
@@ -161,4 +166,4 @@ async def _request(session, proxy, url):
             name = text if response.status == 200 else f"{response.status} {text}"
     except (aiohttp.ClientError, OSError) as problem:
         name = repr(problem)
-    return Answer(proxy, sent_s, time.monotonic(), name)
+    return Response(proxy, sent_s, time.monotonic(), name)

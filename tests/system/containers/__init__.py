@@ -1,1 +1,1 @@
-"""Announcing with a real Docker engine, started here as root: `make verify-containers`, which takes minutes."""
+"""Tests with a real Docker engine, which they start as root. `make verify-containers` runs them, and takes minutes."""

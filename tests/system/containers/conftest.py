@@ -1,4 +1,5 @@
-"""One engine and one image for all. Collected only where CONTAINERS is set, as `make verify-containers` does."""
+"""Fixtures that share one Docker engine and one image among all tests. The tests are collected only if CONTAINERS is
+set, as it is in `make verify-containers`."""
 
 import os
 
@@ -16,14 +17,14 @@ collect_ignore_glob = [] if os.environ.get("CONTAINERS") else ["test_*.py"]
 @pytest.fixture(scope="session")
 def engine():
     require_root("start a Docker engine")
-    with running_engine() as made:
-        build_all(made)
-        yield made
+    with running_engine() as docker_engine:
+        build_all(docker_engine)
+        yield docker_engine
 
 
 @pytest.fixture
-def cleared(engine):
-    """An engine without containers. Those of the test are removed afterwards."""
+def clean_engine(engine):
+    """An engine without containers. The test's containers are removed afterward."""
     yield engine
     engine.clear()
 
@@ -36,6 +37,6 @@ def store():
 
 @pytest.fixture
 async def env(store, request):
-    """A service named after the test."""
-    async with environment(request.node.name.partition("[")[0], store.endpoint) as made:
-        yield made
+    """An environment whose service is named after the test."""
+    async with environment(request.node.name.partition("[")[0], store.endpoint) as service_environment:
+        yield service_environment

@@ -20,10 +20,11 @@ START_TIMEOUT_S = 60.0
 
 
 class Engine:
-    """The engine runs with --live-restore, so containers continue while it is restarted."""
+    """A dockerd process. It runs with --live-restore, so containers keep running while it restarts."""
 
     def __init__(self, folder, enter=(), flags=()):
-        """enter: the command prefix that runs the engine in other namespaces. flags: further flags of dockerd."""
+        """`enter` is a command prefix that runs dockerd in other namespaces. `flags` are additional flags for
+        dockerd."""
         self._flags = flags
         self._enter = enter
         self.folder = folder
@@ -31,7 +32,7 @@ class Engine:
         self._docker = require_program("docker")
         self._dockerd = require_program("dockerd")
         self._process = None
-        # The classic builder: it can do without a plugin, and without a network.
+        # Use the classic builder, which needs neither a plugin nor a network.
         self.environment = {**os.environ, "DOCKER_HOST": self.url, "DOCKER_BUILDKIT": "0"}
         self.environment["DOCKER_CONFIG"] = str(folder / "config")
 
@@ -48,10 +49,10 @@ class Engine:
                 stderr=log,
                 start_new_session=True,
             )
-        wait_for(self._answers, f"the engine answers:\n{self.log_tail()}", START_TIMEOUT_S)
+        wait_for(self._is_responding, f"the engine to respond:\n{self.log_tail()}", START_TIMEOUT_S)
 
-    def _answers(self):
-        assert self._process.poll() is None, f"dockerd ended:\n{self.log_tail()}"
+    def _is_responding(self):
+        assert self._process.poll() is None, f"dockerd exited:\n{self.log_tail()}"
         command = [self._docker, "version", "--format", "{{.Server.Version}}"]
         return subprocess.run(command, env=self.environment, capture_output=True, timeout=30).returncode == 0
 
@@ -63,11 +64,12 @@ class Engine:
 
     def docker(self, *words, timeout_s=60.0, folder=None):
         """Runs a docker command. Returns its output without surrounding whitespace; fails if the command fails."""
-        done = self.tried(*words, timeout_s=timeout_s, folder=folder)
-        assert done.returncode == 0, f"docker {' '.join(words)}: {done.stderr}{done.stdout[-2000:]}"
-        return done.stdout.strip()
+        result = self.run_docker(*words, timeout_s=timeout_s, folder=folder)
+        assert result.returncode == 0, f"docker {' '.join(words)}: {result.stderr}{result.stdout[-2000:]}"
+        return result.stdout.strip()
 
-    def tried(self, *words, timeout_s=60.0, folder=None):
+    def run_docker(self, *words, timeout_s=60.0, folder=None):
+        """Runs a docker command, and returns its CompletedProcess even if it fails."""
         return subprocess.run(
             [self._docker, *words],
             env=self.environment,
@@ -101,21 +103,21 @@ class Engine:
     def _unmount(self):
         """Unmounts what is still mounted below the folder if the engine was killed."""
         lines = Path("/proc/self/mounts").read_text().splitlines()
-        below = [line.split()[1] for line in lines if line.split()[1].startswith(f"{self.folder}/")]
-        for path in sorted(below, reverse=True):
+        mount_points = [line.split()[1] for line in lines if line.split()[1].startswith(f"{self.folder}/")]
+        for path in sorted(mount_points, reverse=True):
             subprocess.run(["umount", path], check=False, timeout=30)
 
 
 @contextlib.contextmanager
 def running_engine(enter=(), flags=()):
-    folder = Path(tempfile.mkdtemp(prefix="kvd-"))  # short: the paths of its sockets are limited
+    folder = Path(tempfile.mkdtemp(prefix="kvd-"))  # short, because socket paths have a length limit
     engine = Engine(folder, enter, flags)
     try:
         engine.start()
         yield engine
     finally:
         engine.end()
-        for _ in range(5):  # shims that are just ending still write there
+        for _ in range(5):  # exiting containerd shims may still write to the directory
             shutil.rmtree(folder, ignore_errors=True)
             if not folder.exists():
                 break

@@ -1,6 +1,6 @@
 """Two hosts as network namespaces, each with its own host name and Docker engine, connected by a veth pair.
 
-Their containers run this checkout with this machine's Python, through read-only mounts, so no image has to be built.
+Their containers mount this checkout and the test host's Python read-only, so no image has to be built.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ class Host:
 
     async def run(self, *command, check=True):
         """Runs a command on this host and returns its output."""
-        done = await asyncio.to_thread(
+        result = await asyncio.to_thread(
             subprocess.run,
             [*self.enter, *command],
             env=self.engine.environment,
@@ -41,8 +41,8 @@ class Host:
             text=True,
             timeout=120,
         )
-        assert not check or done.returncode == 0, f"{command}: {done.stderr}"
-        return done.stdout.strip()
+        assert not check or result.returncode == 0, f"{command}: {result.stderr}"
+        return result.stdout.strip()
 
     async def start_container(self, name, *options, command, image=IMAGE):
         mounts = [f"--volume={mount}" for mount in MOUNTS]
@@ -52,7 +52,7 @@ class Host:
 
 @contextlib.contextmanager
 def two_hosts():
-    with _namespaces() as first, _namespaces() as second, contextlib.ExitStack() as engines:
+    with new_namespaces() as first, new_namespaces() as second, contextlib.ExitStack() as engines:
         run_shell(f"ip link add eth0 netns {first} type veth peer name eth0 netns {second}")
         hosts = []
         for name, address, pid in (("alpha", "10.77.0.1", first), ("beta", "10.77.0.2", second)):
@@ -69,7 +69,7 @@ def two_hosts():
 
 
 @contextlib.contextmanager
-def _namespaces():
+def new_namespaces():
     """Yields the ID of a process in new network and UTS namespaces."""
     with subprocess.Popen(["unshare", "--net", "--uts", "sleep", "infinity"]) as holder:
         try:
@@ -84,7 +84,8 @@ def _namespaces():
 
 
 def import_image(engine, image, program, files=None):
-    """Creates an image with one program of this machine. `files` has further text files by path."""
+    """Creates an image that contains one program of the test host, with its libraries. `files` maps the paths of
+    additional files to their text."""
     libraries = re.findall(r"/\S+", subprocess.check_output(["ldd", program], text=True))
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory) / "root"

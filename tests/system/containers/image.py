@@ -1,6 +1,8 @@
-"""The project's image, built without any registry of images: on a base of Debian packages under the names that the
-Dockerfile asks for, from wheels that were fetched before. Both are kept in .cache, and made again when what they are
-made of has changed. The project's own wheel is the compiled one of `make wheel`, where dist/ has it, or else Python.
+"""Builds the project's image without an image registry.
+
+The base image is built from Debian packages, and tagged with the names that the Dockerfile expects. The dependencies
+are installed from downloaded wheels. The base and the wheels are cached in .cache, and rebuilt when their package lists
+change.
 """
 
 import hashlib
@@ -27,7 +29,7 @@ EXTRAS = re.findall(r"whl\)\[(.*)\]", (ROOT / "Dockerfile").read_text())[0].spli
 
 
 def build_all(engine):
-    """BASE, BUILD_BASE, HAPROXY and IMAGE."""
+    """Builds the images BASE, BUILD_BASE, HAPROXY and IMAGE."""
     fetching = threading.Thread(target=wheels)
     fetching.start()
     archive = base_archive()
@@ -52,14 +54,14 @@ def build(engine, folder):
     for name in ("kvstore", "raft", "deploy"):
         shutil.copytree(ROOT / name, folder / name)
     shutil.copytree(wheels(), folder / "wheels")
-    own_wheel(folder / "wheels")
+    project_wheel(folder / "wheels")
     options = ["--build-arg=PIP_NO_INDEX=1", "--build-arg=PIP_FIND_LINKS=/src/wheels"]
     engine.docker("build", "--network=none", *options, "--tag", IMAGE, str(folder), timeout_s=900.0)
 
 
 def build_compiled(engine, folder, image):
-    """Builds the image from the files that git knows, with the commands that the Dockerfile gives for a machine without
-    a network. The project's own wheel is not there, so that it is compiled."""
+    """Builds the image from a copy of the working tree, with the offline commands from the Dockerfile's comment. No
+    wheel of the project is provided, so the build compiles one."""
     copy_tracked(folder)
     fetch, build = re.findall(
         r"^# .*(python -m pip download .*), and then\n#\s+(docker build .*)$",
@@ -73,22 +75,24 @@ def build_compiled(engine, folder, image):
 
 
 def base_archive(packages=PACKAGES):
-    """A small Debian, in which what the Dockerfile expects of its base is where it is there."""
+    """Returns the path of a tar file with a minimal Debian, which has Python at the paths that the Dockerfile
+    expects."""
     archive = CACHE / f"base-{_digest(packages)}.tar"
     if archive.exists():
         return archive
     CACHE.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=CACHE) as folder:
         root = Path(folder) / "root"
-        command = ["unshare", "--mount", require_program("debootstrap")]  # what it mounts ends with it
+        # A mount namespace, so that no mount is left behind.
+        command = ["unshare", "--mount", require_program("debootstrap")]
         command += ["--variant=minbase", f"--include={packages}", "bookworm", str(root)]
         _run(command, timeout_s=900.0)
         for name in ("python", "python3"):
             (root / "usr/local/bin" / name).symlink_to("/usr/bin/python3")
         for marker in root.glob("usr/lib/python3*/EXTERNALLY-MANAGED"):
             marker.unlink()
-        for waste in ("var/cache/apt/archives", "var/lib/apt/lists"):
-            shutil.rmtree(root / waste, ignore_errors=True)
+        for cache_directory in ("var/cache/apt/archives", "var/lib/apt/lists"):
+            shutil.rmtree(root / cache_directory, ignore_errors=True)
         unfinished = Path(folder) / "base.tar"
         _run(["tar", "--one-file-system", "-C", str(root), "-cf", str(unfinished), "."], timeout_s=120.0)
         unfinished.rename(archive)
@@ -96,7 +100,7 @@ def base_archive(packages=PACKAGES):
 
 
 def wheels():
-    """All that the image needs of PyPI."""
+    """Returns a directory with the wheels of all of the image's dependencies, and downloads them on first use."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     needed = [*project["build-system"]["requires"], *project["project"]["dependencies"]]
     for extra in EXTRAS:
@@ -111,22 +115,23 @@ def wheels():
     return folder
 
 
-def own_wheel(folder):
-    """The project's wheel, put into folder."""
-    compiled = sorted((ROOT / "dist").glob("kvctl-*-cp311-*.whl"), key=lambda each: each.stat().st_mtime)
+def project_wheel(folder):
+    """Puts the project's wheel into `folder`, and returns its path. The wheel is the newest compiled one from `make
+    wheel` if dist/ has one, and otherwise a new uncompiled one."""
+    compiled = sorted((ROOT / "dist").glob("kvctl-*-cp311-*.whl"), key=lambda path: path.stat().st_mtime)
     if compiled:
         return Path(shutil.copy(compiled[-1], folder))
     with tempfile.TemporaryDirectory() as source:
         copy_tracked(Path(source))
         pip = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", f"--wheel-dir={folder}", source]
         _run(pip, 300.0, environment={**os.environ, "KVSTORE_COMPILE": "0"})
-    (made,) = folder.glob("kvctl-*.whl")
-    return made
+    (wheel,) = folder.glob("kvctl-*.whl")
+    return wheel
 
 
 def _run(command, timeout_s, folder=None, environment=None):
-    """Fails if the command fails. After timeout_s nothing of it is left running."""
-    done = subprocess.run(
+    """Runs a command, and asserts that it succeeds. After `timeout_s`, the command and its children are killed."""
+    result = subprocess.run(
         ["timeout", "--signal=KILL", str(timeout_s), *command],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -135,7 +140,7 @@ def _run(command, timeout_s, folder=None, environment=None):
         cwd=folder,
         env=environment,
     )
-    assert done.returncode == 0, f"{' '.join(command[:3])}: {done.stdout[-3000:]}"
+    assert result.returncode == 0, f"{' '.join(command[:3])}: {result.stdout[-3000:]}"
 
 
 def _digest(*parts):

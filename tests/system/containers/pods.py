@@ -1,7 +1,9 @@
-"""The manifests in deploy/kubernetes, as containers: what a kubelet would start, with the same image, command,
-variables, user, rights, volumes, names and probes. There is no API server and no scheduler.
+"""Runs the manifests in deploy/kubernetes as Docker containers, as a kubelet would: with the same image, command,
+environment, user, privileges, volumes, names and probes.
 
-A service's name leads to all of its pods, also to those that are not ready."""
+There is no API server and no scheduler. A Service's name resolves to all of its pods, including those that are not
+ready.
+"""
 
 import re
 from types import MappingProxyType
@@ -21,15 +23,15 @@ def objects(*paths):
 
 
 class Pod:
-    """name: as Kubernetes gives it. spec: of its template. secrets: a folder for each. Its containers share an
-    address."""
+    """The containers of one pod, which share an IP address. `spec` is the spec of the pod's template. `secrets` maps
+    the name of each Secret to a directory with its files."""
 
     def __init__(self, engine, name, spec, aliases, secrets=MappingProxyType({})):
         self.name, self._engine, self._spec = name, engine, spec
         self._secrets = {
-            each["name"]: secrets[each["secret"]["secretName"]]
-            for each in spec.get("volumes", ())
-            if "secret" in each
+            volume["name"]: secrets[volume["secret"]["secretName"]]
+            for volume in spec.get("volumes", ())
+            if "secret" in volume
         }
         network = [f"--network={NETWORK}", *(f"--network-alias={alias}" for alias in aliases)]
         engine.docker(
@@ -49,17 +51,17 @@ class Pod:
         fields = {"metadata.name": self.name, "metadata.namespace": "default", "status.podIP": self.address}
         variables = {}
 
-        def filled(text):
-            return re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], text)
+        def expand(text):
+            return re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], text)
 
-        for each in container.get("env", ()):
-            given = each.get("value")
-            variables[each["name"]] = filled(given or fields[each["valueFrom"]["fieldRef"]["fieldPath"]])
+        for entry in container.get("env", ()):
+            literal = entry.get("value")
+            variables[entry["name"]] = expand(literal or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]])
         options = [f"--env={name}={value}" for name, value in variables.items()]
         claims = {
-            each["name"]: each["persistentVolumeClaim"]["claimName"]
-            for each in self._spec.get("volumes", ())
-            if "persistentVolumeClaim" in each
+            entry["name"]: entry["persistentVolumeClaim"]["claimName"]
+            for entry in self._spec.get("volumes", ())
+            if "persistentVolumeClaim" in entry
         }
         for mount in container.get("volumeMounts", ()):
             if folder := self._secrets.get(mount["name"]):
@@ -68,18 +70,20 @@ class Pod:
             claim = claims.get(mount["name"], f"{mount['name']}-{self.name}")
             self._give_to_group(claim)
             options.append(f"--volume={claim}:{mount['mountPath']}:nocopy")
-        rights = container.get("securityContext", {})
-        if rights.get("readOnlyRootFilesystem"):
+        security = container.get("securityContext", {})
+        if security.get("readOnlyRootFilesystem"):
             options.append("--read-only")
-        options += [f"--cap-drop={each}" for each in rights.get("capabilities", {}).get("drop", ())]
-        if not rights.get("allowPrivilegeEscalation", True):
+        options += [f"--cap-drop={entry}" for entry in security.get("capabilities", {}).get("drop", ())]
+        if not security.get("allowPrivilegeEscalation", True):
             options.append("--security-opt=no-new-privileges")
         if user := self._spec.get("securityContext", {}).get("runAsUser"):
             options.append(f"--user={user}:{self._spec['securityContext']['runAsGroup']}")
         name = self.container(container["name"])
-        words = [filled(word) for word in container.get("args", ())]
-        where = [f"--network=container:{self.name}", "--no-healthcheck", "--restart=on-failure"]
-        self._engine.docker("run", "--detach", f"--name={name}", *where, *options, container["image"], *words)
+        words = [expand(word) for word in container.get("args", ())]
+        pod_options = [f"--network=container:{self.name}", "--no-healthcheck", "--restart=on-failure"]
+        self._engine.docker(
+            "run", "--detach", f"--name={name}", *pod_options, *options, container["image"], *words
+        )
 
     def _give_to_group(self, claim):
         """Changes a volume's group and mode as Kubernetes does for fsGroup."""
@@ -90,22 +94,25 @@ class Pod:
         )
 
     def passes(self, probe):
-        """Whether its first container does: livenessProbe, readinessProbe."""
+        """Returns whether the first container passes its "livenessProbe" or "readinessProbe"."""
         container = self._spec["containers"][0]
-        asked = container[probe]["httpGet"]
-        port = next(each["containerPort"] for each in container["ports"] if each["name"] == asked["port"])
-        return fetch(f"http://{self.address}:{port}{asked['path']}", timeout_s=5)[0] == 200
+        http_get = container[probe]["httpGet"]
+        port = next(
+            entry["containerPort"] for entry in container["ports"] if entry["name"] == http_get["port"]
+        )
+        return fetch(f"http://{self.address}:{port}{http_get['path']}", timeout_s=5)[0] == 200
 
     def delete(self):
-        """SIGTERM to all containers, and time to end. Those with a preStop hook get it when the hook has ended."""
+        """Stops all containers gracefully, and removes them. A container with a preStop hook gets SIGTERM after the
+        hook has finished."""
         containers = self._spec["containers"]
-        for each in sorted(containers, key=lambda each: "lifecycle" in each):
-            name = self.container(each["name"])
-            if "lifecycle" in each:
-                self._engine.docker("exec", name, *each["lifecycle"]["preStop"]["exec"]["command"])
+        for container in sorted(containers, key=lambda container: "lifecycle" in container):
+            name = self.container(container["name"])
+            if "lifecycle" in container:
+                self._engine.docker("exec", name, *container["lifecycle"]["preStop"]["exec"]["command"])
             self._engine.docker("stop", "--time=30", name)
         self._engine.docker(
-            "rm", "--force", *(self.container(each["name"]) for each in containers), self.name
+            "rm", "--force", *(self.container(container["name"]) for container in containers), self.name
         )
 
 
@@ -129,7 +136,7 @@ class StatefulSet:
 
     def wait_ready(self):
         for pod in self.pods:
-            wait_for(lambda: pod.passes("readinessProbe"), f"{pod.name} is ready", READY_S)  # noqa: B023
+            wait_for(lambda: pod.passes("readinessProbe"), f"{pod.name} to be ready", READY_S)  # noqa: B023
 
     def rolling_restart(self):
         """Replaces the pods one after another, from the highest number down. Waits for each until it is ready."""

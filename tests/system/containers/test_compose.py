@@ -1,4 +1,4 @@
-"""deploy/compose.yaml, as it is: three members, two web servers, HAProxy in front of them."""
+"""Runs deploy/compose.yaml unchanged: three members, and two web servers behind HAProxy."""
 
 import json
 import os
@@ -18,13 +18,17 @@ UP_S = 90.0
 
 class Compose:
     def __init__(self, engine):
-        self._command = [*_program(), "--project-name=kvtest", f"--file={ROOT / 'deploy' / 'compose.yaml'}"]
+        self._command = [
+            *_compose_command(),
+            "--project-name=kvtest",
+            f"--file={ROOT / 'deploy' / 'compose.yaml'}",
+        ]
         self.web, self.client = free_ports(2)
         ports = {"WEB_PORT": str(self.web), "KVSTORE_PORT": str(self.client)}
         self._environment = {**engine.environment, **ports}
 
     def __call__(self, *words):
-        done = subprocess.run(
+        result = subprocess.run(
             [*self._command, *words],
             env=self._environment,
             stdin=subprocess.DEVNULL,
@@ -32,22 +36,22 @@ class Compose:
             text=True,
             timeout=180,
         )
-        assert done.returncode == 0, f"compose {' '.join(words)}: {done.stderr[-3000:]}"
-        return done.stdout
+        assert result.returncode == 0, f"compose {' '.join(words)}: {result.stderr[-3000:]}"
+        return result.stdout
 
     def request(self):
-        """The answer of the next web server; "" where there was none."""
+        """Sends a request through HAProxy, and returns the response body, or "" if there is no response."""
         return fetch(f"http://127.0.0.1:{self.web}/", timeout_s=5)[1].strip()
 
-    def answering(self):
+    def distinct_responses(self):
         return {self.request() for _ in range(6)}
 
     def services(self):
         return json.loads(self("exec", "-T", "n2", "kvctl", "services", "--write-out=json"))
 
 
-def _program():
-    """The plugin, or the program that was there before it."""
+def _compose_command():
+    """Returns the command of the Compose plugin or, if that is missing, of the standalone docker-compose."""
     docker = require_program("docker")
     if subprocess.run([docker, "compose", "version"], capture_output=True, env=os.environ).returncode == 0:
         return [docker, "compose"]
@@ -55,28 +59,32 @@ def _program():
 
 
 @pytest.fixture
-def compose(cleared):
-    made = Compose(cleared)
+def compose(clean_engine):
+    project = Compose(clean_engine)
     try:
-        made("up", "--detach")
-        yield made
+        project("up", "--detach")
+        yield project
     finally:
-        made("down", "--volumes", "--timeout=3")
+        project("down", "--volumes", "--timeout=3")
 
 
 def test_compose_starts_and_serves_a_request(compose):
     both = {"hello from web1", "hello from web2"}
-    wait_for(lambda: compose.answering() == both, "both web servers answer through HAProxy", UP_S)
-    told = compose.services()
-    assert sorted(one["state"] for one in told) == ["ready", "ready"]
+    wait_for(
+        lambda: compose.distinct_responses() == both, "both web servers to respond through HAProxy", UP_S
+    )
+    instances = compose.services()
+    assert sorted(instance["state"] for instance in instances) == ["ready", "ready"]
     compose("kill", "web1")
-    wait_for(lambda: compose.answering() == {"hello from web2"}, "the one that is left answers")
+    wait_for(lambda: compose.distinct_responses() == {"hello from web2"}, "only web2 to respond")
     compose("kill", "n1")
     assert compose.request() == "hello from web2"
     compose("start", "web1")
-    wait_for(lambda: compose.answering() == both, "it is back, with one member less", UP_S)
+    wait_for(lambda: compose.distinct_responses() == both, "web1 to return while member n1 is down", UP_S)
     compose("stop", "--timeout=5", "web2")
-    wait_for(lambda: compose.answering() == {"hello from web1"}, "one that is stopped is gone")
+    wait_for(
+        lambda: compose.distinct_responses() == {"hello from web1"}, "the stopped web2 to get no requests"
+    )
 
 
 def test_haproxy_configuration_matches_the_example():

@@ -1,4 +1,4 @@
-"""docs/how-to/containers.md: its commands are run as they stand, and print what it says they print."""
+"""Runs the commands in docs/how-to/containers.md, and compares their output with the page."""
 
 import re
 
@@ -11,11 +11,11 @@ from tools.launcher.ports import free_ports
 PAGE = ROOT / "docs/how-to/containers.md"
 
 
-def test_commands_print_the_output_on_the_page(cleared, tmp_path):
+def test_commands_print_the_output_on_the_page(clean_engine, tmp_path):
     replaced = {
-        # Where this run has the member, which is not the image's default.
+        # In this test the member listens on a free port, which differs from the image's default.
         "-v kvdata": "-e KVSTORE_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 -v kvdata",
-        "services wait web": "services wait web 2>/dev/null",  # it tells of changes
+        "services wait web": "services wait web 2>/dev/null",  # hides progress
     }
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     run(
@@ -23,21 +23,21 @@ def test_commands_print_the_output_on_the_page(cleared, tmp_path):
         tmp_path,
         replaced=replaced,
         endpoints=[endpoint],
-        variables={"DOCKER_HOST": cleared.url},
+        variables={"DOCKER_HOST": clean_engine.url},
     )
 
 
-async def test_an_image_of_ones_own_is_announced(cleared, env, tmp_path):
-    """The page's Dockerfile. Its program runs with the Python of its base, which has its packages."""
+async def test_custom_image_is_announced(clean_engine, env, tmp_path):
+    """Builds the page's Dockerfile. The application must run with the base image's Python, which has its packages."""
     (lines,) = re.findall(r"```dockerfile\n(.*?)```", PAGE.read_text(), re.DOTALL)
     port = str(free_ports(1)[0])
     lines = lines.replace('"web"', f'"{env.service}"').replace("8000", port)
     (tmp_path / "Dockerfile").write_text(lines)
-    await docker(cleared, "build", "--tag=own", str(tmp_path))
+    await docker(clean_engine, "build", "--tag=own", str(tmp_path))
     options = ["--detach", "--name=own", "--network=host", f"--env=KVCTL_ENDPOINTS={env.endpoint}"]
-    await docker(cleared, "run", *options, "own")
+    await docker(clean_engine, "run", *options, "own")
     await until_announced(env, **{f"p{port}": "ready"})
-    prefix = await docker(cleared, "exec", "own", "python", "-c", "import sys; print(sys.prefix)")
+    prefix = await docker(clean_engine, "exec", "own", "python", "-c", "import sys; print(sys.prefix)")
     assert prefix != "/opt/kvstore"
 
 

@@ -13,7 +13,7 @@ import time
 import pytest
 
 from tests.system.containers.engine import running_engine
-from tests.system.containers.hosts import _namespaces
+from tests.system.containers.hosts import new_namespaces
 from tests.system.containers.image import BASE, ROOT, build_all
 from tools.code_blocks import blocks
 from tools.launcher.certificates import Authority
@@ -58,7 +58,7 @@ class Host:
 
     def __init__(self, engine, enter, folder):
         self.engine, self._enter, self._folder = engine, enter, folder
-        has_plugin = engine.tried("compose", "version").returncode == 0
+        has_plugin = engine.run_docker("compose", "version").returncode == 0
         self._compose = "docker compose" if has_plugin else require_program("docker-compose")
         self._environment = {
             **{name: value for name, value in engine.environment.items() if "proxy" not in name.lower()},
@@ -70,7 +70,7 @@ class Host:
     def shell(self, script, check=True):
         script = script.replace("docker compose", self._compose)
         script = script.replace("curl ", "curl --cacert root.pem --connect-to :443:127.0.0.1:443 ")
-        done = subprocess.run(
+        result = subprocess.run(
             [*self._enter, "bash", "-ec", script],
             env=self._environment,
             cwd=self._folder,
@@ -79,8 +79,8 @@ class Host:
             text=True,
             timeout=120,
         )
-        assert not check or done.returncode == 0, f"{script}: {done.stderr[-2000:]}\n{self.logs()}"
-        return done.stdout
+        assert not check or result.returncode == 0, f"{script}: {result.stderr[-2000:]}\n{self.logs()}"
+        return result.stdout
 
     def logs(self):
         return self.shell("docker compose -f deploy/https/compose.yaml logs --tail=15", check=False)
@@ -122,17 +122,17 @@ def host(tmp_path):
         f"FROM {BASE}\nCOPY caddy /usr/bin/\nCOPY ca.pem /\nENV XDG_CONFIG_HOME=/config XDG_DATA_HOME=/data\n"
     )
 
-    with _namespaces() as pid, contextlib.ExitStack() as stack:
+    with new_namespaces() as pid, contextlib.ExitStack() as stack:
         enter = ["nsenter", f"--target={pid}", "--net", "--uts"]
         subprocess.run([*enter, "ip", "link", "set", "lo", "up"], check=True)
-        made = Host(stack.enter_context(running_engine(enter)), enter, tmp_path)
-        build_all(made.engine)
-        made.engine.docker("build", "--network=none", "--tag=caddy:2", str(image))
+        tutorial_host = Host(stack.enter_context(running_engine(enter)), enter, tmp_path)
+        build_all(tutorial_host.engine)
+        tutorial_host.engine.docker("build", "--network=none", "--tag=caddy:2", str(image))
         unused = ["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6="]
         stack.enter_context(
-            made.running(resolver, "-dns01=127.0.0.1:8054", "-management=127.0.0.1:8055", *unused)
+            tutorial_host.running(resolver, "-dns01=127.0.0.1:8054", "-management=127.0.0.1:8055", *unused)
         )
-        stack.enter_context(made.running(pebble, "-config=pebble.json", "-dnsserver=127.0.0.1:8054"))
+        stack.enter_context(tutorial_host.running(pebble, "-config=pebble.json", "-dnsserver=127.0.0.1:8054"))
         fetch = [
             *enter,
             require_program("curl"),
@@ -147,13 +147,13 @@ def host(tmp_path):
             [*fetch, "--cacert", authority.cert, "https://127.0.0.1:15000/roots/0"]
         )
         (tmp_path / "root.pem").write_bytes(root)
-        yield made
+        yield tutorial_host
 
 
 def test_a_labeled_container_is_served_over_https_and_replaced_without_a_failure(host, tmp_path):
     page = blocks((ROOT / "docs/how-to/caddy-https.md").read_text())
-    (tmp_path / "shop.yaml").write_text(next(each.text for each in page if each.label == "shop.yaml"))
-    start, add_site, sticky, access_log, replace = (each.text for each in page if each.label == "docker")
+    (tmp_path / "shop.yaml").write_text(next(block.text for block in page if block.label == "shop.yaml"))
+    start, add_site, sticky, access_log, replace = (block.text for block in page if block.label == "docker")
     host.shell(start)
     assert host.shell(add_site).startswith("v1 ")
     host.shell("docker run --rm --network host kvstore kvctl services wait shop --ready 2")
@@ -185,7 +185,7 @@ def test_a_labeled_container_is_served_over_https_and_replaced_without_a_failure
     template = tmp_path / "deploy/https/Caddyfile.j2"
     template.write_text(template.read_text() + "https://bad.example {\ntls /missing.pem /missing.key\n}\n")
     routes_log = "docker compose -f deploy/https/compose.yaml logs routes"
-    wait_for(lambda: "missing.pem" in host.shell(routes_log), "the error is logged")
+    wait_for(lambda: "missing.pem" in host.shell(routes_log), "the error to be logged")
     assert reloads() == before
 
     # Caddy resumes its configuration, and the DNS server keeps its instances, without the store.

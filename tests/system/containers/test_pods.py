@@ -1,4 +1,4 @@
-"""deploy/kubernetes, as a kubelet would run it."""
+"""Runs the manifests in deploy/kubernetes as a kubelet would."""
 
 import json
 import re
@@ -14,7 +14,7 @@ from tools.launcher.certificates import Authority
 from tools.launcher.waiting import wait_for
 
 KUBERNETES = ROOT / "deploy" / "kubernetes"
-# Counts up in one key through whichever member answers, and says at the end how far it came and what it waited.
+# Increments a key through any available member. On SIGTERM, it prints the count and the longest pause in seconds.
 WRITER = """
 import asyncio, json, signal, time
 from kvstore.client import Client
@@ -37,32 +37,34 @@ asyncio.run(main())
 
 
 @pytest.fixture
-def members(cleared):
-    cleared.docker("network", "create", NETWORK)
-    (manifest,) = (each for each in objects(KUBERNETES / "kvstore.yaml") if each["kind"] == "StatefulSet")
-    made = StatefulSet(cleared, manifest, "kvstore")
-    made.wait_ready()
-    yield made
+def members(clean_engine):
+    clean_engine.docker("network", "create", NETWORK)
+    (manifest,) = (
+        document for document in objects(KUBERNETES / "kvstore.yaml") if document["kind"] == "StatefulSet"
+    )
+    stateful_set = StatefulSet(clean_engine, manifest, "kvstore")
+    stateful_set.wait_ready()
+    yield stateful_set
 
 
-def test_writes_continue_while_pods_are_replaced(cleared, members):
+def test_writes_continue_while_pods_are_replaced(clean_engine, members):
     def kvctl(*words):
-        return cleared.docker("exec", "kvstore-0-kvstore", "kvctl", *words)
+        return clean_engine.docker("exec", "kvstore-0-kvstore", "kvctl", *words)
 
-    cleared.docker(
+    clean_engine.docker(
         "run", "--detach", "--name=writer", f"--network={NETWORK}", "kvstore", "python", "-c", WRITER
     )
-    wait_for(lambda: kvctl("get", "count"), "it writes")
+    wait_for(lambda: kvctl("get", "count"), "the first write")
     members.rolling_restart()
-    cleared.docker("stop", "writer")
-    written, longest_s = json.loads(cleared.docker("logs", "writer"))
+    clean_engine.docker("stop", "writer")
+    written, longest_s = json.loads(clean_engine.docker("logs", "writer"))
     assert kvctl("get", "count", "--print-value-only") == str(written)
     print(f"{written} puts while every pod was replaced, the longest pause {longest_s:.1f} s")
-    # docs/how-to/kubernetes.md, "A member has lost its volume".
+    # Follow "A member has lost its volume" in docs/how-to/kubernetes.md.
     members.replace(2, keeps_volume=False)
     wait_for(
-        lambda: "already been bootstrapped" in cleared.tried("logs", "kvstore-2-kvstore").stderr,
-        "it is refused",
+        lambda: "already been bootstrapped" in clean_engine.run_docker("logs", "kvstore-2-kvstore").stderr,
+        "the member without its volume to be rejected",
         READY_S,
     )
     listed = json.loads(kvctl("member", "list", "-w", "json", "--hex"))["members"]
@@ -71,48 +73,51 @@ def test_writes_continue_while_pods_are_replaced(cleared, members):
     kvctl("member", "add", "kvstore-2", f"--peer-urls={lost['peerURLs'][0]}")
     members.replace(2)
     members.wait_ready()
-    # The CronJob's pod.
+    # Run the pod of the backup CronJob.
     (job,) = (each for each in objects(KUBERNETES / "kvstore.yaml") if each["kind"] == "CronJob")
-    backup = Pod(cleared, "backup-1", job["spec"]["jobTemplate"]["spec"]["template"]["spec"], [])
+    backup = Pod(clean_engine, "backup-1", job["spec"]["jobTemplate"]["spec"]["template"]["spec"], [])
     name = backup.container("backup")
-    assert cleared.docker("wait", name) == "0", cleared.tried("logs", name).stderr
-    assert cleared.docker("logs", name).startswith("Snapshot saved at /backups/kvstore-")
+    assert clean_engine.docker("wait", name) == "0", clean_engine.run_docker("logs", name).stderr
+    assert clean_engine.docker("logs", name).startswith("Snapshot saved at /backups/kvstore-")
 
 
-def test_members_with_the_certificate_that_the_page_describes(cleared, tmp_path):
+def test_members_start_with_the_documented_certificate(clean_engine, tmp_path):
     page = (ROOT / "docs/how-to/kubernetes.md").read_text().partition("## Certificates")[2]
     names = re.findall(r"^([\w*.-]+)$", page.partition("##")[0], re.MULTILINE)
     authority = Authority(tmp_path / "ca")
-    made = authority.issue("kvstore", hosts=names)
+    pair = authority.issue("kvstore", hosts=names)
     secret = tmp_path / "secret"
     secret.mkdir()
-    for source, name in ((made.cert, "tls.crt"), (made.key, "tls.key"), (authority.cert, "ca.crt")):
+    for source, name in ((pair.cert, "tls.crt"), (pair.key, "tls.key"), (authority.cert, "ca.crt")):
         shutil.copy(source, secret / name)
         (secret / name).chmod(0o444)
-    cleared.docker("network", "create", NETWORK)
+    clean_engine.docker("network", "create", NETWORK)
     text = rendered({"tls": {"secretName": "kvstore-tls"}})["members.yaml"]
-    manifest = next(each for each in yaml.safe_load_all(text) if each["kind"] == "StatefulSet")
-    members = StatefulSet(cleared, manifest, "kvstore", {"kvstore-tls": secret})
+    manifest = next(document for document in yaml.safe_load_all(text) if document["kind"] == "StatefulSet")
+    members = StatefulSet(clean_engine, manifest, "kvstore", {"kvstore-tls": secret})
     members.wait_ready()
-    there = ["exec", "kvstore-0-kvstore", "kvctl"]
-    assert cleared.docker(*there, "--endpoints=https://kvstore:2379", "put", "greeting", "hello") == "OK"
-    assert cleared.docker(*there, "endpoint", "health", "--cluster").count("is healthy") == 3
+    exec_kvctl = ["exec", "kvstore-0-kvstore", "kvctl"]
+    assert (
+        clean_engine.docker(*exec_kvctl, "--endpoints=https://kvstore:2379", "put", "greeting", "hello")
+        == "OK"
+    )
+    assert clean_engine.docker(*exec_kvctl, "endpoint", "health", "--cluster").count("is healthy") == 3
 
 
-def test_announced_pod_gets_requests_until_it_ends(cleared, members):
+def test_announced_pod_gets_requests_until_it_is_deleted(clean_engine, members):
     specs = {
-        each["metadata"]["name"]: each["spec"]["template"]["spec"]
-        for each in objects(KUBERNETES / "web.yaml")
-        if each["kind"] == "Deployment"
+        document["metadata"]["name"]: document["spec"]["template"]["spec"]
+        for document in objects(KUBERNETES / "web.yaml")
+        if document["kind"] == "Deployment"
     }
-    web = Pod(cleared, "web-a", specs["web"], [])
-    Pod(cleared, "proxy-a", specs["web-proxy"], ["web"])
+    web = Pod(clean_engine, "web-a", specs["web"], [])
+    Pod(clean_engine, "proxy-a", specs["web-proxy"], ["web"])
 
-    def answers():
+    def is_served():
         script = "import urllib.request as u; print(u.urlopen('http://web:8080/', timeout=5).status)"
-        asked = cleared.tried("exec", "kvstore-0-kvstore", "python", "-c", script)
-        return asked.stdout == "200\n"
+        result = clean_engine.run_docker("exec", "kvstore-0-kvstore", "python", "-c", script)
+        return result.stdout == "200\n"
 
-    wait_for(answers, "the proxy leads to the pod", 60.0)
+    wait_for(is_served, "the proxy to route to the pod", 60.0)
     web.delete()
-    assert not answers()
+    assert not is_served()

@@ -8,30 +8,32 @@ from tools.launcher.ports import free_ports
 from tools.launcher.waiting import wait_for
 
 
-async def test_prometheus_follows_the_start_and_exit_of_a_container(env, cleared, tmp_path):
+async def test_prometheus_follows_the_start_and_exit_of_a_container(env, clean_engine, tmp_path):
     site, metrics = free_ports(2)
     labels = {"route": "shop.example", "port": site, "shop-metrics.port": metrics, "zone": "z1"}
     options = [f"--label=kvstore.{name}={value}" for name, value in labels.items()]
-    announcer = await env.kvctl("announcer", "announce", "docker", f"--engine={cleared.url}", "--linger=0")
+    announcer = await env.kvctl(
+        "announcer", "announce", "docker", f"--engine={clean_engine.url}", "--linger=0"
+    )
     await announcer.wait_line("the Docker engine runs")
     with running_prometheus(tmp_path, env.endpoint) as active:
 
         def services():
-            found = active()
-            return None if found is None else {(each["service"], each["zone"]) for each in found}
+            targets = active()
+            return None if targets is None else {(target["service"], target["zone"]) for target in targets}
 
         words = ["run", "--detach", "--name=shop", "--network=host", "--no-healthcheck", *options]
-        await docker(cleared, *words, "kvstore", "sleep", "300")
+        await docker(clean_engine, *words, "kvstore", "sleep", "300")
         expected = {("shop.example", "z1"), ("shop-metrics", "z1")}
         await asyncio.to_thread(wait_for, lambda: services() == expected, "both targets")
 
         await announcer.stop()  # the next announcer has to find the container in the engine's list
         announcer = await env.kvctl(
-            "announcer", "announce", "docker", f"--engine={cleared.url}", "--linger=0"
+            "announcer", "announce", "docker", f"--engine={clean_engine.url}", "--linger=0"
         )
         await announcer.wait_line("announced shop.example/")
         await announcer.wait_line("announced shop-metrics/")
         await asyncio.to_thread(wait_for, lambda: services() == expected, "both targets")
 
-        await docker(cleared, "kill", "shop")
+        await docker(clean_engine, "kill", "shop")
         await asyncio.to_thread(wait_for, lambda: services() == set(), "the removal of the targets")

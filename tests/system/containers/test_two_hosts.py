@@ -1,4 +1,4 @@
-"""A request reaches the container that it was meant for: two hosts with real Docker engines share one store."""
+"""Requests reach the intended container when two hosts with real Docker engines share one store."""
 
 import asyncio
 import json
@@ -61,13 +61,13 @@ class Site:
         """Waits until the instances, by ID, are in exactly these states. Returns their records."""
         records = {}
 
-        async def holds():
+        async def matches():
             listed = json.loads(await self.kvctl("services", "list", "-w", "json"))
             records.clear()
-            records.update({one["instance"]: one for one in listed if one["address"]})
-            return {name: one["state"] for name, one in records.items()} == expected
+            records.update({record["instance"]: record for record in listed if record["address"]})
+            return {name: record["state"] for name, record in records.items()} == expected
 
-        await until(holds, lambda: f"{expected}, but the store has {records}", WAIT_S)
+        await until(matches, lambda: f"{expected}, but the store has {records}", WAIT_S)
         return records
 
 
@@ -80,17 +80,17 @@ async def responses(host, count=8):
 
 
 async def until_responses(host, *names):
-    async def holds():
+    async def matches():
         return await responses(host) == set(names)
 
-    await until(holds, f"responses from {names}", WAIT_S)
+    await until(matches, f"responses from {names}", WAIT_S)
 
 
 @pytest.fixture(scope="module")
 def hosts():
     require_root("start a Docker engine")
-    with two_hosts() as made:
-        yield made
+    with two_hosts() as pair:
+        yield pair
 
 
 @pytest.fixture
@@ -102,13 +102,13 @@ async def site(hosts, tmp_path):
             await programs.start("store", [*hosts[0].enter, *KVSTORE, *flags])
             for host in hosts:
                 await host.run("docker", "network", "create", "--subnet=172.18.0.0/16", "site")
-            made = Site(hosts, programs)
+            new_site = Site(hosts, programs)
             await until(
-                lambda: made.alpha.run(*KVCTL, f"--endpoints={ENDPOINT}", "put", "up", "1", check=False),
-                "the store responds",
+                lambda: new_site.alpha.run(*KVCTL, f"--endpoints={ENDPOINT}", "put", "up", "1", check=False),
+                "the store to respond",
                 WAIT_S,
             )
-            yield made
+            yield new_site
     finally:
         for host in hosts:
             host.engine.clear()
@@ -117,7 +117,7 @@ async def site(hosts, tmp_path):
 def compose(directory, **services):
     """Writes a Compose file and returns the command that uses it."""
     common = {"image": IMAGE, "volumes": MOUNTS, "environment": {"PYTHONPATH": str(ROOT)}}
-    content = {"version": "2.4", "services": {name: common | one for name, one in services.items()}}
+    content = {"version": "2.4", "services": {name: common | service for name, service in services.items()}}
     (directory / "compose.yaml").write_text(json.dumps(content))
     return [require_program("docker-compose"), "--project-name=site", f"--file={directory}/compose.yaml"]
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.containers.engine import running_engine
-from tests.system.containers.hosts import _namespaces, import_image
+from tests.system.containers.hosts import import_image, new_namespaces
 from tests.system.containers.image import ROOT, build_all
 from tools.code_blocks import blocks
 from tools.launcher.hosts import run_shell
@@ -36,7 +36,7 @@ http { access_log off; server { listen 80; default_type text/plain; return 200 "
 
 
 def commands(page, label):
-    return [each.text for each in blocks((ROOT / page).read_text()) if each.label == label]
+    return [block.text for block in blocks((ROOT / page).read_text()) if block.label == label]
 
 
 START, ADD_SITE, LIST, REPLACE = commands("docs/tutorials/https.md", "docker")
@@ -51,7 +51,7 @@ class Host:
         self.folder = folder / self.address
         self.directory = self.folder / "up"
         self.folder.mkdir()
-        self.pid = stack.enter_context(_namespaces())
+        self.pid = stack.enter_context(new_namespaces())
         self.enter = ["nsenter", f"--target={self.pid}", "--net", "--uts"]
         run_shell(f"hostname host{number}; ip link set lo up", enter=self.enter)
         self.engine = self.up = None
@@ -77,7 +77,7 @@ class Host:
 
 
 class Hosts:
-    """The first host with its engine and Pebble, and the further hosts that a test adds."""
+    """The first host with its engine and Pebble, and the additional hosts that a test adds."""
 
     def __init__(self, stack, folder):
         self._stack, self._folder = stack, folder
@@ -109,7 +109,7 @@ class Hosts:
         )
 
     def start_up(self, host):
-        """Starts or restarts `kvctl up` on a further host, in place of `ssh HOST systemctl …`."""
+        """Starts or restarts `kvctl up` on an additional host, in place of `ssh HOST systemctl …`."""
         if host.up is not None:
             assert host.up.stop() == 0
         engine = host.engine.url if host.engine else "none"
@@ -147,13 +147,14 @@ class Hosts:
             timeout=120,
         )
 
-    def done(self, script, target=None):
+    def check_output(self, script, target=None):
+        """Calls run(), asserts that the commands succeeded, and returns their stdout."""
         result = self.run(script, target)
         assert result.returncode == 0, f"{script}: {result.stderr}{self.log()}"
         return result.stdout
 
     def log(self):
-        return self.first.engine.tried("logs", "--tail=40", "kvstore").stderr
+        return self.first.engine.run_docker("logs", "--tail=40", "kvstore").stderr
 
     def get(self, name, host):
         """Returns the body of a site as one host serves it, or "" after a failure."""
@@ -176,14 +177,14 @@ class Hosts:
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    """The state after the tutorial's first two steps. The tests continue from it in order."""
+    """The hosts after the tutorial's first two steps. The tests share this state, and must run in order."""
     require_root("start a Docker engine")
     require_program("rsync")
     with contextlib.ExitStack() as stack:
-        made = Hosts(stack, tmp_path_factory.mktemp("hosts"))
-        made.done(START)
-        assert "served by" in made.done(ADD_SITE)
-        yield made
+        deployment = Hosts(stack, tmp_path_factory.mktemp("hosts"))
+        deployment.check_output(START)
+        assert "served by" in deployment.check_output(ADD_SITE)
+        yield deployment
 
 
 def test_the_readme_shows_the_commands_of_the_tutorial():
@@ -192,20 +193,23 @@ def test_the_readme_shows_the_commands_of_the_tutorial():
 
 
 def test_an_idle_host_stays_below_the_memory_limit(hosts):
-    """The parts share no pages with processes outside their container, so nothing else lowers their share."""
+    """The container's processes share no pages with outside processes, so their proportional set size is not
+    understated."""
     wait_for(lambda: hosts.inspect(".State.Health.Status") == "healthy", hosts.log, 60)
 
     def sizes():
-        listed = hosts.first.engine.docker("top", "kvstore", "-o", "pid").split()[1:]
-        with contextlib.suppress(OSError):  # A health check or an order has just finished.
-            rollups = [Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in listed]
+        pids = hosts.first.engine.docker("top", "kvstore", "-o", "pid").split()[1:]
+        with contextlib.suppress(OSError):  # a health check or an ACME order has just exited
+            rollups = [Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in pids]
             if len(rollups) == 5:  # the supervisor, the three parts, and the member's storage process
                 return [int(each.split("\nPss:")[1].split()[0]) * 1024 for each in rollups]
         return None
 
-    found = max((wait_for(sizes, "only the permanent processes run", 90) for _ in range(10)), key=sum)
-    print(f"proportional set size: {sum(found) / 1e6:.1f} MB, of {[round(each / 1e6, 1) for each in found]}")
-    assert sum(found) < MEMORY_LIMIT
+    peak_sizes = max((wait_for(sizes, "only the permanent processes to run", 90) for _ in range(10)), key=sum)
+    print(
+        f"proportional set size: {sum(peak_sizes) / 1e6:.1f} MB, of {[round(each / 1e6, 1) for each in peak_sizes]}"
+    )
+    assert sum(peak_sizes) < MEMORY_LIMIT
 
 
 def test_missing_permissions_are_explained(hosts):
@@ -220,11 +224,11 @@ def test_missing_permissions_are_explained(hosts):
 
 def test_a_new_host_name_is_served_within_five_seconds(hosts):
     started = time.monotonic()
-    hosts.done("docker run -d --name new -l kvstore.route=new.example nginx")
+    hosts.check_output("docker run -d --name new -l kvstore.route=new.example nginx")
     hosts.wait_served("new.example", hosts.first)
     elapsed_s = time.monotonic() - started
     print(f"the new site responded after {elapsed_s:.1f} s")
-    hosts.done("docker rm -f new")
+    hosts.check_output("docker rm -f new")
     assert elapsed_s < 5
 
 
@@ -232,19 +236,21 @@ def test_chromium_follows_the_redirect_and_trusts_the_site(hosts, tmp_path):
     database = tmp_path / ".pki/nssdb"
     database.mkdir(parents=True)
     certutil = f"{require_program('certutil')} -d sql:{database}"
-    hosts.done(f"{certutil} -N --empty-password; {certutil} -A -n pebble -t C,, -i {hosts.pebble.root}")
+    hosts.check_output(
+        f"{certutil} -N --empty-password; {certutil} -A -n pebble -t C,, -i {hosts.pebble.root}"
+    )
     flags = "--headless --no-sandbox --no-proxy-server --disable-background-networking --dump-dom"
     flags += " --host-resolver-rules='MAP shop.example 127.0.0.1, MAP * ~NOTFOUND'"
-    assert "served by" in hosts.done(
+    assert "served by" in hosts.check_output(
         f"HOME={tmp_path} {require_program('chromium')} {flags} http://shop.example/"
     )
 
 
 def test_the_container_is_replaced_without_a_failed_request(hosts):
-    assert "shop.example" in hosts.done(LIST)
+    assert "shop.example" in hosts.check_output(LIST)
     load = "for n in $(seq 5000); do [ -e stop ] && break; curl -sS -d order https://shop.example/ 2>&1; echo; done"
     script = f"cd ..; ({load}) >responses &\ntrap 'touch stop; wait' EXIT\n"
-    hosts.done(f"{script}until [ -s responses ]; do sleep 0.1; done\n{REPLACE}sleep 0.5")
+    hosts.check_output(f"{script}until [ -s responses ]; do sleep 0.1; done\n{REPLACE}sleep 0.5")
     responses = set((hosts.first.folder / "responses").read_text().splitlines())
     assert len(responses) == 2 and all(each.startswith("served by") for each in responses), responses
 
@@ -257,12 +263,12 @@ def test_the_host_grows_to_three_with_its_sites_and_certificates(hosts):
     assert refused.returncode == 1 and "would stop getting traffic: shop-2." in refused.stderr
     assert hosts.get("shop.example", first)
 
-    hosts.done(PUBLISH)
-    assert "Restart `kvctl up` on this host" in hosts.done(MOVE)
+    hosts.check_output(PUBLISH)
+    assert "Restart `kvctl up` on this host" in hosts.check_output(MOVE)
     hosts.wait_served("shop.example", first)
 
-    hosts.done("docker exec -d kvstore kvctl announce admin --address 127.0.0.1:9 --check none")
-    hosts.done("kvctl services wait admin")
+    hosts.check_output("docker exec -d kvstore kvctl announce admin --address 127.0.0.1:9 --check none")
+    hosts.check_output("kvctl services wait admin")
 
     def voters():
         listed = json.loads(hosts.run("kvctl member list -w json").stdout or "{}").get("members", ())
@@ -271,16 +277,16 @@ def test_the_host_grows_to_three_with_its_sites_and_certificates(hosts):
     second, third, fourth = (hosts.add(number) for number in (2, 3, 4))
     second.start_engine()
     for count, host in enumerate((second, third), 2):
-        printed = hosts.done("exec 2>&1\n" + ADD_HOST.replace("10.0.0.2", host.address), host)
+        printed = hosts.check_output("exec 2>&1\n" + ADD_HOST.replace("10.0.0.2", host.address), host)
         assert "other hosts cannot reach admin/127.0.0.1:9" in printed
         assert ADD_HOST.splitlines()[2].replace("$host", host.address) in printed
         hosts.start_up(host)
         wait_for(lambda count=count: voters() == count, f"{count} voters", 60)
         assert not (host.directory / "certs/ca.key").exists()
-    hosts.done(UPDATE, second)
+    hosts.check_output(UPDATE, second)
     hosts.wait_served("shop.example", first)
     hosts.start_up(second)
-    hosts.done(WITHOUT_MEMBER, fourth)
+    hosts.check_output(WITHOUT_MEMBER, fourth)
     hosts.start_up(fourth)
     hosts.wait_served("shop.example", first, second, third, fourth)
     assert (voters(), hosts.pebble.issued_count) == (3, issued)
@@ -289,6 +295,6 @@ def test_the_host_grows_to_three_with_its_sites_and_certificates(hosts):
     second.engine.docker("run", "-d", "-p", "10.0.0.2::80", "-l", "kvstore.route=blog.example", "nginx")
     hosts.wait_served("blog.example", first, second, third, fourth)
     assert hosts.pebble.issued_count == issued + 1
-    hosts.done("docker stop kvstore")
+    hosts.check_output("docker stop kvstore")
     assert hosts.inspect(".State.ExitCode") == "0"
     assert all(hosts.get("blog.example", host) for host in (second, third, fourth))

@@ -1,5 +1,8 @@
-"""Debian machines, started with systemd-nspawn: systemd is process 1 there. One alone has no network but loopback;
-those of network() reach each other and nobody else. Needs root; `make verify-packages`."""
+"""Boots Debian machines with systemd-nspawn, so that systemd is their PID 1.
+
+A machine from booted() has only a loopback interface. The machines in a network() reach each other, but no outside
+host. Needs root; `make verify-packages` runs these tests.
+"""
 
 import contextlib
 import ctypes
@@ -9,7 +12,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from tests.system.containers.image import ROOT, base_archive, own_wheel
+from tests.system.containers.image import ROOT, base_archive, project_wheel
 from tools.launcher.hosts import make_bridge, run_shell
 from tools.launcher.programs import require_program
 from tools.launcher.waiting import wait_for
@@ -21,7 +24,8 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Booted:
-    """name: also the host's. address: in the network() that the calling thread is in."""
+    """A running machine whose host name is `name`. If it has an `address`, it is attached to the network() that the
+    calling thread has joined."""
 
     def __init__(self, root, name="alone", address=""):
         self.root, self.name, self.address = root, name, address
@@ -37,9 +41,9 @@ class Booted:
         self._container = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
         )
-        self._first = ""
+        self._init_pid = ""
         try:
-            self._first = str(wait_for(self._find_first, "systemd starts", BOOT_S))
+            self._init_pid = str(wait_for(self._find_init_pid, "systemd to start", BOOT_S))
             self._wait_until_up()
         except BaseException:
             self.cut_power()
@@ -47,38 +51,41 @@ class Booted:
 
     @property
     def enter_network(self):
-        """The command prefix that runs a program of this machine in the booted machine's network."""
-        return ["nsenter", "-t", self._first, "--net"]
+        """The command prefix that runs a program of the test host in the booted machine's network."""
+        return ["nsenter", "-t", self._init_pid, "--net"]
 
     def _wait_until_up(self):
         if self.address:
             run_shell(
                 f"ip address add {self.address}/16 dev host0; ip link set host0 up", enter=self.enter_network
             )
-        # Its first answer may be that there is no bus yet.
+        # At first, systemctl may fail because D-Bus is not running yet.
         wait_for(
             lambda: self.run("sleep 0.5; systemctl is-system-running --wait").stdout,
-            "systemd answers",
+            "systemd to respond",
             BOOT_S,
         )
-        assert (failed := self.done("systemctl list-units --failed --plain --no-legend")) == "", failed
+        assert (failed := self.check_output("systemctl list-units --failed --plain --no-legend")) == "", (
+            failed
+        )
 
-    def _find_first(self):
-        """The process that is number 1 there. Before it there is another one for a moment."""
+    def _find_init_pid(self):
+        """Returns the test host's PID of the machine's systemd, or None. systemd-nspawn briefly has another child
+        first."""
         if self._container.poll() is not None:
-            raise AssertionError(f"systemd-nspawn ended: {self._container.communicate()[1]}")
+            raise AssertionError(f"systemd-nspawn exited: {self._container.communicate()[1]}")
         pid = self._container.pid
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it ends before or while it is read
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a child may exit meanwhile
             for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
                 if Path(f"/proc/{child}/comm").read_text() == "systemd\n":
                     return child
         return None
 
     def run(self, script, timeout_s=120.0):
-        command = ["nsenter", "-t", self._first, "--all", "bash", "-ec", script]
+        command = ["nsenter", "-t", self._init_pid, "--all", "bash", "-ec", script]
         return subprocess.run(command, capture_output=True, text=True, timeout=timeout_s)
 
-    def done(self, script, timeout_s=120.0):
+    def check_output(self, script, timeout_s=120.0):
         """Runs a script, asserts that it succeeds, and returns its output."""
         result = self.run(script, timeout_s)
         log = "" if result.returncode == 0 else self.run("journalctl --no-pager -n 30").stdout
@@ -92,11 +99,11 @@ class Booted:
         self.address = address
 
     def cut_power(self):
-        """Kills the machine, unless it has already ended."""
+        """Kills the machine, unless it has already stopped."""
         if self._container.returncode is not None:
             return
         with contextlib.suppress(ProcessLookupError):
-            os.kill(int(self._first or self._container.pid), signal.SIGKILL)
+            os.kill(int(self._init_pid or self._container.pid), signal.SIGKILL)
         self._container.communicate(timeout=30)
 
 
@@ -105,15 +112,15 @@ def package(folder):
     built = list((ROOT / "dist").glob("*.deb"))
     if not built:
         subprocess.run(
-            [ROOT / "deploy" / "debian" / "build", own_wheel(folder), folder], check=True, timeout=900
+            [ROOT / "deploy" / "debian" / "build", project_wheel(folder), folder], check=True, timeout=900
         )
         built = list(folder.glob("*.deb"))
-    return max(built, key=lambda each: each.stat().st_mtime)
+    return max(built, key=lambda path: path.stat().st_mtime)
 
 
 @contextlib.contextmanager
 def system():
-    """A root file system, for as long as the block."""
+    """Yields a Debian root file system, and removes it afterward."""
     with tempfile.TemporaryDirectory(prefix="kvm-") as name:
         run_shell(f"tar -C {name} -xf {base_archive(PACKAGES)}")
         (Path(name) / "etc/hosts").write_text("127.0.0.1 localhost\n")
@@ -131,10 +138,10 @@ def booted():
 
 
 class Network:
-    """Machines that all start from one system; what one writes is its own."""
+    """Machines that share one base system. Each writes to its own overlay."""
 
     def __init__(self, system, folder, hosts):
-        """hosts: name to address, which all know."""
+        """`hosts` maps host names to addresses, and is written to the /etc/hosts of all machines."""
         self._system, self._folder = system, folder
         self.addresses = dict(hosts)
         lines = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in hosts.items())]
@@ -143,8 +150,8 @@ class Network:
 
     def start(self, name):
         root, changes, work = (self._folder / f"{name}-{part}" for part in ("root", "changes", "work"))
-        for each in (root, changes, work):
-            each.mkdir()
+        for directory in (root, changes, work):
+            directory.mkdir()
         layers = f"lowerdir={self._system},upperdir={changes},workdir={work}"
         run_shell(f"mount -t overlay overlay -o {layers} {root}")
         (root / "etc/hostname").write_text(f"{name}\n")
@@ -161,19 +168,19 @@ class Network:
 
 @contextlib.contextmanager
 def network(system, hosts):
-    """The calling thread joins the network, at CLIENT_ADDRESS of tools/launcher/hosts.py, with the programs that it
-    starts."""
-    before = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+    """Yields a Network. Inside the block, the calling thread and the programs that it starts are in that network, at
+    CLIENT_ADDRESS (tools/launcher/hosts.py)."""
+    original_namespace = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
     if _libc.unshare(NEW_NETWORK):
-        raise OSError(ctypes.get_errno(), "a network of its own needs root")
+        raise OSError(ctypes.get_errno(), "creating a network namespace needs root")
     try:
         make_bridge()
         with tempfile.TemporaryDirectory(prefix="kvn-") as folder:
-            made = Network(system, Path(folder), hosts)
+            machines = Network(system, Path(folder), hosts)
             try:
-                yield made
+                yield machines
             finally:
-                made.end()
+                machines.end()
     finally:
-        _libc.setns(before, NEW_NETWORK)
-        os.close(before)
+        _libc.setns(original_namespace, NEW_NETWORK)
+        os.close(original_namespace)

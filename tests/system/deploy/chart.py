@@ -1,5 +1,7 @@
-"""python -m tests.system.deploy.chart > deploy/kubernetes/kvstore.yaml: the Helm chart with its defaults, for
-kubectl."""
+"""Renders the Helm chart with its default values, as manifests for kubectl.
+
+python -m tests.system.deploy.chart > deploy/kubernetes/kvstore.yaml
+"""
 
 import re
 import sys
@@ -11,7 +13,8 @@ HEAD = "# The Helm chart in deploy/helm/kvstore with its defaults: python -m tes
 
 
 def rendered(values=None, name="kvstore"):
-    """Template to text, by Helm's own engine, once the values have passed the chart's schema."""
+    """Validates the values against the chart's schema, renders the chart with Helm's engine, and returns the text of
+    each template by file name."""
     import helm_python
 
     with helm_python.Chart.load(str(CHART)) as chart:

@@ -34,13 +34,13 @@ def user_data(name):
 
 
 def apply(machine, data):
-    for each in data.get("write_files", ()):
-        path = machine.root / each["path"].lstrip("/")
+    for file in data.get("write_files", ()):
+        path = machine.root / file["path"].lstrip("/")
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(each["content"])
+        path.write_text(file["content"])
     for command in data["runcmd"]:
         if not command.startswith(INSTALLING):
-            machine.done(command, 300.0)
+            machine.check_output(command, 300.0)
 
 
 @pytest.fixture(scope="module")
@@ -53,11 +53,11 @@ def machines(tmp_path_factory):
         install = ["chroot", str(root), "dpkg", "--install", "/root/kvstore.deb"]
         subprocess.run(install, check=True, timeout=300)
         (root / "etc/systemd/system/nginx.service").write_text(NGINX)
-        with network(root, hosts) as made:
-            yield made
+        with network(root, hosts) as booted_network:
+            yield booted_network
 
 
-def answered_by(address):
+def responder(address):
     """Returns the name of the web server that responds through the proxy, or "" if none does."""
     return fetch(f"http://{address}/", timeout_s=5)[1].strip()
 
@@ -65,29 +65,31 @@ def answered_by(address):
 def test_members_web_servers_and_a_proxy_find_each_other(machines):
     started = time.monotonic()
     members = [machines.start(name) for name in MEMBERS]
-    with ThreadPoolExecutor(3) as threads:  # each waits for a majority
-        list(threads.map(lambda each: apply(each, user_data("members")), members))
+    with ThreadPoolExecutor(3) as threads:  # concurrently, because each member waits for a quorum
+        list(threads.map(lambda machine: apply(machine, user_data("members")), members))
     proxy = machines.start("proxy")
     apply(proxy, user_data("proxy"))
     webs = [machines.start(name) for name in WEBS]
-    for each in webs:
-        apply(each, user_data("web"))
+    for machine in webs:
+        apply(machine, user_data("web"))
 
     def ready():
-        found = proxy.done("set -a; . /etc/kvstore/kvctl.env; kvctl services -w json")
-        return {each["address"] for each in json.loads(found) if each["state"] == "ready"}
+        listing = proxy.check_output("set -a; . /etc/kvstore/kvctl.env; kvctl services -w json")
+        return {instance["address"] for instance in json.loads(listing) if instance["state"] == "ready"}
 
-    wait_for(lambda: len(ready()) == len(WEBS), "all are announced", 300.0)
+    wait_for(lambda: len(ready()) == len(WEBS), "all web servers to be announced", 300.0)
     print(
         f"{len(WEBS)} web servers routed {time.monotonic() - started:.0f} s after the first member was started"
     )
 
-    def answering():
-        return {answered_by(proxy.address) for _ in range(2 * len(WEBS))}
+    def responders():
+        return {responder(proxy.address) for _ in range(2 * len(WEBS))}
 
-    assert answering() == set(WEBS)
+    assert responders() == set(WEBS)
     # A member and a quarter of the web servers lose their power.
     lost = len(WEBS) // 4
-    for each in (members[0], *webs[:lost]):
-        each.cut_power()
-    wait_for(lambda: answering() == set(WEBS[lost:]), "requests go to those that are left", 60.0)
+    for machine in (members[0], *webs[:lost]):
+        machine.cut_power()
+    wait_for(
+        lambda: responders() == set(WEBS[lost:]), "requests to reach only the surviving web servers", 60.0
+    )

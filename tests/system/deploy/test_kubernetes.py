@@ -1,5 +1,5 @@
-"""The chart and the manifests, rendered by Helm's engine and read with Kubernetes' published schemas. pods.py, with
-tests/system/containers/test_pods.py, starts them."""
+"""Renders the chart with Helm's engine, and validates it and the manifests against Kubernetes' published schemas.
+tests/system/containers/test_pods.py runs them."""
 
 import os
 import re
@@ -15,7 +15,7 @@ if not os.environ.get("CI"):
     require_module("helm_python")
     require_module("kubernetes_validate")
 
-OLDEST, NEWEST = "1.25", "1.37"
+OLDEST, NEWEST = "1.25", "1.37"  # Kubernetes versions
 EVERYTHING = {
     "replicas": 5,
     "storage": {"className": "fast"},
@@ -26,7 +26,7 @@ EVERYTHING = {
 
 
 def objects(text):
-    return [each for each in yaml.safe_load_all(text) if each]
+    return [document for document in yaml.safe_load_all(text) if document]
 
 
 def test_kubernetes_accepts_every_object():
@@ -34,24 +34,24 @@ def test_kubernetes_accepts_every_object():
 
     texts = [path.read_text() for path in (DEPLOY / "kubernetes").glob("*.yaml")]
     texts += [text for name, text in rendered(EVERYTHING, name="other").items() if name.endswith(".yaml")]
-    found = [each for text in texts for each in objects(text)]
-    for each in found:
+    documents = [document for text in texts for document in objects(text)]
+    for document in documents:
         for version in (OLDEST, NEWEST):
-            kubernetes_validate.validate(each, version, strict=True)
-    kinds = {each["kind"] for each in found}
+            kubernetes_validate.validate(document, version, strict=True)
+    kinds = {document["kind"] for document in documents}
     assert kinds >= {"StatefulSet", "Service", "PodDisruptionBudget", "CronJob", "PersistentVolumeClaim"}
 
 
 def test_manifests_are_generated_from_the_chart():
     same = (DEPLOY / "kubernetes" / "kvstore.yaml").read_text() == manifests()
-    assert same, "python -m tests.system.deploy.chart > deploy/kubernetes/kvstore.yaml"
+    assert same, "regenerate with: python -m tests.system.deploy.chart > deploy/kubernetes/kvstore.yaml"
 
 
 def test_helm_lint_passes():
     import helm_python
 
-    found = helm_python.lint(str(CHART))["messages"]
-    assert [each["error"] for each in found] == ["icon is recommended"]
+    messages = helm_python.lint(str(CHART))["messages"]
+    assert [message["error"] for message in messages] == ["icon is recommended"]
 
 
 @pytest.mark.parametrize(
@@ -66,14 +66,16 @@ def test_chart_refuses_unknown_values(values):
 
 @pytest.mark.parametrize("values", [{}, EVERYTHING])
 def test_member_accepts_the_variables_of_its_pod(values):
-    (members,) = (each for each in objects(rendered(values)["members.yaml"]) if each["kind"] == "StatefulSet")
+    (members,) = (
+        entry for entry in objects(rendered(values)["members.yaml"]) if entry["kind"] == "StatefulSet"
+    )
     fields = {"metadata.name": "kvstore-1", "metadata.namespace": "default"}
-    found = {}
-    for each in members["spec"]["template"]["spec"]["containers"][0]["env"]:
-        value = each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-        found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], value)
-    config = load([], {name: value for name, value in found.items() if name.startswith("KVSTORE")})
+    variables = {}
+    for entry in members["spec"]["template"]["spec"]["containers"][0]["env"]:
+        value = entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
+        variables[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], value)
+    config = load([], {name: value for name, value in variables.items() if name.startswith("KVSTORE")})
     assert [notice.setting for notice in config.notices] == []
-    own = tuple(str(url) for url in config.initial_advertise_peer_urls)
-    assert own == tuple(config.initial_cluster["kvstore-1"])
+    peer_urls = tuple(str(url) for url in config.initial_advertise_peer_urls)
+    assert peer_urls == tuple(config.initial_cluster["kvstore-1"])
     assert len(config.initial_cluster) == members["spec"]["replicas"]

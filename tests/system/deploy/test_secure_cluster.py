@@ -1,5 +1,8 @@
-"""Pastes docs/tutorials/secure-cluster.md on a workstation with three hosts, each a network namespace with its own /etc
-and /var/lib. rsync is real. Stand-ins replace ssh, and a systemctl that starts what kvstore.service describes."""
+"""Runs the commands of docs/tutorials/secure-cluster.md on a workstation with three hosts.
+
+Each host is a network namespace with its own /etc and /var/lib. rsync is real, but scripts replace ssh and systemctl.
+The systemctl script runs the command from kvstore.service.
+"""
 
 import contextlib
 import os
@@ -74,7 +77,7 @@ class Workstation:
         for number, host in enumerate(self.hosts, 1):
             text = text.replace(f"10.0.0.{number}", host)
         script = f". ./state\n{text}\ntest $? = 0\n{{ export -p; declare -f; }} >state"
-        done = subprocess.run(
+        result = subprocess.run(
             ["bash", "-ec", script],
             cwd=self.folder,
             env=self._variables,
@@ -82,8 +85,8 @@ class Workstation:
             text=True,
             timeout=90,
         )
-        assert done.returncode == 0, f"{text}{done.stdout}{done.stderr}"
-        return done.stdout
+        assert result.returncode == 0, f"{text}{result.stdout}{result.stderr}"
+        return result.stdout
 
     def restart(self, host):
         pid = int((self.folder / host / "lib/kvstore/pid").read_text())
@@ -118,9 +121,8 @@ class Writer:
 
 def follow_guide(folder):
     init, copy, start, enable, application, etcdctl, *replacements = blocks(GUIDE.read_text())
-    replacements = [
-        each for each in replacements if "revoke" not in each.text
-    ]  # test_year.py pastes that block
+    # test_year.py covers the block that revokes a certificate.
+    replacements = [block for block in replacements if "revoke" not in block.text]
     assert len((init.text + start.text + enable.text).splitlines()) <= 5
     assert len(replacements) == 4
     station = Workstation(folder)
@@ -181,9 +183,9 @@ def test_guide_and_replacement_of_all_certificates_under_load(tmp_path):
     require_namespaces()
     require_program("rsync")
     command = [sys.executable, "-m", "tests.system.deploy.test_secure_cluster", str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
-    print(done.stdout)
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout[-3000:] + result.stderr[-3000:]
+    print(result.stdout)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""deploy/systemd read by systemd itself, offline. test_systemd_boot.py starts the units."""
+"""Checks the units in deploy/systemd with systemd-analyze, without starting them. test_systemd_boot.py starts them."""
 
 import json
 import shutil
@@ -11,7 +11,7 @@ from tools.launcher.programs import require_program
 
 UNITS = Path(__file__).parents[3] / "deploy" / "systemd"
 SERVICES = sorted(UNITS.glob("*.service"))
-EXPOSURE_LIMIT = 20  # tenths, of 100; systemd says "OK" below 50
+EXPOSURE_LIMIT = 20  # on a scale of 0 to 100; systemd rates an exposure below 50 as "OK"
 
 
 def test_systemd_understands_every_line(tmp_path):
@@ -22,15 +22,15 @@ def test_systemd_understands_every_line(tmp_path):
     for name in ("kvstore", "kvctl", "sleep"):
         (programs / name).write_text("#!/bin/sh\n")
         (programs / name).chmod(0o755)
-    own = tmp_path / "etc/systemd/system"
-    own.mkdir(parents=True)
+    unit_directory = tmp_path / "etc/systemd/system"
+    unit_directory.mkdir(parents=True)
     for unit in [*SERVICES, *UNITS.glob("*.timer")]:
-        shutil.copy(unit, own)
-    (own / "web.service").write_text("[Service]\nExecStart=sleep 9\n")
-    names = [unit.name.replace("@.", "@web.") for unit in own.iterdir()]
+        shutil.copy(unit, unit_directory)
+    (unit_directory / "web.service").write_text("[Service]\nExecStart=sleep 9\n")
+    names = [unit.name.replace("@.", "@web.") for unit in unit_directory.iterdir()]
     command = [analyze, "verify", f"--root={tmp_path}", "--man=no", *names]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    assert (done.returncode, done.stderr) == (0, "")  # it only warns of a key that it does not know
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert (result.returncode, result.stderr) == (0, "")  # an unknown key causes only a warning
 
 
 @pytest.mark.parametrize("unit", SERVICES, ids=lambda unit: unit.stem)
@@ -41,8 +41,8 @@ def test_systemd_units_are_sandboxed(unit):
         "--offline=true",
         f"--threshold={EXPOSURE_LIMIT}",
     ]
-    done = subprocess.run(
+    result = subprocess.run(
         [*command, "--json=short", "--no-pager", str(unit)], capture_output=True, text=True, timeout=60
     )
-    exposed = [each["name"] for each in json.loads(done.stdout) if each["set"] is False]
-    assert done.returncode == 0, exposed
+    exposed = [setting["name"] for setting in json.loads(result.stdout) if setting["set"] is False]
+    assert result.returncode == 0, exposed

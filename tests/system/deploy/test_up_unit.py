@@ -13,15 +13,14 @@ from tools.launcher.waiting import wait_for
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(1200)]
 ENABLE, ANNOUNCE, ADD_USER = (
-    each.text for each in blocks((ROOT / "docs/how-to/up.md").read_text()) if each.label == "root"
+    block.text for block in blocks((ROOT / "docs/how-to/up.md").read_text()) if block.label == "root"
 )
 
 
 def test_the_unit_serves_an_announced_service_over_https(tmp_path, monkeypatch):
     require_root("boot a system with systemd-nspawn")
-    monkeypatch.delenv(
-        "KVCTL_CONFIG"
-    )  # Commands in the machine inherit it, and would not find the unit's context.
+    # Commands in the machine would inherit this variable, and then not find the unit's context.
+    monkeypatch.delenv("KVCTL_CONFIG")
     with booted() as machine, running_pebble(tmp_path, 80, enter=machine.enter_network) as pebble:
         shutil.copy(package(tmp_path), machine.root / "kvstore.deb")
         shutil.copy(pebble.server_ca, machine.root / "etc/pebble.pem")
@@ -29,31 +28,35 @@ def test_the_unit_serves_an_announced_service_over_https(tmp_path, monkeypatch):
         flags = " ".join(pebble.flags).replace(str(pebble.server_ca), "/etc/pebble.pem")
         enable = ENABLE.replace("--acme-email admin@shop.example", flags)
         assert pebble.directory_url in enable
-        machine.done("dpkg -i /kvstore.deb")
-        machine.done(enable)
-        machine.done(f"systemd-run python3 -m http.server 8000; exec >/announce.log 2>&1; {ANNOUNCE}")
+        machine.check_output("dpkg -i /kvstore.deb")
+        machine.check_output(enable)
+        machine.check_output(f"systemd-run python3 -m http.server 8000; exec >/announce.log 2>&1; {ANNOUNCE}")
 
-        def shown(name):
-            return machine.done(f"systemctl show --value -p {name} kvstore-up").strip()
+        def unit_property(name):
+            return machine.check_output(f"systemctl show --value -p {name} kvstore-up").strip()
 
         def wait_served():
             curl = "curl -sf --noproxy '*' --cacert /etc/root.pem --connect-to :443:127.0.0.1:443 https://shop.example/"
             wait_for(
                 lambda: machine.run(curl).returncode == 0,
-                lambda: machine.done("journalctl -u kvstore-up -n 20; cat /announce.log"),
+                lambda: machine.check_output("journalctl -u kvstore-up -n 20; cat /announce.log"),
                 60,
             )
 
         wait_served()
-        assert shown("StatusText") == "ready"
-        assert "shop.example" in machine.done("kvctl services routes")
-        machine.done(ADD_USER)
-        machine.done("kvctl --certs-dir /var/lib/kvstore-up/certs/clients/shop services list shop")
+        assert unit_property("StatusText") == "ready"
+        assert "shop.example" in machine.check_output("kvctl services routes")
+        machine.check_output(ADD_USER)
+        machine.check_output("kvctl --certs-dir /var/lib/kvstore-up/certs/clients/shop services list shop")
 
-        machine.done("systemctl kill --kill-whom=main --signal=KILL kvstore-up")
-        wait_for(lambda: (shown("NRestarts"), shown("ActiveState")) == ("1", "active"), "the restart", 60)
+        machine.check_output("systemctl kill --kill-whom=main --signal=KILL kvstore-up")
+        wait_for(
+            lambda: (unit_property("NRestarts"), unit_property("ActiveState")) == ("1", "active"),
+            "the restart",
+            60,
+        )
         wait_served()
         assert pebble.issued_count == 1
-        machine.done("systemctl stop kvstore-up")
-        assert shown("Result") == "success"
-        assert "the member has stopped" in machine.done("journalctl -u kvstore-up -n 10")
+        machine.check_output("systemctl stop kvstore-up")
+        assert unit_property("Result") == "success"
+        assert "the member has stopped" in machine.check_output("journalctl -u kvstore-up -n 10")

@@ -1,7 +1,7 @@
-"""A secure cluster lives through a year of operations, for which the operator only pastes the guides in order.
+"""Simulates a year of operating a secure cluster, using only commands that are pasted from the guides.
 
 The hosts and the workstation boot a real systemd, have the Debian package, and reach each other with OpenSSH. After
-every step, the data is complete, an anonymous write is refused, and the site answers.
+every step, the data is complete, an anonymous write is rejected, and the site responds.
 """
 
 import json
@@ -32,8 +32,12 @@ printf 'StrictHostKeyChecking no\\nUserKnownHostsFile /dev/null\\nLogLevel ERROR
 def block(page, text):
     """Returns the commands of the only shell block on a page that contains the text."""
     (path,) = ROOT.glob(f"docs/*/{page}.md")
-    (found,) = [each.text for each in blocks(path.read_text()) if each.language == "sh" and text in each.text]
-    return found
+    (commands,) = [
+        candidate.text
+        for candidate in blocks(path.read_text())
+        if candidate.language == "sh" and text in candidate.text
+    ]
+    return commands
 
 
 class Operator:
@@ -43,10 +47,10 @@ class Operator:
         self._machines = machines
         self._boots = 0
         self.hosts = {}
-        self.keys = {}  # what the store must contain
+        self.keys = {}  # the keys and values that the store must contain
         self.has_site = False
         self._workstation = self._start("10.0.0.100")
-        self._workstation.done("touch /root/session")
+        self._workstation.check_output("touch /root/session")
         self._started_at = time.monotonic()
 
     def _start(self, address):
@@ -66,7 +70,7 @@ class Operator:
     def paste(self, text):
         """Runs commands on the workstation, all of which must succeed, and returns their output."""
         save = "{ declare -p HOSTS ${!KVCTL_@} 2>/dev/null || true; declare -f; } >session"
-        return self._workstation.done(f"cd /root; . ./session\n{text}\ntest $? = 0\n{save}", 300)
+        return self._workstation.check_output(f"cd /root; . ./session\n{text}\ntest $? = 0\n{save}", 300)
 
     def fails(self, command):
         """Runs a command that must fail, and returns its output."""
@@ -86,7 +90,9 @@ class Operator:
 
         def voters():
             listed = json.loads(self.paste("kvctl member list -w json"))["members"]
-            return sorted(each.get("clientURLs", [""])[0] + "?" * each.get("isLearner", 0) for each in listed)
+            return sorted(
+                member.get("clientURLs", [""])[0] + "?" * member.get("isLearner", 0) for member in listed
+            )
 
         urls = sorted(f"https://{address}:2379" for address in members)
         wait_for(lambda: voters() == urls, lambda: f"the voters {urls}, not {voters()}", 60)
@@ -98,8 +104,10 @@ class Operator:
             put = f'curl -sS --cacert certs/ca.crt {url}/v3/kv/put -d \'{{"key": "YQ=="}}\''
             assert "certificate required" in self.fails(put)
             # A member's certificate passes the handshake but names no user, so it shows that authentication is on.
-            own = f"certs/members/{members[0]}/member"
-            assert "user name is empty" in self.paste(f"{put} --cert {own}.crt --key {own}.key")
+            member_files = f"certs/members/{members[0]}/member"
+            assert "user name is empty" in self.paste(
+                f"{put} --cert {member_files}.crt --key {member_files}.key"
+            )
         if self.has_site:
             self.paste("kvctl services wait nginx --timeout 30s")
             assert "Directory listing" in self.paste(
@@ -129,20 +137,26 @@ def test_a_year_of_operations(operator):
     operator.check("set up", members)
 
     operator.follow("systemd", "create-client")
-    operator.hosts[SITE].done("systemctl enable --now nginx")
+    operator.hosts[SITE].check_output("systemctl enable --now nginx")
     for text in ("kvstore-announce@nginx", "kvstore-route@web"):
-        operator.hosts[SITE].done(block("systemd", text))
+        operator.hosts[SITE].check_output(block("systemd", text))
     operator.has_site = True
     operator.check("site", members)
 
     operator.follow("systemd", "ssh root@10.0.0.7")
-    operator.hosts[SITE].done("systemd-sysusers --inline 'u prometheus'")  # as Prometheus's package does
+    operator.hosts[SITE].check_output(
+        "systemd-sysusers --inline 'u prometheus'"
+    )  # as Prometheus's package does
     operator.follow("monitoring", "create-client prometheus")
     client = "/etc/kvstore/clients/prometheus"
     files = f"--cacert {client}/ca.crt --cert {client}/client.crt --key {client}/client.key"
     scrape = f"runuser -u prometheus -- curl -sSf {files}"
-    assert "etcd_server_has_leader 1" in operator.hosts[SITE].done(f"{scrape} https://10.0.0.1:2379/metrics")
-    assert f"{SITE}:80" in operator.hosts[SITE].done(f"{scrape} https://10.0.0.1:2379/prometheus/targets")
+    assert "etcd_server_has_leader 1" in operator.hosts[SITE].check_output(
+        f"{scrape} https://10.0.0.1:2379/metrics"
+    )
+    assert f"{SITE}:80" in operator.hosts[SITE].check_output(
+        f"{scrape} https://10.0.0.1:2379/prometheus/targets"
+    )
     operator.check("backups and monitoring", members)
 
     operator.boot("10.0.0.4")
@@ -171,9 +185,9 @@ def test_a_year_of_operations(operator):
     operator.follow("secure-cluster", "rotate-ca start", "rotate-ca reissue")
     finish, confirm = block("secure-cluster", "rotate-ca finish").splitlines()
     forgotten = operator.hosts["10.0.0.4"]
-    forgotten.done("cp -a /etc/kvstore/certs /root/certs")
+    forgotten.check_output("cp -a /etc/kvstore/certs /root/certs")
     operator.paste(finish)
-    forgotten.done("cp -a /root/certs /etc/kvstore")
+    forgotten.check_output("cp -a /root/certs /etc/kvstore")
     assert "10.0.0.4" in operator.fails(confirm)
     operator.paste(f"./copy-certs\n{confirm}\ncp certs/ca.crt old-root/")
     for address in members:
@@ -186,11 +200,13 @@ def test_a_year_of_operations(operator):
     operator.follow("recovery", "FORCE_NEW_CLUSTER", "host add")
     operator.check("lose the quorum", members)
 
-    operator.hosts[SITE].done("systemctl start kvstore-backup")  # as the timer does
+    operator.hosts[SITE].check_output("systemctl start kvstore-backup")  # as the timer does
     operator.destroy(*members)
     operator.boot(*members)
     operator.follow("disaster-recovery", "HOSTS=", "restore()", "scp", "xargs", "auth status")
     operator.check("lose everything", members)
     # The units have run since the first day, and still work after a restart with the current endpoints.
-    operator.hosts[SITE].done("systemctl restart kvstore-announce@nginx kvstore-route@web kvstore-backup")
+    operator.hosts[SITE].check_output(
+        "systemctl restart kvstore-announce@nginx kvstore-route@web kvstore-backup"
+    )
     operator.check("restart the units", members)

@@ -21,7 +21,7 @@ class Environment:
 
     def python(self, *arguments, **variables):
         """Runs Python, and returns its output. Raises AssertionError if it fails."""
-        done = subprocess.run(
+        result = subprocess.run(
             [self.programs / "python", "-P", *arguments],
             cwd=self.directory,
             env=self.variables | variables,
@@ -29,5 +29,5 @@ class Environment:
             text=True,
             timeout=90,
         )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stderr
+        return result.stdout

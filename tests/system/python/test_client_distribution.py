@@ -62,10 +62,8 @@ def test_installation_from_a_git_url_works_with_the_oldest_protobuf(repository, 
 
 @pytest.mark.parametrize(
     ("library", "implementation"),
-    [
-        ("aetcd", "upb"),
-        ("etcd3", "python"),
-    ],  # python-etcd3's generated code needs the pure-Python implementation
+    # python-etcd3's generated code needs the pure-Python protobuf implementation.
+    [("aetcd", "upb"), ("etcd3", "python")],
 )
 def test_client_works_alongside_another_etcd_client(client_wheel, tmp_path, library, implementation):
     environment = Environment(tmp_path, client_wheel, library)

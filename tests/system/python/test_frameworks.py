@@ -82,8 +82,8 @@ def cluster():
 
 @pytest.fixture
 def client(cluster):
-    with Client(cluster.endpoints) as made:
-        yield made
+    with Client(cluster.endpoints) as store_client:
+        yield store_client
 
 
 class Deployment:
@@ -140,10 +140,12 @@ class Deployment:
     def check_job_survives_failures(self, cluster):
         """Kills the store's leader, and then the worker that runs the job. The job must continue after each."""
 
-        def wait_for_runs(count, except_in=0):
-            known = len(self.runs())
+        def wait_for_runs(count, excluded_pid=0):
+            count_before = len(self.runs())
             wait_for(
-                lambda: sum(pid != except_in for pid in self.runs()[known:]) >= count, "the job runs", START_S
+                lambda: sum(pid != excluded_pid for pid in self.runs()[count_before:]) >= count,
+                "the job to run",
+                START_S,
             )
 
         wait_for_runs(5)
@@ -151,7 +153,7 @@ class Deployment:
         wait_for_runs(30)  # longer than the TTL
         worker = self.runs()[-1]
         os.kill(worker, signal.SIGKILL)
-        wait_for_runs(10, except_in=worker)
+        wait_for_runs(10, excluded_pid=worker)
 
 
 def kill_with_workers(process):
@@ -167,17 +169,17 @@ def deployment(tmp_path, frameworks, cluster):
         yield Deployment(tmp_path, frameworks, cluster, stack)
 
 
-def check_setting_reaches_every_worker(client, key, ask):
-    """`ask` returns responses of the application, which has two workers."""
+def check_setting_reaches_every_worker(client, key, fetch_responses):
+    """`fetch_responses` returns responses of the application, which has two workers."""
 
     def wait_for_greeting(expected):
         latest = {}
 
         def has_arrived():
-            latest.update({response["worker"]: response["greeting"] for response in ask()})
+            latest.update({response["worker"]: response["greeting"] for response in fetch_responses()})
             return list(latest.values()) == [expected, expected]
 
-        wait_for(has_arrived, lambda: f"both workers say {expected}, not {latest}", START_S)
+        wait_for(has_arrived, lambda: f"both workers to report {expected}, not {latest}", START_S)
 
     wait_for_greeting("hello")
     client.put(key, "hi")
@@ -213,9 +215,11 @@ def steady_calls(web):
 
 
 def wait_for_calls(calls, server, count):
-    known = len(calls)
+    count_before = len(calls)
     wait_for(
-        lambda: calls[known:].count((server.endpoint, 200)) >= count, f"calls to {server.endpoint}", START_S
+        lambda: calls[count_before:].count((server.endpoint, 200)) >= count,
+        f"calls to {server.endpoint}",
+        START_S,
     )
 
 
@@ -227,12 +231,12 @@ def failures(calls):
 def test_settings_and_singleton_job_in_web_workers(guide, deployment, cluster, client):
     server, _ = deployment.start(guide)
 
-    def ask():
+    def fetch_responses():
         status, body = fetch(f"http://{server.endpoint}/")
         assert status in (0, 200), body
         return [json.loads(body)] if status else []
 
-    check_setting_reaches_every_worker(client, "config/web/greeting", ask)
+    check_setting_reaches_every_worker(client, "config/web/greeting", fetch_responses)
     deployment.start(guide)
     deployment.check_job_survives_failures(cluster)
 
@@ -241,7 +245,7 @@ def test_settings_and_singleton_job_in_web_workers(guide, deployment, cluster, c
 def test_graceful_restart_of_one_of_two_servers_fails_no_call(guide, deployment, client):
     (restarted, _), (other, _) = deployment.start(guide), deployment.start(guide)
     with Instances("web", endpoints=client) as web:
-        wait_for(lambda: len(web) == 2, "both servers are announced", START_S)
+        wait_for(lambda: len(web) == 2, "both servers to be announced", START_S)
         with steady_calls(web) as calls:
             for _ in range(2):
                 wait_for_calls(calls, restarted, 100)
@@ -257,7 +261,7 @@ def test_server_stays_announced_while_gunicorn_replaces_workers(workers, deploym
     options = {"--max-requests 1000": "--max-requests 40", "--workers 2": f"--workers {workers}"}
     server, _ = deployment.start("django", **options)
     with Instances("web", endpoints=client) as web:
-        wait_for(lambda: len(web), "the server is announced", START_S)
+        wait_for(lambda: len(web), "the server to be announced", START_S)
         key = web[0].key
         with client.watch(key, no_put=True) as deletions, steady_calls(web) as calls:
             deletions.created()
@@ -275,9 +279,9 @@ def test_server_stays_announced_while_gunicorn_replaces_workers(workers, deploym
 def test_settings_and_exclusive_task_in_celery_workers(deployment, cluster, client):
     _, directory = deployment.start("celery")
 
-    def ask():
+    def fetch_responses():
         return json.loads(deployment.run(directory, "python", "-c", GREET_FROM_CELERY))
 
-    check_setting_reaches_every_worker(client, "config/tasks/greeting", ask)
+    check_setting_reaches_every_worker(client, "config/tasks/greeting", fetch_responses)
     deployment.spawn(directory, "python", "-c", SCHEDULE_CLEAN_UPS)
     deployment.check_job_survives_failures(cluster)

@@ -1,5 +1,5 @@
-"""What happens to running programs when something around them changes: the network, names, passwords, certificates,
-clocks, disks, members. Everything runs on machines of its own (tools/launcher/hosts.py).
+"""Measures how running programs recover from changes in their environment: the network, DNS names, passwords,
+certificates, clocks, disks and members. Everything runs on emulated hosts (tools/launcher/hosts.py).
 
     python -m tests.system.surroundings [--only WORDS] [--limit SECONDS] [--record]
 """

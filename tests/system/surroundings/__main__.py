@@ -1,5 +1,6 @@
-"""See the package. Prints how many seconds the slowest of each group needed after each change. What is announced
-counts as long as it was gone. Exit status 1 if one took longer than --limit, on a machine that does nothing else."""
+"""Changes the environment of running programs, and prints how many seconds the slowest program in each group took to
+recover. For an announcer, the time during which its instance was deregistered counts too. Exits with status 1 if a
+recovery took longer than --limit, which is extended on an overloaded host."""
 
 import argparse
 import contextlib
@@ -13,7 +14,7 @@ from pathlib import Path
 
 from kvstore.client import ClientError
 from kvstore.shared.instance import ROOT, Instance, encode
-from tests.system.chaos.machines import patience
+from tests.system.chaos.machines import load_factor
 from tests.system.surroundings.changes import CHANGES
 from tests.system.surroundings.subjects import start
 from tests.system.surroundings.world import World
@@ -25,12 +26,12 @@ GIVE_UP_S = 20.0
 
 
 class Announced:
-    """When instances of the service `app` were deleted and came back, as a watch tells it."""
+    """Watches the instances of the service `app`, and measures how long each was deregistered."""
 
     def __init__(self, client):
-        self.here = {}
-        self._gone = {}
-        self._gone_s = {}
+        self.is_registered = {}
+        self._deleted_at = {}
+        self._downtime_s = {}
         self._watch = client.watch(f"{ROOT}app/", prefix=True, start_revision=1)
         threading.Thread(target=self._follow, daemon=True).start()
 
@@ -38,21 +39,22 @@ class Announced:
         for batch in self._watch:
             for event in batch.events:
                 name = event.kv.key.decode().rpartition("/")[2]
-                self.here[name] = event.type == "PUT"
+                self.is_registered[name] = event.type == "PUT"
                 if event.type == "DELETE":
-                    self._gone.setdefault(name, time.monotonic())
-                elif name in self._gone:
-                    gone_s = time.monotonic() - self._gone.pop(name)
-                    self._gone_s[name] = self._gone_s.get(name, 0.0) + gone_s
+                    self._deleted_at.setdefault(name, time.monotonic())
+                elif name in self._deleted_at:
+                    downtime_s = time.monotonic() - self._deleted_at.pop(name)
+                    self._downtime_s[name] = self._downtime_s.get(name, 0.0) + downtime_s
 
-    def take_gone_s(self, name):
-        """Since the last call."""
-        return self._gone_s.pop(name, 0.0)
+    def take_downtime_s(self, name):
+        """Returns how long the instance was deregistered since the previous call, in seconds."""
+        return self._downtime_s.pop(name, 0.0)
 
 
 def probe(client, number):
-    one = Instance("web", f"probe-{number}", f"{CLIENT_ADDRESS}:{1000 + number}")
-    for key, value in ((b"probe", str(number)), (one.key, encode(one))):
+    """Writes the probe number to the key `probe`, and announces an instance for it. Retries until both succeed."""
+    instance = Instance("web", f"probe-{number}", f"{CLIENT_ADDRESS}:{1000 + number}")
+    for key, value in ((b"probe", str(number)), (instance.key, encode(instance))):
         written = False
         while not written:
             with contextlib.suppress(ClientError):
@@ -60,23 +62,26 @@ def probe(client, number):
 
 
 def settle(subjects, announced, number):
-    """Returns after how many seconds each subject worked."""
-    begun, took = time.monotonic(), dict[str, float]()
+    """Waits up to GIVE_UP_S for the subjects to show this probe. Returns the seconds that each took, by name, and
+    leaves out those that never did."""
+    started_at, recovery_s = time.monotonic(), dict[str, float]()
 
-    def look(subject):
-        while time.monotonic() < begun + GIVE_UP_S:
-            if subject.shows(number) and (not subject.announces or announced.here.get(subject.announces)):
-                took[subject.name] = time.monotonic() - begun
+    def wait_for_subject(subject):
+        while time.monotonic() < started_at + GIVE_UP_S:
+            if subject.shows(number) and (
+                not subject.announces or announced.is_registered.get(subject.announces)
+            ):
+                recovery_s[subject.name] = time.monotonic() - started_at
                 return
             time.sleep(0.02)
 
-    with ThreadPoolExecutor(len(subjects)) as looking:
-        list(looking.map(look, subjects))
-    return took
+    with ThreadPoolExecutor(len(subjects)) as pool:
+        list(pool.map(wait_for_subject, subjects))
+    return recovery_s
 
 
 def table(rows):
-    """rows: for each change, the seconds of each group of subjects."""
+    """Returns a Markdown table. `rows` maps each change to the recovery time of each group, in seconds."""
     groups = list(dict.fromkeys(name for row in rows.values() for name in row))
     lines = ["| Change | " + " | ".join(groups) + " |", "|---" * (len(groups) + 1) + "|"]
     for change, row in rows.items():
@@ -87,13 +92,13 @@ def table(rows):
 
 def main():
     parser = argparse.ArgumentParser("python -m tests.system.surroundings", description=__doc__)
-    parser.add_argument("--only", default="", help="changes whose names contain this")
+    parser.add_argument("--only", default="", help="run only the changes whose names contain this text")
     parser.add_argument("--limit", type=float, default=3.0, metavar="SECONDS", help="%(default)g by default")
     parser.add_argument(
         "--record", action="store_true", help="write the table to docs/explanation/verification.md"
     )
-    chosen = parser.parse_args()
-    changes = {name: change for name, change in CHANGES.items() if chosen.only in name}
+    options = parser.parse_args()
+    changes = {name: change for name, change in CHANGES.items() if options.only in name}
     isolate("tests.system.surroundings")
     failed, rows = 0, {}
     with (
@@ -105,33 +110,33 @@ def main():
         subjects = start(world)
         probe(client, 1)
         before = settle(subjects, announced, 1)
-        if missing := [one.name for one in subjects if one.name not in before]:
-            logs = "\n".join(f"{one.name}: {one.log_tail(900)}" for one in world.programs)
-            sys.exit(f"{logs}\n\ndoes not start: {', '.join(missing)}")
+        if missing := [subject.name for subject in subjects if subject.name not in before]:
+            logs = "\n".join(f"{program.name}: {program.log_tail(900)}" for program in world.programs)
+            sys.exit(f"{logs}\n\nfailed to start: {', '.join(missing)}")
         for number, (name, change) in enumerate(changes.items(), 2):
             for subject in subjects:
-                announced.take_gone_s(subject.announces)
+                announced.take_downtime_s(subject.announces)
                 subject.begin()
             change(world)
             probe(client, number)
-            took = settle(subjects, announced, number)
+            recovery_s = settle(subjects, announced, number)
             rows[name] = row = dict[str, float]()
             for subject in subjects:
-                after = took.get(subject.name, inf)
+                seconds = recovery_s.get(subject.name, inf)
                 if subject.announces:
-                    after = max(after, announced.take_gone_s(subject.announces))
+                    seconds = max(seconds, announced.take_downtime_s(subject.announces))
                 if change.__doc__ and subject.name in change.__doc__:
-                    continue  # it is what fails
-                row[subject.group] = max(row.get(subject.group, 0.0), after)
-                if after > chosen.limit * patience():
+                    continue  # the change's docstring names the subject that it breaks on purpose
+                row[subject.group] = max(row.get(subject.group, 0.0), seconds)
+                if seconds > options.limit * load_factor():
                     failed += 1
-                    print(f"{name}: {subject.name} took {after:.1f} s", flush=True)
-    made = table(rows)
-    print(made)
-    if chosen.record:
+                    print(f"{name}: {subject.name} took {seconds:.1f} s", flush=True)
+    markdown = table(rows)
+    print(markdown)
+    if options.record:
         text = PAGE.read_text()
         start_at, end_at = text.index(BEGIN) + len(BEGIN), text.index(END)
-        PAGE.write_text(f"{text[:start_at]}\n{made}\n{text[end_at:]}")
+        PAGE.write_text(f"{text[:start_at]}\n{markdown}\n{text[end_at:]}")
     return failed > 0
 
 

@@ -1,8 +1,8 @@
-"""A program that uses the Python client as people do: python -m tests.system.surroundings.program STATUS_FILE.
+"""A typical application of the Python client: python -m tests.system.surroundings.program STATUS_FILE
 
-It writes what it sees to the file, twenty times a second: the number in the key `probe`, as a call, a watch and a
-view give it, and whether it holds its lock and its lease. Its client is the synchronous one, which has the asynchronous
-one at work.
+Twenty times per second, it writes to the file the value of the key `probe` as seen by a read, a watch and a view, and
+the time at which it last held its lock and its lease. It uses the synchronous client, which wraps the asynchronous
+client, so both are tested.
 """
 
 import contextlib
@@ -23,14 +23,14 @@ PAUSE_S = 0.05
 
 
 def settings():
-    """From the variables that kvctl reads."""
+    """Returns the client's arguments, from the same environment variables that kvctl reads."""
     user, _, password = os.environ["KVCTL_USER"].partition(":")
     tls = Tls(*(os.environ[f"KVCTL_{name}"] for name in ("CACERT", "CERT", "KEY")))
     return {"endpoints": os.environ["KVCTL_ENDPOINTS"], "user": user, "password": password, "tls": tls}
 
 
 class Seen(dict[str, Any]):
-    """Written to the file in one step, so that a reader never gets half of it."""
+    """The program's observations. save() replaces the file atomically, so that a reader never sees a partial file."""
 
     def __init__(self, path):
         super().__init__()
@@ -45,22 +45,22 @@ class Seen(dict[str, Any]):
 
 def main(seen):
     def watch():
-        for batch in one.watch("probe", start_revision=1):
+        for batch in client.watch("probe", start_revision=1):
             seen["watch"] = int(batch.events[-1].kv.value)
 
     def view():
-        with one.view("probe") as found:
-            seen["view"] = int(found["probe"])
-            for _ in found.changes():
-                seen["view"] = int(found["probe"])
+        with client.view("probe") as probe_view:
+            seen["view"] = int(probe_view["probe"])
+            for _ in probe_view.changes():
+                seen["view"] = int(probe_view["probe"])
 
     def hold(name):
-        with one.lock("held", ttl_s=TTL_S) if name == "lock" else one.lease(TTL_S) as held:
-            while not held.is_lost:
+        with client.lock("held", ttl_s=TTL_S) if name == "lock" else client.lease(TTL_S) as resource:
+            while not resource.is_lost:
                 seen[name] = time.time()
                 time.sleep(PAUSE_S)
 
-    def again(work):
+    def retry_forever(work):
         while True:
             try:
                 work()
@@ -68,12 +68,12 @@ def main(seen):
                 seen["problem"] = f"{work}: {problem}"
                 time.sleep(PAUSE_S)
 
-    with Client(**settings()) as one:
+    with Client(**settings()) as client:
         for work in (watch, view, partial(hold, "lock"), partial(hold, "lease")):
-            threading.Thread(target=again, args=(work,), daemon=True).start()
+            threading.Thread(target=retry_forever, args=(work,), daemon=True).start()
         while True:
             try:
-                seen["call"] = int(one.value("probe") or 0)
+                seen["call"] = int(client.value("probe") or 0)
             except ClientError as problem:
                 seen["call"] = str(problem)
             seen.save()

@@ -1,7 +1,7 @@
-"""Everything that stays connected to the store, and how one sees from outside whether it works.
+"""The subjects: every kind of program that stays connected to the store, each with an external check that it works.
 
-A probe is a number: the checker writes it to the key `probe`, and announces an instance `probe-N` of the service
-`web`. A subject works when it shows the newest number.
+A probe is a number N. The checker writes it to the key `probe`, and announces an instance `probe-N` of the service
+`web` on port 1000 + N. A subject works if it shows the latest probe.
 """
 
 import contextlib
@@ -74,10 +74,16 @@ web.run_app(engine, host="127.0.0.1", port=2375)
 
 @dataclass(frozen=True)
 class Subject:
-    """shows(number): whether it works, as of the probe with this number. announces: the id of its instance. begin():
-    called before a change that it is to be under way for."""
+    """A program whose recovery is measured.
 
-    group: str  # what they have in common
+    Attributes:
+        group: The subject's column in the table of results.
+        shows: Returns whether the subject has seen the probe with the given number.
+        announces: The ID of the instance that the subject announces, if any.
+        begin: Is called before each change, to start an operation that the change interrupts.
+    """
+
+    group: str
     name: str
     shows: Callable[[int], bool]
     announces: str = ""
@@ -85,7 +91,7 @@ class Subject:
 
 
 def start(world):
-    """Starts all of them on one machine."""
+    """Starts all subjects on the application host, and returns them."""
     folder, app = world.folder, address(APP)
     (folder / "services").mkdir()
     (folder / "services" / "folder.yaml").write_text(
@@ -123,8 +129,8 @@ def start(world):
     world.kvctl("make-mirror", "make-mirror", mirror, "--dest-insecure-transport")
     from_store = [f"--from-{name}={folder / file}" for name, file in tls]
     from_store += [f"--from-user={USER}:{PASSWORD}", f"--from={ENDPOINTS}"]
-    to = (f"--endpoints=http://{target}", f"--state={folder}/migration")
-    world.kvctl("migrate", "migrate", "--follow", *from_store, *to)
+    to_store = (f"--endpoints=http://{target}", f"--state={folder}/migration")
+    world.kvctl("migrate", "migrate", "--follow", *from_store, *to_store)
     world.kvctl("watch", "watch", "probe", "--rev=1")
     world.kvctl("services-watch", "services", "watch", "web")
     relay = [f"--{name}={folder / file}" for name, file in tls]
@@ -134,11 +140,11 @@ def start(world):
     world.run("gateway", *KVSTORE, "gateway", "start", f"--endpoints={plain}", "--listen-addr=0.0.0.0:2391")
 
     saving = Saving(world)
-    found = [
+    subjects = [
         Subject("announcers", name, lambda number: True, name)
         for name in ("announcer", "command", "folder", "python", "docker")
     ]
-    found += [
+    subjects += [
         Subject("routers", "route builtin", lambda number: f'"probe-{number}"' in _http(app, 8001)),
         Subject("routers", "route template", lambda number: f"probe-{number}\n" in _file(world, "written")),
         Subject("routers", "route dns", lambda number: _dns(app, 5353, number)),
@@ -162,17 +168,19 @@ def start(world):
     world.run(
         "client", sys.executable, "-m", "tests.system.surroundings.program", str(folder / "client.json")
     )
-    for what in ("call", "watch", "view", "lock", "lease"):
-        group = "locks, leases" if what in ("lock", "lease") else "Python client"
-        found.append(Subject(group, f"client's {what}", _program(world, what)))
-    found += [Subject("members", name, Value(f"{name}:2378", "root", "root")) for name in world.named]
-    return found
+    for feature in ("call", "watch", "view", "lock", "lease"):
+        group = "locks, leases" if feature in ("lock", "lease") else "Python client"
+        subjects.append(Subject(group, f"client's {feature}", _program(world, feature)))
+    subjects += [Subject("members", name, Value(f"{name}:2378", "root", "root")) for name in world.named]
+    return subjects
 
 
-def _program(world, what):
+def _program(world, feature):
+    """Returns the check for one feature of program.py."""
+
     def shows(number):
-        value = json.loads(_file(world, "client.json") or "{}").get(what, 0)
-        return bool(time.time() - value < HELD_S if what in ("lock", "lease") else value == number)
+        value = json.loads(_file(world, "client.json") or "{}").get(feature, 0)
+        return bool(time.time() - value < HELD_S if feature in ("lock", "lease") else value == number)
 
     return shows
 
@@ -183,7 +191,7 @@ def _file(world, name):
 
 
 def _servers(stats):
-    """The servers' addresses and ports, as HAProxy tells them."""
+    """Returns HAProxy's list of its servers' addresses and ports, or "" if HAProxy is unreachable."""
     with socket.socket(socket.AF_UNIX) as connection:
         try:
             connection.connect(str(stats))
@@ -209,7 +217,8 @@ def _dns(host, port, number):
 
 
 class Saving:
-    """A snapshot that is larger than what is on its way, so that a change can happen in the midst of it."""
+    """Runs `kvctl snapshot save`, and pauses it during a change. The snapshot is larger than the network buffers, so
+    the change interrupts the transfer."""
 
     def __init__(self, world):
         self._folder = world.folder
@@ -223,21 +232,21 @@ class Saving:
         self._program.pause()
 
     def __call__(self, number):
-        """Whether it is complete, or has begun again."""
+        """Resumes the download, and returns whether it has completed or restarted."""
         if self._program.is_running:
             self._program.resume()
             return not self._parts() <= self._interrupted
         return self._program.wait_exit() == 0
 
     def _parts(self):
-        """With the first bytes of a snapshot."""
+        """Returns the partial snapshot files that are not empty."""
         with contextlib.suppress(FileNotFoundError):
             return {part for part in self._folder.glob("saved.*.part") if part.stat().st_size}
         return set()
 
 
 class Value:
-    """Reads the probe with a client of its own, from a member or through something in front of it."""
+    """A check that reads the probe with a dedicated client, from a member or through a proxy."""
 
     def __init__(self, endpoint, user, password):
         self._client = Client(endpoint, user=user, password=password, timeout_s=1.0)

@@ -1,4 +1,4 @@
-"""Running programs get over what changes around them."""
+"""Running programs recover from changes in their environment."""
 
 import subprocess
 import sys
@@ -13,5 +13,5 @@ from tools.launcher.hosts import require_namespaces
 def test_everything_works_again_without_a_restart(only):
     require_namespaces()
     command = [sys.executable, "-m", "tests.system.surroundings", "--only", only]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout[-3000:] + result.stderr[-3000:]

@@ -1,5 +1,5 @@
-"""Three machines with a member each, and one with everything that uses the store. Names lead to the members, with TLS
-and users switched on."""
+"""Three hosts with one member each, and an application host for all programs that use the store. The members are
+reached by DNS name, with TLS and authentication enabled."""
 
 import contextlib
 import os
@@ -7,7 +7,7 @@ import signal
 from dataclasses import dataclass
 
 from kvstore.client.sync import Client
-from tests.system.chaos.processes import make_clocks, set_clock
+from tests.system.chaos.processes import build_clock_library, set_clock
 from tools.launcher.certificates import Authority
 from tools.launcher.cluster import member_flags
 from tools.launcher.hosts import Host, address, make_bridge, run_shell
@@ -16,7 +16,7 @@ from tools.launcher.programs import KVCTL, KVSTORE, clean_environment
 
 USER, PASSWORD = "app", "old"
 APP = 10
-"""Number of the machine whose programs are looked at."""
+"""The number of the application host, on which the subjects run."""
 SNAPSHOT_MB = 48
 NAMES = [f"store-{number}.test" for number in (1, 2, 3)]
 ENDPOINTS = ",".join(f"https://{name}:2379" for name in NAMES)
@@ -27,14 +27,15 @@ class Program(Process):
     """A process on one of the machines."""
 
     def signal_all(self, number):
-        """Also what it has started."""
+        """Sends a signal to the process and its children."""
         if self.process is not None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.process.pid, number)
 
 
 class World:
-    """hosts: by number; the members' are 2 to 4, and those that replace them come after."""
+    """The hosts and their processes. `hosts` and `members` are keyed by host number. The first members are on hosts 2
+    to 4, and their replacements get numbers above APP."""
 
     def __init__(self, folder):
         self.folder = folder
@@ -43,7 +44,7 @@ class World:
         self.named = dict(zip(NAMES, (2, 3, 4)))
         """The host that each name resolves to."""
         self.programs = []
-        self.clocks = make_clocks(folder)
+        self.clocks = build_clock_library(folder)
         make_bridge()
         run_shell(f"touch {folder}/hosts && mount --bind {folder}/hosts /etc/hosts")
         self.write_names()
@@ -54,16 +55,16 @@ class World:
     # Names and certificates
 
     def write_names(self):
-        lines = ["127.0.0.1 localhost", *(f"{address(at)} {name}" for name, at in self.named.items())]
+        lines = ["127.0.0.1 localhost", *(f"{address(number)} {name}" for name, number in self.named.items())]
         (self.folder / "hosts").write_text("\n".join(lines) + "\n")
 
     def renew_certificates(self):
-        """By another authority each time, in the same files."""
-        made = Authority(self.folder / "new")
+        """Issues certificates from a new CA, and overwrites the previous files."""
+        authority = Authority(self.folder / "new")
         hosts = ["localhost", "127.0.0.1", *NAMES, *(address(number) for number in range(2, 40))]
-        made.issue("member", hosts=hosts)
-        made.issue("app", hosts=["app"])
-        for path in made.folder.iterdir():
+        authority.issue("member", hosts=hosts)
+        authority.issue("app", hosts=["app"])
+        for path in authority.folder.iterdir():
             path.rename(self.folder / path.name)
 
     # Machines and processes
@@ -75,21 +76,21 @@ class World:
     def app(self):
         return self.hosts[APP]
 
-    def member(self, number, cluster, *more):
-        """Its data are on a small disk of its own."""
-        name, at = f"n{number}", address(number)
+    def member(self, number, cluster, *extra_flags):
+        """Starts a member on a host, with its data on a small dedicated tmpfs."""
+        name, ip = f"n{number}", address(number)
         disk = self.folder / name
         disk.mkdir()
         run_shell(f"mount -t tmpfs -o size=600m none {disk}")
-        flags = member_flags(name, disk / "data", f"https://{at}:2379", f"http://{at}:2380", cluster)
-        flags.append(f"--listen-client-urls=https://{at}:2379,http://{at}:2378")
+        flags = member_flags(name, disk / "data", f"https://{ip}:2379", f"http://{ip}:2380", cluster)
+        flags.append(f"--listen-client-urls=https://{ip}:2379,http://{ip}:2378")
         files = ("cert-file", "member.pem"), ("key-file", "member.key"), ("trusted-ca-file", "ca.pem")
         flags += [f"--{flag}={self.folder / file}" for flag, file in files]
-        flags += ["--client-cert-auth", "--bcrypt-cost=4", *more]
+        flags += ["--client-cert-auth", "--bcrypt-cost=4", *extra_flags]
         command = [*self.hosts[number].enter, *KVSTORE, *flags]
         log = self.folder / f"{name}.log"
         options = self._options(name)
-        self.members[number] = Program(name, f"{at}:2378", command, log, options=options)
+        self.members[number] = Program(name, f"{ip}:2378", command, log, options=options)
         self.members[number].start()
 
     def run(self, name, *command):
@@ -120,12 +121,12 @@ class World:
             variables |= {"LD_PRELOAD": str(self.clocks), "CLOCK_FILE": str(clock)}
         return {"env": variables, "start_new_session": True}
 
-    def set_clocks(self, wrong_by_s):
+    def set_clocks(self, offset_s):
         """Sets the clock offset of all processes."""
         for path in self.folder.glob("*.clock"):
-            set_clock(path, wrong_by_s)
+            set_clock(path, offset_s)
 
-    # The store, as seen by somebody who has no trouble
+    # Administration, over plain HTTP and from outside the application host
 
     def client(self):
         return Client([f"http://{name}:2378" for name in NAMES], user="root", password="root", timeout_s=20.0)
@@ -137,7 +138,7 @@ class World:
             self.member(number, cluster)
         try:
             with Client(
-                [f"http://{one.endpoint}" for one in self.members.values()], timeout_s=30.0
+                [f"http://{member.endpoint}" for member in self.members.values()], timeout_s=30.0
             ) as client:
                 client.put("probe", "0")
                 for number in range(SNAPSHOT_MB):
