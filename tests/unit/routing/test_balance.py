@@ -1,4 +1,5 @@
-"""The load balancer: round robin, least requests, weights, zones, and ejections. And the zones of other proxies."""
+"""The built-in load balancer (round robin, least requests, weights, zones and ejections), and the zone preference
+used for other proxies."""
 
 import math
 from collections import Counter
@@ -19,8 +20,9 @@ def instance(name, weight=100, zone=""):
 
 
 def picks(balance, count, now=0.0, exclude=()):
+    """Returns the IDs of the next `count` picks, with "-" if no instance can be picked."""
     chosen = [balance.pick(now, exclude) for _ in range(count)]
-    return " ".join(one.instance.id if one else "-" for one in chosen)
+    return " ".join(candidate.instance.id if candidate else "-" for candidate in chosen)
 
 
 def balance_of(*instances, algorithm=Algorithm.ROUND_ROBIN, zone=""):
@@ -80,45 +82,49 @@ def test_new_announcement_ends_the_ejection_and_keeps_the_requests_in_flight():
     balance.pick(10.0).in_flight_count = 3
     balance.set_instances([replace(instance("a"), since_ms=99), instance("b")])
     assert "a" in picks(balance, 2, now=10.1)
-    assert {one.instance.id: one.in_flight_count for one in balance.candidates()} == {"a": 3, "b": 0}
+    assert {candidate.instance.id: candidate.in_flight_count for candidate in balance.candidates()} == {
+        "a": 3,
+        "b": 0,
+    }
     balance.set_instances([replace(instance("a"), address="elsewhere:80")])
-    assert [one.in_flight_count for one in balance.candidates()] == [0]
+    assert [candidate.in_flight_count for candidate in balance.candidates()] == [0]
 
 
 @pytest.mark.parametrize(
     ("in_flight", "expected"),
     [
-        ({"a": 0, "b": 0, "c": 0}, "a b c"),  # among equals as round robin
+        ({"a": 0, "b": 0, "c": 0}, "a b c"),  # ties are broken by round robin
         ({"a": 1, "b": 0, "c": 0}, "b c b"),
         ({"a": 2, "b": 1, "c": 2}, "b b b"),
     ],
 )
 def test_least_requests(in_flight, expected):
     balance = balance_of(*(instance(name) for name in in_flight), algorithm=Algorithm.LEAST_REQUESTS)
-    for one in balance.candidates():
-        one.in_flight_count = in_flight[one.instance.id]
+    for candidate in balance.candidates():
+        candidate.in_flight_count = in_flight[candidate.instance.id]
     assert picks(balance, 3) == expected
 
 
 def test_least_requests_respects_weights():
     balance = balance_of(instance("a", 200), instance("b", 100), algorithm=Algorithm.LEAST_REQUESTS)
-    assert Counter(picks(balance, 6).split()) == {"a": 4, "b": 2}  # nothing in flight: by weight
-    for one in balance.candidates():
-        one.in_flight_count = 3
+    # With nothing in flight, the weights decide.
+    assert Counter(picks(balance, 6).split()) == {"a": 4, "b": 2}
+    for candidate in balance.candidates():
+        candidate.in_flight_count = 3
     assert picks(balance, 2) == "a a"
 
 
 @pytest.mark.parametrize(
-    ("left", "asked"),
+    ("available", "picked"),
     [
         ("n1 n2 n3 s1 s2 s3 w1 w2 w3", "n1 n2 n3"),
-        ("n1 s1 s2 s3 w1 w2 w3", "n1 s1 s2 s3 w1 w2 w3"),  # 1 is less than half of 7 / 3
+        ("n1 s1 s2 s3 w1 w2 w3", "n1 s1 s2 s3 w1 w2 w3"),  # n1 is less than half of the average zone, 7 / 3
         ("s1 w1", "s1 w1"),
     ],
 )
-def test_preferred_zone_needs_half_of_the_average_weight(left, asked):
-    balance = balance_of(*(instance(name, zone=name[0]) for name in left.split()), zone="n")
-    assert " ".join(sorted(set(picks(balance, 20).split()))) == asked
+def test_preferred_zone_needs_half_of_the_average_weight(available, picked):
+    balance = balance_of(*(instance(name, zone=name[0]) for name in available.split()), zone="n")
+    assert " ".join(sorted(set(picks(balance, 20).split()))) == picked
 
 
 def test_ejected_instances_do_not_count_for_the_preferred_zone():
@@ -141,101 +147,108 @@ STEP = st.one_of(
 @given(st.lists(STEP, max_size=60), st.sampled_from(Algorithm), st.sampled_from(("", "n")))
 def test_some_instance_is_always_picked(steps, algorithm, zone):
     balance = balance_of(algorithm=algorithm, zone=zone)
-    able = set()
+    eligible = set()
     now = 0.0
     for kind, value in steps:
         if kind == "set":
             zones = {name: "n" if name < "c" else "s" for name in value}
             balance.set_instances([instance(name, value[name], zones[name]) for name in sorted(value)])
-            able = {name for name, weight in value.items() if weight}
+            eligible = {name for name, weight in value.items() if weight}
         elif kind == "pick":
             chosen = balance.pick(now, value)
-            assert (chosen is None) == (not able - value)
-            assert chosen is None or chosen.instance.id in able - value
-            assert balance.is_empty(now) == (not able)
+            assert (chosen is None) == (not eligible - value)
+            assert chosen is None or chosen.instance.id in eligible - value
+            assert balance.is_empty(now) == (not eligible)
         elif kind == "busy":
-            for one in balance.candidates():
-                if one.instance.id == value[0]:
-                    one.in_flight_count = value[1]
+            for candidate in balance.candidates():
+                if candidate.instance.id == value[0]:
+                    candidate.in_flight_count = value[1]
         elif kind == "fail":
             balance.record_failure(value[0], now, is_connected=value[1])
         else:
             now += value
 
 
-HERE, THERE, NOWHERE = instance("a", zone="z1"), instance("b", zone="z2"), instance("c")
-SPENT, LEAVING = instance("d", 0, "z1"), replace(HERE, id="e", state=State.DRAINING)
+LOCAL, REMOTE, NO_ZONE = instance("a", zone="z1"), instance("b", zone="z2"), instance("c")
+ZERO_WEIGHT, DRAINING = instance("d", 0, "z1"), replace(LOCAL, id="e", state=State.DRAINING)
 
 
 @pytest.mark.parametrize(
     ("instances", "expected"),
     [
-        ([HERE, THERE, NOWHERE], "a"),
-        ([THERE, NOWHERE], "bc"),
-        ([SPENT, THERE], "db"),
-        ([LEAVING, THERE], "eb"),
-        ([HERE, replace(THERE, id="f", state=State.DRAINING), THERE], "af"),
+        ([LOCAL, REMOTE, NO_ZONE], "a"),
+        ([REMOTE, NO_ZONE], "bc"),
+        ([ZERO_WEIGHT, REMOTE], "db"),
+        ([DRAINING, REMOTE], "eb"),
+        ([LOCAL, replace(REMOTE, id="f", state=State.DRAINING), REMOTE], "af"),
         ([], ""),
     ],
 )
 def test_preferred_zone_or_all_instances(instances, expected):
-    assert "".join(each.id for each in in_zone(instances, "z1")) == expected
+    assert "".join(chosen.id for chosen in in_zone(instances, "z1")) == expected
 
 
 POLICY = EjectionPolicy(consecutive_failures=3, base_s=1.0, max_s=8.0, max_share=0.5)
 NEVER = -math.inf
-# Steps: the time, an instance with the results of its requests, and until when it is ejected then.
-# -  failed          +  succeeded
-# x  not connected   <  succeeded, and was sent two seconds before
+# Each step is (time, an instance's name followed by the results of its requests, expected end of its ejection).
+# -  request failed      +  request succeeded
+# x  connection failed   <  request succeeded, but was sent two seconds earlier
 CASES = {
     "three failures in a row": [(5.0, "a--", NEVER), (5.0, "a-", 6.0), (5.5, "a-----", 6.0)],
-    "a success between them": [(5.0, "a--+--", NEVER), (5.2, "a-", 6.2)],
-    "one that is not connected": [(5.0, "ax", 6.0)],
+    "a success resets the count": [(5.0, "a--+--", NEVER), (5.2, "a-", 6.2)],
+    "one failed connection": [(5.0, "ax", 6.0)],
     "a failure after an ejection doubles its time": [
         *((0.0, "a---", 1.0), (1.0, "a-", 3.0), (3.0, "a-", 7.0), (7.0, "a-", 15.0), (15.0, "a-", 23.0)),
     ],
     "a success after an ejection": [(0.0, "a---", 1.0), (1.1, "a+--", 1.0), (1.2, "a-", 3.2)],
-    "success for as long as the ejection took": [(0.0, "a---", 1.0), (2.0, "a+--", NEVER), (2.0, "a-", 3.0)],
-    "answers during an ejection": [(5.0, "a---", 6.0), (5.5, "a<", 6.0), (5.5, "a+", 5.5)],
-    "no more than half of all": [
+    "a success long after an ejection resets its time": [
+        (0.0, "a---", 1.0),
+        (2.0, "a+--", NEVER),
+        (2.0, "a-", 3.0),
+    ],
+    "responses during an ejection": [(5.0, "a---", 6.0), (5.5, "a<", 6.0), (5.5, "a+", 5.5)],
+    "at most half of the instances are ejected": [
         (0.0, "a---", 1.0),
         (0.5, "b---", 1.5),
         (0.5, "c---", NEVER),
         (1.0, "c-", 2.0),
     ],
-    "but any number that is not connected": [*((0.0, f"{name}x", 1.0) for name in "abc"), (0.0, "d---", 1.0)],
+    "failed connections are exempt from that limit": [
+        *((0.0, f"{name}x", 1.0) for name in "abc"),
+        (0.0, "d---", 1.0),
+    ],
 }
 
 
-def ejections(policy=POLICY):
-    made = OutlierDetector(policy)
-    made.set_instances("abcd")
-    return made
+def new_detector(policy=POLICY):
+    detector = OutlierDetector(policy)
+    detector.set_instances("abcd")
+    return detector
 
 
 @pytest.mark.parametrize("steps", CASES.values(), ids=CASES)
 def test_ejections(steps):
-    made = ejections()
+    detector = new_detector()
     for now, (name, *results), until in steps:
         for result in results:
             if result in "+<":
-                made.record_success(name, now - 2 * (result == "<"), now)
+                detector.record_success(name, now - 2 * (result == "<"), now)
             else:
-                made.record_failure(name, now, is_connected=result == "-")
-        assert made.ejected_until(name) == until
+                detector.record_failure(name, now, is_connected=result == "-")
+        assert detector.ejected_until(name) == until
 
 
 def test_zero_failures_ejects_only_after_refused_connections():
-    made = ejections(EjectionPolicy(consecutive_failures=0))
-    assert {made.record_failure("a", 0.0, is_connected=True) for _ in range(50)} == {None}
-    assert made.record_failure("a", 0.0, is_connected=False) == 1.0
+    detector = new_detector(EjectionPolicy(consecutive_failures=0))
+    assert {detector.record_failure("a", 0.0, is_connected=True) for _ in range(50)} == {None}
+    assert detector.record_failure("a", 0.0, is_connected=False) == 1.0
 
 
 def test_records_of_removed_instances_are_dropped():
-    made = ejections()
+    detector = new_detector()
     for name in "ab":
-        made.record_failure(name, 0.0, is_connected=False)
-    made.set_instances("bcd")
-    made.set_instances("abcd")
-    made.reset("b")
-    assert (made.ejected_until("a"), made.ejected_until("b")) == (NEVER, NEVER)
+        detector.record_failure(name, 0.0, is_connected=False)
+    detector.set_instances("bcd")
+    detector.set_instances("abcd")
+    detector.reset("b")
+    assert (detector.ejected_until("a"), detector.ejected_until("b")) == (NEVER, NEVER)

@@ -37,9 +37,13 @@ async def test_the_client_that_holds_the_most_memory_loses_its_largest_connectio
         for (_, writer), (_, head) in zip(streams, plan, strict=True):
             writer.write(head)
         connections = local.proxy.connections
-        await until(lambda: sum(each.message_bytes > 0 for each in connections) == len(plan), "the heads")
+        await until(
+            lambda: sum(connection.message_bytes > 0 for connection in connections) == len(plan), "the heads"
+        )
         local.proxy.clients.max_memory_bytes = 1 << 20
-        await until(lambda: sum(each.memory_bytes() for each in connections) <= 1 << 20, "the check")
+        await until(
+            lambda: sum(connection.memory_bytes() for connection in connections) <= 1 << 20, "the check"
+        )
         assert len(connections) > 15
         for (reader, writer), (source, head) in zip(streams, plan, strict=True):
             if (source, head) != ("127.0.0.2", large):

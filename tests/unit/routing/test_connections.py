@@ -87,7 +87,9 @@ async def test_half_closing_client_gets_its_responses(request_bytes):
         before, *responses = (await asyncio.wait_for(reader.read(), 10)).split(b"HTTP/1.1 ")
         writer.close()
     assert before == b""
-    assert [(one[:3], one[-1:]) for one in responses] == [(b"200", b"a")] * request_bytes.count(b"Host")
+    assert [(response[:3], response[-1:]) for response in responses] == [
+        (b"200", b"a")
+    ] * request_bytes.count(b"Host")
 
 
 @pytest.mark.parametrize("expects_continue", [False, True])
@@ -207,10 +209,11 @@ async def test_one_service_leaves_descriptors_for_the_others(seed, monkeypatch):
     async with local_proxy() as local, tcp_server(site) as address, contextlib.AsyncExitStack() as stack:
         proxy = local.proxy
         local.announce("a", address)
-        proxy.max_descriptors = limit + len(idle_connections)  # of earlier tests
+        proxy.max_descriptors = limit + len(idle_connections)  # earlier tests may have left idle connections
         (upstream,) = proxy.upstreams
 
         async def ask(request):
+            """Sends a request on a new connection. Returns 1 if the proxy keeps the connection open, else 0."""
             reader, writer = await local.connect()
             stack.callback(writer.close)
             writer.write(request)

@@ -20,8 +20,8 @@ from tools.launcher.waiting import until
 
 
 def stored(number):
-    one = Instance(service="web", id=f"i{number:03}", address="10.0.0.1:80")
-    return KeyValue(one.key, encode(one), mod_revision=number)
+    instance = Instance(service="web", id=f"i{number:03}", address="10.0.0.1:80")
+    return KeyValue(instance.key, encode(instance), mod_revision=number)
 
 
 class Store:
@@ -66,7 +66,7 @@ class Store:
         """Does nothing, because the watch holds no resources."""
 
 
-class Sets:
+class RecordingUpdater:
     """An updater that records every set of instances, and takes `took_s` seconds for each."""
 
     def __init__(self, took_s=0.0):
@@ -75,73 +75,73 @@ class Sets:
 
     def update(self, directory, changed):
         time.sleep(self._took_s)
-        self.seen.append([one.id for one in directory.instances])
+        self.seen.append([instance.id for instance in directory.instances])
 
 
 async def test_list_is_repeated_only_if_the_store_was_replaced(monkeypatch):
     monkeypatch.setattr(prefix_follower, "RESYNC_S", 0.001)
-    store, sets = Store(1, 2), Sets()
-    running = asyncio.create_task(DirectoryWatcher(store, sets.update, ["web"], keep_s=0).run())
+    store, updater = Store(1, 2), RecordingUpdater()
+    running = asyncio.create_task(DirectoryWatcher(store, updater.update, ["web"], keep_s=0).run())
     await until(lambda: store.checks > 3)
-    assert (store.lists, sets.seen) == (1, [["i001", "i002"]])
+    assert (store.lists, updater.seen) == (1, [["i001", "i002"]])
     store.kvs, store.cluster_id = [stored(3)], 2
-    await until(lambda: len(sets.seen) > 1)
+    await until(lambda: len(updater.seen) > 1)
     store.kvs, store.revision = [stored(4)], 50
-    await until(lambda: len(sets.seen) > 2)
-    assert sets.seen[1:] == [["i003"], ["i004"]]
+    await until(lambda: len(updater.seen) > 2)
+    assert updater.seen[1:] == [["i003"], ["i004"]]
     running.cancel()
 
 
 async def test_even_a_single_instance_is_kept_for_a_while_if_the_store_was_replaced(monkeypatch):
     monkeypatch.setattr(prefix_follower, "RESYNC_S", 0.001)
-    store, sets = Store(1), Sets()
-    running = asyncio.create_task(DirectoryWatcher(store, sets.update, ["web"], keep_s=0.2).run())
-    await until(lambda: sets.seen)
+    store, updater = Store(1), RecordingUpdater()
+    running = asyncio.create_task(DirectoryWatcher(store, updater.update, ["web"], keep_s=0.2).run())
+    await until(lambda: updater.seen)
     store.kvs, store.cluster_id = [stored(2)], 2
-    await until(lambda: len(sets.seen) > 2)
-    assert sets.seen == [["i001"], ["i001", "i002"], ["i002"]]
+    await until(lambda: len(updater.seen) > 2)
+    assert updater.seen == [["i001"], ["i001", "i002"], ["i002"]]
     running.cancel()
 
 
-async def test_changes_that_come_faster_than_the_proxy_can_follow_share_a_set():
-    store, sets = Store(), Sets(took_s=0.01)
-    running = asyncio.create_task(DirectoryWatcher(store, sets.update, ["web"]).run())
-    await until(lambda: sets.seen)
+async def test_changes_are_batched_when_the_proxy_is_slow():
+    store, updater = Store(), RecordingUpdater(took_s=0.01)
+    running = asyncio.create_task(DirectoryWatcher(store, updater.update, ["web"]).run())
+    await until(lambda: updater.seen)
     for number in range(1, 101):
         store.batches.put_nowait(
             SimpleNamespace(events=[Event("PUT", stored(number))], revision=100 + number)
         )
         await asyncio.sleep(0)
-    await until(lambda: len(sets.seen[-1]) == 100)
-    assert len(sets.seen) < 50
+    await until(lambda: len(updater.seen[-1]) == 100)
+    assert len(updater.seen) < 50
     running.cancel()
 
 
-async def test_a_set_that_the_updater_fails_to_take_is_given_again():
-    class Failing(Sets):
+async def test_a_failed_update_is_retried():
+    class Failing(RecordingUpdater):
         def update(self, directory, changed):
             super().update(directory, changed)
             if len(self.seen) == 1:
                 raise KeyError("unexpected")
 
-    store, sets = Store(1), Failing()
-    running = asyncio.create_task(DirectoryWatcher(store, sets.update, ["web"]).run())
-    await until(lambda: len(sets.seen) > 1)
-    assert sets.seen == [["i001"], ["i001"]]
+    store, updater = Store(1), Failing()
+    running = asyncio.create_task(DirectoryWatcher(store, updater.update, ["web"]).run())
+    await until(lambda: len(updater.seen) > 1)
+    assert updater.seen == [["i001"], ["i001"]]
     running.cancel()
 
 
 class Overview:
-    """Stands in for a Client and its caller."""
+    """A fake Client and caller that records the IDs of the instances that are reported as routed."""
 
     def __init__(self):
         self.caller = self
         self.reported = asyncio.Queue()
 
     async def read(self, method, request):
-        for each in request.instances:
-            assert 0 <= each.after_ms < 60_000
-            self.reported.put_nowait(each.key.decode().rpartition("/")[2])
+        for routed in request.instances:
+            assert 0 <= routed.after_ms < 60_000
+            self.reported.put_nowait(routed.key.decode().rpartition("/")[2])
         return RoutedResponse()
 
 
@@ -168,8 +168,8 @@ async def test_each_instance_is_reported_once_when_it_becomes_ready(monkeypatch)
         assert await store.reported.get() == "new"
         set_instances(reporter, [early, replace(new, state=State.DRAINING)])  # a drain that is undone
         set_instances(reporter, [early, new, ready("old", ago_s=3600)])
-        again = replace(new, since_ms=new.since_ms + 1)
-        set_instances(reporter, [early, again])
+        restarted = replace(new, since_ms=new.since_ms + 1)
+        set_instances(reporter, [early, restarted])
         reporter.settled()
         assert await store.reported.get() == "new"
         assert store.reported.empty()

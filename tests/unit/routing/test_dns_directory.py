@@ -40,15 +40,17 @@ def addresses(zone, name):
 
 
 def test_names_follow_any_sequence_of_changes():
-    zone, directory, chance = new_zone(), Directory(), random.Random(1)
+    zone, directory, rng = new_zone(), Directory(), random.Random(1)
     assert addresses(zone, "web") == "SERVFAIL"
     for step in range(100):
-        service = chance.choice(NAMES)
+        service = rng.choice(NAMES)
         directory.services[service] = [Instance(service, "a", f"10.0.0.{step + 1}:80")]
-        if chance.random() < 0.5:
+        if rng.random() < 0.5:
             del directory.services[service]
         zone.update(directory, {service})
-        ips = {name: [found[0].address.removesuffix(":80")] for name, found in directory.services.items()}
+        ips = {
+            name: [instances[0].address.removesuffix(":80")] for name, instances in directory.services.items()
+        }
         for name in NAMES:
             assert addresses(zone, f"{identifier(name)}._id") == ips.get(name, "NXDOMAIN")
         assert addresses(zone, "wEb") == (ips.get("web") or ips.get("Web") or ips.get("WEB") or "NXDOMAIN")

@@ -1,4 +1,4 @@
-"""From the instances of services to DNS answers, according to the RFCs, over UDP and TCP, IPv4 and IPv6."""
+"""DNS answers for the instances of services, checked against the RFCs, over UDP and TCP, and IPv4 and IPv6."""
 
 import asyncio
 import random
@@ -29,8 +29,8 @@ def instance(address, *, state=State.READY, weight=100):
 
 @pytest.fixture
 def zone():
-    made = Zone("kv.internal", ["web", "Idle", "a.b"], ttl_s=1, random=random.Random(1))
-    made.services["web"].update(
+    filled = Zone("kv.internal", ["web", "Idle", "a.b"], ttl_s=1, random=random.Random(1))
+    filled.services["web"].update(
         [
             instance("10.0.0.1:8080"),
             instance("10.0.0.2:8081", weight=50),
@@ -40,9 +40,9 @@ def zone():
             instance("backend.example.com:443"),
         ]
     )
-    made.services["idle"].update([])
-    made.services["a.b"].update([instance("[::ffff:10.0.0.7]:80")])
-    return made
+    filled.services["idle"].update([])
+    filled.services["a.b"].update([instance("[::ffff:10.0.0.7]:80")])
+    return filled
 
 
 def ask(zone, name, kind, *, is_tcp=False, edns=-1, payload=1232):
@@ -62,15 +62,15 @@ def texts(reply):
 async def test_a_host_name_is_resolved_for_address_records_and_kept_in_srv_records(zone):
     update = with_resolved(zone.services["web"].update, lambda host: ["10.0.0.9"])
     update([instance("10.0.0.1:80"), instance("db.example:81")])
-    assert texts(ask(zone, "web.kv.internal", "A")) == ["10.0.0.1"]  # it does not wait for the lookup
+    assert texts(ask(zone, "web.kv.internal", "A")) == ["10.0.0.1"]  # the update does not wait for the lookup
     await until(lambda: texts(ask(zone, "web.kv.internal", "A")) == ["10.0.0.1", "10.0.0.9"], "the lookup")
-    located = texts(ask(zone, "_web._tcp.kv.internal", "SRV"))
-    assert located == ["0 100 80 10-0-0-1.web.kv.internal.", "0 100 81 db.example."]
+    srv_records = texts(ask(zone, "_web._tcp.kv.internal", "SRV"))
+    assert srv_records == ["0 100 80 10-0-0-1.web.kv.internal.", "0 100 81 db.example."]
     update([])
     assert texts(ask(zone, "web.kv.internal", "A")) == []
 
 
-LOCATED = [
+WEB_SRV_RECORDS = [
     "0 100 443 backend.example.com.",
     "0 100 8080 10-0-0-1.web.kv.internal.",
     "0 100 8080 2001-db8--1.web.kv.internal.",
@@ -90,13 +90,13 @@ LOCATED = [
         ("idle.kv.internal", "A", []),
         ("a.b.kv.internal", "A", ["10.0.0.7"]),
         ("a.b.kv.internal", "AAAA", []),
-        ("_tcp.kv.internal", "A", []),  # it has names below: RFC 8020, 2
+        ("_tcp.kv.internal", "A", []),  # an empty non-terminal: RFC 8020, 2
         ("b.kv.internal", "A", []),
         ("ns.kv.internal", "A", [SERVER]),  # NS names a host that has an address: RFC 1035, 3.3.11
         ("ns.kv.internal", "AAAA", []),
         ("10-0-0-2.web.kv.internal", "A", ["10.0.0.2"]),
         ("2001-db8--1.web.kv.internal", "AAAA", ["2001:db8::1"]),
-        ("_web._tcp.kv.internal", "SRV", LOCATED),
+        ("_web._tcp.kv.internal", "SRV", WEB_SRV_RECORDS),
         ("kv.internal", "NS", ["ns.kv.internal."]),
     ],
 )
@@ -120,8 +120,8 @@ def test_ns_answer_includes_the_address(zone):
 
 def test_srv_answer_includes_the_addresses(zone):
     reply = ask(zone, "_web._tcp.kv.internal", "SRV", edns=0)
-    found = {rrset.name.to_text(): rrset[0].to_text() for rrset in reply.additional}
-    assert found == {
+    addresses = {rrset.name.to_text(): rrset[0].to_text() for rrset in reply.additional}
+    assert addresses == {
         "10-0-0-1.web.kv.internal.": "10.0.0.1",
         "10-0-0-2.web.kv.internal.": "10.0.0.2",
         "2001-db8--1.web.kv.internal.": "2001:db8::1",
@@ -135,7 +135,7 @@ def test_srv_answer_includes_the_addresses(zone):
         ("10-0-0-3.web.kv.internal", "A", dns.rcode.NXDOMAIN),
         ("_web._udp.kv.internal", "A", dns.rcode.NXDOMAIN),
         ("example.com", "A", dns.rcode.REFUSED),
-        ("kv.internal", "AXFR", dns.rcode.REFUSED),  # a transfer: RFC 1035, 4.1.1
+        ("kv.internal", "AXFR", dns.rcode.REFUSED),  # a zone transfer: RFC 1035, 4.1.1
     ],
 )
 def test_answers_for_missing_names(zone, name, kind, code):
@@ -149,14 +149,16 @@ def test_servfail_until_the_instances_are_known():
     assert ask(zone, "web.kv.internal", "A").rcode() == dns.rcode.NOERROR
 
 
-def test_an_unknown_version_of_edns_is_refused_by_its_name(zone):
-    """RFC 6891, 6.1.3: BADVERS, with the version that is known."""
+def test_an_unknown_version_of_edns_gets_badvers(zone):
+    """RFC 6891, 6.1.3: the response is BADVERS, and carries the highest supported version."""
     reply = ask(zone, "kv.internal", "SOA", edns=1)
     assert (reply.rcode(), reply.edns, reply.answer) == (dns.rcode.BADVERS, 0, [])
 
 
 def test_answers_are_shuffled(zone):
-    orders = {tuple(one.to_text() for one in ask(zone, "web.kv.internal", "A").answer[0]) for _ in range(50)}
+    orders = {
+        tuple(record.to_text() for record in ask(zone, "web.kv.internal", "A").answer[0]) for _ in range(50)
+    }
     assert len(orders) == 2
     serial = ask(zone, "kv.internal", "SOA").answer[0][0].serial
     zone.services["web"].update([instance("10.0.0.9:80")])
@@ -165,12 +167,13 @@ def test_answers_are_shuffled(zone):
 
 
 def counts(reply):
+    """Returns the number of answer records, and whether the TC (truncated) flag is set."""
     return len(texts(reply)), bool(reply.flags & dns.flags.TC)
 
 
 def test_udp_answers_respect_the_clients_size(zone):
-    """RFC 6891, 6.2.3: the client says how much, 512 bytes at least. RFC 2181, 9: TC says that records are missing, not
-    that what would only help is."""
+    """The client's advertised size is the limit, but never below 512 bytes (RFC 6891, 6.2.3). TC is set only if
+    answer records are missing, not additional records (RFC 2181, 9)."""
     zone.services["web"].update([instance(f"10.0.1.{n}:80") for n in range(100)])
     names = ("web.kv.internal", "A"), ("_web._tcp.kv.internal", "SRV")
     assert [counts(ask(zone, *name)) for name in names] == [(29, True), (10, True)]
@@ -180,7 +183,7 @@ def test_udp_answers_respect_the_clients_size(zone):
 
 
 def test_tcp_answers_of_large_services():
-    """Nothing larger can be asked for, so what fits is whole: each answer has others."""
+    """A client cannot retry with anything larger than TCP, so TC is not set. Each response has a different subset."""
     origin = ".".join(["long" * 12] * 4)
     zone = Zone(origin, ["web"], ttl_s=0, random=random.Random(1))
     zone.services["web"].update([instance(f"10.0.{n // 250}.{n % 250}:80") for n in range(350)])
@@ -201,7 +204,7 @@ def test_malformed_queries(zone):
     reply = zone.answer(query.to_wire(), SERVER, is_tcp=False)
     assert dns.message.from_wire(reply).rcode() in (dns.rcode.NOTIMP, dns.rcode.FORMERR)
     source = random.Random(2)
-    for _ in range(2_000):  # and nothing kills it
+    for _ in range(2_000):  # random bytes raise no exception
         zone.answer(source.randbytes(source.randrange(80)), SERVER, is_tcp=bool(source.randrange(2)))
 
 
@@ -238,7 +241,7 @@ async def ask_udp(ip, port):
     loop = asyncio.get_running_loop()
     with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.setblocking(False)
-        client.connect((ip, port))  # from now on it takes datagrams from there alone
+        client.connect((ip, port))  # accept datagrams only from this address
         await loop.sock_sendall(client, b"silence")
         await loop.sock_sendall(client, b"hello")
         async with asyncio.timeout(10):
@@ -256,7 +259,7 @@ async def ask_tcp(ip, port):
 
 
 @pytest.mark.parametrize(
-    ("host", "asked"),
+    ("host", "queried_ips"),
     [
         ("127.0.0.1", ["127.0.0.1"]),
         ("0.0.0.0", ["127.0.0.1", "127.0.0.2"]),
@@ -264,9 +267,9 @@ async def ask_tcp(ip, port):
         ("localhost", ["127.0.0.1"]),
     ],
 )
-async def test_dns_answer_has_the_address_of_the_query(host, asked):
+async def test_dns_answer_has_the_address_of_the_query(host, queried_ips):
     """RFC 2181, 4.1: the answer comes from the queried address. RFC 7766, 5: a server supports UDP and TCP."""
     async with serving(host) as port:
-        for ip in asked:
+        for ip in queried_ips:
             assert await ask_udp(ip, port) == f"hello {ip} UDP"
             assert await ask_tcp(ip, port) == f"hello {ip} TCP"

@@ -1,4 +1,4 @@
-"""Frame boundaries of websockets, in whatever pieces the bytes come; and which requests may be retried."""
+"""Frame boundaries of websockets for any fragmentation, and which requests may be retried."""
 
 import struct
 from itertools import accumulate
@@ -22,7 +22,7 @@ def frame(size, *, masked=False):
     return head + (b"mask" if masked else b"") + b"\x7f" * size
 
 
-SHAPES = st.lists(  # (size, masked): what a failure prints should be short
+SHAPES = st.lists(  # (size, masked) instead of bytes, to keep failure reports short
     st.tuples(
         st.one_of(st.integers(0, 200), st.sampled_from((125, 126, 127, 65535, 65536, 70000))), st.booleans()
     ),
@@ -37,15 +37,15 @@ def framed(shapes):
 
 @given(SHAPES, st.integers(0, 70000), st.sampled_from((3, 13, 4096, 65536)))
 def test_feed_to_boundary_finds_the_next_boundary(shapes, before, size):
-    boundaries = [0, *accumulate(len(one) for one in framed(shapes))]
+    boundaries = [0, *accumulate(len(encoded) for encoded in framed(shapes))]
     data = b"".join(framed(shapes))
     seen = min(before, len(data))
-    follower = FrameTracker()
-    for at in range(0, seen, size):
-        follower.feed(data[at : min(at + size, seen)])
-    assert follower.at_boundary == (seen in boundaries)
-    expected = min(one for one in boundaries if one >= seen)
-    while (end := follower.feed_to_boundary(data[seen : seen + size])) is None:
+    tracker = FrameTracker()
+    for offset in range(0, seen, size):
+        tracker.feed(data[offset : min(offset + size, seen)])
+    assert tracker.at_boundary == (seen in boundaries)
+    expected = min(boundary for boundary in boundaries if boundary >= seen)
+    while (end := tracker.feed_to_boundary(data[seen : seen + size])) is None:
         assert seen + size < expected
         seen += size
     assert seen + end == expected
@@ -53,11 +53,11 @@ def test_feed_to_boundary_finds_the_next_boundary(shapes, before, size):
 
 @pytest.mark.parametrize("masked", [False, True])
 def test_the_close_frame(masked):
-    made = close_frame(GOING_AWAY, is_masked=masked)
-    assert made == bytes.fromhex("88820000000003e9" if masked else "880203e9")
-    follower = FrameTracker()
-    follower.feed(made)
-    assert follower.at_boundary
+    encoded = close_frame(GOING_AWAY, is_masked=masked)
+    assert encoded == bytes.fromhex("88820000000003e9" if masked else "880203e9")
+    tracker = FrameTracker()
+    tracker.feed(encoded)
+    assert tracker.at_boundary
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_requests_that_may_be_retried(fault, method, is_body_replayable, expecte
 
 
 def test_retry_budget_forgets_after_its_window():
-    budget = RetryBudget(share=0.5, min_per_s=0.1)  # one in its window of ten seconds
+    budget = RetryBudget(share=0.5, min_per_s=0.1)  # the minimum allows one retry per 10 s window
 
     def taken(now, count):
         return sum(budget.try_withdraw(now) for _ in range(count))
@@ -89,5 +89,5 @@ def test_retry_budget_forgets_after_its_window():
     assert (taken(105.0, 9), taken(109.9, 1)) == (6, 0)
     for _ in range(2):
         budget.deposit(109.9)
-    assert taken(110.0, 1) == 0  # the ten are forgotten, the six that were spent at 105 are not
+    assert taken(110.0, 1) == 0  # the deposits at 100 have expired, but the withdrawals at 105 have not
     assert taken(115.0, 9) == 2

@@ -25,14 +25,14 @@ CHUNKED_TWICE = CHUNKED[:-2] + b"Transfer-Encoding: chunked\r\n\r\n"
 
 
 def scripted(*responses):
-    """Returns an instance that sends the next response after each request head, and its connections' writers. None
-    closes the connection instead."""
-    left, writers = list(responses), []
+    """Returns a handler that sends the next of `responses` after each request head, and the list of its connections'
+    writers. A response of None closes the connection instead."""
+    remaining, writers = list(responses), []
 
     async def serve(reader, writer):
         writers.append(writer)
         with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
-            while await reader.readuntil(b"\r\n\r\n") and (response := left.pop(0)) is not None:
+            while await reader.readuntil(b"\r\n\r\n") and (response := remaining.pop(0)) is not None:
                 writer.write(response)
         writer.close()
 
@@ -59,8 +59,8 @@ async def test_pipelined_requests_are_answered_in_order():
         GET,
     ]
     async with local_proxy(echo) as local:
-        found = without_heads(await local.exchange(b"".join(requests)))
-    assert found == b"[200]POST%b[200][200]POSTabc[200]POST%b[200]POSTd[200]GET" % (GET, large)
+        received = without_heads(await local.exchange(b"".join(requests)))
+    assert received == b"[200]POST%b[200][200]POSTabc[200]POST%b[200]POSTd[200]GET" % (GET, large)
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -69,7 +69,7 @@ async def test_requests_do_not_depend_on_how_the_input_is_split(seed):
         b"\r\n\r\nPUT /a HTTP/1.1\r\nEmpty:\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
         b"4\r\n\r\n\r\n\r\nA\r\n0123456789\r\n0\r\nA: b\r\n\r\n" + POST + b"Content-Length: 2\r\n\r\nhi" + GET
     )
-    connection, rng, found = Connection(), random.Random(seed), []
+    connection, rng, received = Connection(), random.Random(seed), []
 
     async def read():
         for _ in range(3):
@@ -77,7 +77,7 @@ async def test_requests_do_not_depend_on_how_the_input_is_split(seed):
             await request.read_head(30)
             while part := await request.read():
                 body += part
-            found.append((request.method, request.target, request.authority, len(request.lines), body))
+            received.append((request.method, request.target, request.authority, len(request.lines), body))
 
     reading = asyncio.create_task(read())
     while data:
@@ -86,7 +86,7 @@ async def test_requests_do_not_depend_on_how_the_input_is_split(seed):
         data = data[size:]
         await asyncio.sleep(0)
     await asyncio.wait_for(reading, 10)
-    assert found == [
+    assert received == [
         ("PUT", b"/a", b"x", 3, b"\r\n\r\n0123456789"),
         ("POST", b"/", b"x", 2, b"hi"),
         ("GET", b"/", b"x", 1, b""),
@@ -141,8 +141,8 @@ async def test_uncommon_method_is_forwarded_with_its_body(method):
         writer.write(b"HTTP/1.0 200 OK\r\n\r\n" + request_line + await reader.readexactly(2))
 
     async with local_proxy(echo) as local:
-        found = await local.exchange(method + b" /a HTTP/1.0\r\nContent-Length: 2\r\n\r\nhi")
-    assert without_heads(found) == b"[200]" + method + b" /a HTTP/1.1hi"
+        received = await local.exchange(method + b" /a HTTP/1.0\r\nContent-Length: 2\r\n\r\nhi")
+    assert without_heads(received) == b"[200]" + method + b" /a HTTP/1.1hi"
 
 
 async def test_header_without_an_end_is_rejected_at_the_limit():
@@ -186,8 +186,8 @@ async def test_header_without_an_end_is_rejected_at_the_limit():
 )
 async def test_invalid_request_ends_the_connection_after_earlier_responses(request_bytes):
     async with local_proxy(name_responder("a")) as local:
-        found = without_heads(await local.exchange(GET + request_bytes + GET))
-    assert re.fullmatch(rb"\[200\]a\[400\]kvstore: .*\n", found)
+        received = without_heads(await local.exchange(GET + request_bytes + GET))
+    assert re.fullmatch(rb"\[200\]a\[400\]kvstore: .*\n", received)
 
 
 @pytest.mark.parametrize(
@@ -213,8 +213,8 @@ async def test_invalid_request_ends_the_connection_after_earlier_responses(reque
 async def test_end_of_a_response_and_reuse_of_its_connection(method, response, expected, connection_count):
     serve, writers = scripted(response, OK)
     async with local_proxy(serve) as local:
-        found = without_heads(await local.exchange(GET.replace(b"GET", method) + LAST))
-    assert (found, len(writers)) == (expected + b"[200]ok", connection_count)
+        received = without_heads(await local.exchange(GET.replace(b"GET", method) + LAST))
+    assert (received, len(writers)) == (expected + b"[200]ok", connection_count)
 
 
 async def test_data_on_an_idle_connection_closes_it():
@@ -262,12 +262,12 @@ async def test_interrupted_response_gets_no_last_chunk(response):
 
 
 async def test_http_1_0_client():
-    kept = b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
+    keep_alive = b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
     async with local_proxy(scripted(OK, OK, CHUNKED + b"2\r\nhi\r\n0\r\n\r\n")[0]) as local:
         assert without_heads(await local.exchange(b"GET / HTTP/1.0\r\n\r\n" * 2)) == b"[200]ok"
-        found = await local.exchange(kept * 3)
-    assert without_heads(found) == b"[200]ok[200]hi"
-    assert re.findall(rb"(?:Connection|Transfer-Encoding): (\S+)", found) == [b"keep-alive", b"close"]
+        received = await local.exchange(keep_alive * 3)
+    assert without_heads(received) == b"[200]ok[200]hi"
+    assert re.findall(rb"(?:Connection|Transfer-Encoding): (\S+)", received) == [b"keep-alive", b"close"]
 
 
 @pytest.mark.parametrize("framing", [b"Content-Length: 100000", b"Transfer-Encoding: chunked"])
@@ -284,11 +284,11 @@ async def test_early_response_closes_both_connections(framing):
         assert len(writers) == 2
 
 
-async def test_error_response_to_head_has_no_body_and_an_unread_body_is_no_request():
+async def test_error_response_to_head_has_no_body_and_an_unread_body_is_not_parsed_as_a_request():
     async with local_proxy() as local:
         unread = POST + b"Content-Length: %d\r\n\r\n%b" % (len(GET), GET)
-        found = without_heads(await local.exchange(GET.replace(b"GET", b"HEAD") + unread))
-    assert found == b"[503][503]kvstore: no instance of web is ready\n"
+        received = without_heads(await local.exchange(GET.replace(b"GET", b"HEAD") + unread))
+    assert received == b"[503][503]kvstore: no instance of web is ready\n"
 
 
 async def test_websocket_frames_that_arrive_with_the_handshake_are_forwarded():
@@ -300,5 +300,5 @@ async def test_websocket_frames_that_arrive_with_the_handshake_are_forwarded():
         writer.write(await reader.readexactly(3))
 
     async with local_proxy(serve) as local:
-        found = await local.exchange(GET[:-2] + upgrade + b"\x81\x01b")
-    assert without_heads(found) == b"[101]\x81\x01a\x81\x01b"
+        received = await local.exchange(GET[:-2] + upgrade + b"\x81\x01b")
+    assert without_heads(received) == b"[101]\x81\x01a\x81\x01b"

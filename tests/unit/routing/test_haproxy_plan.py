@@ -1,4 +1,4 @@
-"""Current state and desired set in, exact commands out; and the connection that they take to HAProxy."""
+"""The commands that take HAProxy from its current state to the desired servers, and the runtime API connection."""
 
 import asyncio
 from dataclasses import replace
@@ -34,27 +34,40 @@ def target(name, weight=100):
     return Target(name, name.removeprefix("kv:"), weight)
 
 
-def drains(name):
+def draining_target(name):
     return replace(target(name), is_draining=True)
 
 
-A_COMES, B_COMES = (
+ADD_A, ADD_B = (
     f"add server web/{name} {target(name).address} weight 100; enable server web/{name}" for name in (A, B)
 )
-A_GOES = f"disable server web/{A}; del server web/{A}"
+REMOVE_A = f"disable server web/{A}; del server web/{A}"
 SET_A, ENABLE_A = f"set server web/{A}", f"enable server web/{A}"
+# name: (current servers, desired targets, expected commands)
 CASES = {
     "nothing to do": ([server(A)], [target(A)], ""),
-    "first after a reload": ([server(PLACEHOLDER)], [target(A)], f"{A_COMES}; disable server web/kv:none"),
-    "first after a while without": ([server(PLACEHOLDER, False)], [target(A)], A_COMES),
-    "a replacement comes in before the old one goes": ([server(A)], [target(B)], f"{B_COMES}; {A_GOES}"),
-    "back before it was deleted": ([server(A, False, 7)], [target(A)], f"{SET_A} weight 100; {ENABLE_A}"),
-    "left half deleted by a crash": ([server(A, False)], [], f"del server web/{A}"),
-    "one drains": ([server(A)], [drains(A)], f"{SET_A} state drain"),
-    "it is draining": ([server(A, True, 100, True)], [drains(A)], ""),
-    "it drains no more": ([server(A, True, 100, True)], [target(A)], f"{SET_A} state ready"),
-    "one drains that is out already": ([server(A, False)], [drains(A)], ""),
-    "all out of the rotation before any is tidied up": (
+    "the first server after a reload disables the placeholder": (
+        [server(PLACEHOLDER)],
+        [target(A)],
+        f"{ADD_A}; disable server web/kv:none",
+    ),
+    "the first server after the placeholder was disabled": ([server(PLACEHOLDER, False)], [target(A)], ADD_A),
+    "a replacement is added before the old server is removed": (
+        [server(A)],
+        [target(B)],
+        f"{ADD_B}; {REMOVE_A}",
+    ),
+    "a server returns before it was deleted": (
+        [server(A, False, 7)],
+        [target(A)],
+        f"{SET_A} weight 100; {ENABLE_A}",
+    ),
+    "a crash left a server disabled but not deleted": ([server(A, False)], [], f"del server web/{A}"),
+    "a server starts draining": ([server(A)], [draining_target(A)], f"{SET_A} state drain"),
+    "a server is already draining": ([server(A, True, 100, True)], [draining_target(A)], ""),
+    "a server stops draining": ([server(A, True, 100, True)], [target(A)], f"{SET_A} state ready"),
+    "a disabled server is not drained": ([server(A, False)], [draining_target(A)], ""),
+    "all servers are disabled before any is deleted": (
         [server(A), server(B)],
         [],
         f"disable server web/{A}; disable server web/{B}; del server web/{A}; del server web/{B}",
@@ -62,29 +75,48 @@ CASES = {
 }
 
 
-K1, K2 = server("kv1", False, 1, at="kv:0.0.0.0:0"), server("kv2", False, 1, at="kv:0.0.0.0:0")
-SET_1 = "shutdown sessions server web/kv1; set server web/kv1 addr 10.0.0.1 port 80"
-OUT_1, OUT_2 = "disable server web/kv1", "disable server web/kv2"
+FREE_SLOT_1, FREE_SLOT_2 = (
+    server("kv1", False, 1, at="kv:0.0.0.0:0"),
+    server("kv2", False, 1, at="kv:0.0.0.0:0"),
+)
+ASSIGN_SLOT_1 = "shutdown sessions server web/kv1; set server web/kv1 addr 10.0.0.1 port 80"
+DISABLE_SLOT_1, DISABLE_SLOT_2 = "disable server web/kv1", "disable server web/kv2"
 SLOT_CASES = {
-    "a free slot first gets its address": ([K1, K2], [target(A)], SET_1),
-    "and is enabled when it has it": (
-        [server("kv1", False, 1, at=A), K2],
+    "a free slot first gets its address": ([FREE_SLOT_1, FREE_SLOT_2], [target(A)], ASSIGN_SLOT_1),
+    "a slot is enabled once it has its address": (
+        [server("kv1", False, 1, at=A), FREE_SLOT_2],
         [target(A)],
         "set server web/kv1 weight 100; enable server web/kv1",
     ),
-    "and then it is disabled, and stays": ([server("kv1", at=A), server("kv2", at=B)], [target(A)], OUT_2),
-    "when they run out servers are added": ([K1], [target(A), target(B)], f"{SET_1}; {B_COMES}"),
-    "not while connections are in use": ([server("kv1", at=A, used=1)], [target(B)], f"{B_COMES}; {OUT_1}"),
-    "one that has the address already is not given another": (
+    "an unwanted slot is disabled but not deleted": (
+        [server("kv1", at=A), server("kv2", at=B)],
+        [target(A)],
+        DISABLE_SLOT_2,
+    ),
+    "servers are added when the slots run out": (
+        [FREE_SLOT_1],
+        [target(A), target(B)],
+        f"{ASSIGN_SLOT_1}; {ADD_B}",
+    ),
+    "a slot is not reused while connections are in use": (
+        [server("kv1", at=A, used=1)],
+        [target(B)],
+        f"{ADD_B}; {DISABLE_SLOT_1}",
+    ),
+    "a slot that already has a wanted address keeps it": (
         [server("kv1", False, at=B), server("kv2", False, at="kv:10.0.0.3:80")],
         [target(A), target(B)],
-        f"{SET_1.replace('kv1', 'kv2')}; enable server web/kv1",
+        f"{ASSIGN_SLOT_1.replace('kv1', 'kv2')}; enable server web/kv1",
     ),
-    "of two with one address one stays": ([server("kv1", at=A), server(A)], [target(A)], A_GOES),
+    "of two servers with one address, the slot is kept": (
+        [server("kv1", at=A), server(A)],
+        [target(A)],
+        REMOVE_A,
+    ),
     "IPv6 without brackets": (
-        [K1],
+        [FREE_SLOT_1],
         [Target("kv:::1:81", "[::1]:81", 100)],
-        SET_1.replace("10.0.0.1 port 80", "::1 port 81"),
+        ASSIGN_SLOT_1.replace("10.0.0.1 port 80", "::1 port 81"),
     ),
 }
 
@@ -98,16 +130,20 @@ def test_plan(current, desired, expected):
 
 
 def test_unusable_slots_are_skipped():
-    commands = plan("web", {"kv1": K1}, {B: target(B)}, unusable={"kv1"})
-    assert "; ".join(commands) == B_COMES
+    commands = plan("web", {"kv1": FREE_SLOT_1}, {B: target(B)}, unusable={"kv1"})
+    assert "; ".join(commands) == ADD_B
 
 
 def test_slot_is_released_after_its_last_connection():
     slot = server("kv1", at=A)
-    late = replace(slot, is_enabled=False, used_connections=2)
-    for one, expected in [(slot, ["kv1"]), (late, ["kv1"]), (replace(slot, is_enabled=False), [])]:
-        assert unwanted({"kv1": one}, {}) == expected
-    assert plan("web", {"kv1": late}, {}, expired={"kv1"}) == ["shutdown sessions server web/kv1"]
+    still_in_use = replace(slot, is_enabled=False, used_connections=2)
+    for current, expected in [
+        (slot, ["kv1"]),
+        (still_in_use, ["kv1"]),
+        (replace(slot, is_enabled=False), []),
+    ]:
+        assert unwanted({"kv1": current}, {}) == expected
+    assert plan("web", {"kv1": still_in_use}, {}, expired={"kv1"}) == ["shutdown sessions server web/kv1"]
 
 
 def test_overdue_sessions_are_shut_down_before_deleting():
@@ -126,8 +162,9 @@ def test_server_state_is_parsed_by_column_name():
 
 
 def test_health_checks_follow_the_instance():
-    """`add server … check` leaves them off, and an agent can end a maintenance (HAProxy's runtime API reference, "add
-    server"): srv_check_state and srv_agent_state are 2, configured, without 4, enabled (include/haproxy/check-t.h)."""
+    """`add server … check` leaves the checks disabled, and an agent check can end maintenance mode (HAProxy's runtime
+    API reference, "add server"). In srv_check_state and srv_agent_state, bit 2 means configured and bit 4 means
+    enabled (include/haproxy/check-t.h)."""
     header = HEADER.replace("srv_port", "srv_port srv_check_state srv_agent_state")
     rows = f"3 web 1 {A} 10.0.0.1 2 0 100 1 80 2 18\n3 web 2 {B} 10.0.0.2 2 0 100 1 80 6 0\n"
     desired = {name: target(name) for name in (A, B)}
@@ -135,14 +172,15 @@ def test_health_checks_follow_the_instance():
     assert commands == [f"enable health web/{A}", f"enable agent web/{A}"]
     rows = f"3 web 1 {A} 10.0.0.1 2 0 100 1 80 6 22\n"
     commands = plan("web", parse_state(header + rows), {})
-    assert "; ".join(commands) == f"disable agent web/{A}; {A_GOES}"
+    assert "; ".join(commands) == f"disable agent web/{A}; {REMOVE_A}"
 
 
 def test_slot_names():
     rows = "".join(f"3 web 1 {name} 10.0.0.1 0 5 1 1 80\n" for name in ("kv1", "kv12", "kvx", "kv", "slot1"))
     assert parse_state(HEADER + rows) == {name: server(name, False, 1, at=A) for name in ("kv1", "kv12")}
     assert list(parse_state(HEADER + rows, "slot")) == ["slot1"]
-    started = "3 web 1 kv1 10.0.0.1 2 4 1 1 80\n"  # 4: `disabled` in the configuration, which stays for ever
+    # 4: `disabled` in the configuration; this flag is never cleared.
+    started = "3 web 1 kv1 10.0.0.1 2 4 1 1 80\n"
     assert parse_state(HEADER + started)["kv1"].is_enabled
 
 
@@ -168,8 +206,8 @@ def instance(name, address, weight=100):
 
 def test_instances_with_one_address_share_a_server():
     both = [instance("a", "10.0.0.1:80", 200), instance("b", "10.0.0.1:80")]
-    found = targets([*both, instance("c", "[::1]:81")])
-    assert list(found.values()) == [Target(A, "10.0.0.1:80", 256), Target("kv:::1:81", "[::1]:81", 100)]
+    by_name = targets([*both, instance("c", "[::1]:81")])
+    assert list(by_name.values()) == [Target(A, "10.0.0.1:80", 256), Target("kv:::1:81", "[::1]:81", 100)]
 
 
 def test_shared_server_drains_when_all_its_instances_do():
@@ -193,11 +231,11 @@ BY = "by 'stats socket command'"
         ("enable server web/x", "", None),
         ("enable server web/x", "No such\n server.\n", "No such server."),
         ("disable server web/x", IN_USE, IN_USE),
-        ("disable server web/x", "No such server.", None),  # another router was quicker
+        ("disable server web/x", "No such server.", None),  # another router removed it first
         ("add server web/x 1.2.3.4:80", "Already exists a server with the same name in backend.", None),
         (SET, f"{IP_CHANGED}, {PORT_CHANGED} {BY}", None),
         (SET, f"no need to change the addr, {PORT_CHANGED} {BY}", None),
-        *((SET, said, None) for said in (f"{IP_CHANGED} {BY}", f"{PORT_CHANGED} {BY}", "nothing changed")),
+        *((SET, text, None) for text in (f"{IP_CHANGED} {BY}", f"{PORT_CHANGED} {BY}", "nothing changed")),
         (SET, "Invalid addr format.", "Invalid addr format."),
         ("add server web/x", "Permission denied", "Permission denied (the stats socket needs `level admin`)"),
     ],
@@ -207,7 +245,7 @@ def test_responses_that_mean_refused(command, answer, expected):
 
 
 async def haproxy_2_4(reader, writer):
-    """Adds servers only on connections where experiments are allowed (its management guide, "add server")."""
+    """Acts as HAProxy 2.4, which adds servers only in experimental mode (its management guide, "add server")."""
     is_experimental, end = False, "\n"
     while (command := (await reader.readline()).decode().strip()) not in ("", "quit"):
         answer = ""

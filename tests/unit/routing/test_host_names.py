@@ -1,4 +1,5 @@
-"""Host names in, IP addresses out; a name server that is slow, or says something else each time, disturbs nobody."""
+"""Resolving the host names of instances. A slow name server, or one that reorders its answers, does not disturb
+routing."""
 
 import asyncio
 import threading
@@ -12,33 +13,34 @@ from tools.launcher.waiting import until
 
 
 class Proxy:
-    """Notes the addresses it is told."""
+    """Records the addresses of each update."""
 
     def __init__(self):
-        self.told = []
-        self._news = asyncio.Event()
+        self.updates = []
+        self._changed = asyncio.Event()
 
     def update(self, instances):
-        self.told.append([one.address for one in instances])
-        self._news.set()
+        self.updates.append([instance.address for instance in instances])
+        self._changed.set()
 
-    async def has(self, *addresses):
+    async def wait_for(self, *addresses):
         async with asyncio.timeout(10):
-            while self.told[-1:] != [list(addresses)]:
-                self._news.clear()
-                await self._news.wait()
+            while self.updates[-1:] != [list(addresses)]:
+                self._changed.clear()
+                await self._changed.wait()
 
 
 class NameServer:
-    """names: host to IPs. A host that is not there does not exist; silent ones are not answered for until released."""
+    """A fake resolver. `names` maps hosts to IP addresses, and other hosts do not exist. A lookup of the host
+    "silent" blocks until `released` is set."""
 
     def __init__(self, **names):
         self.names = names
-        self.asked = []
+        self.lookups = []
         self.released = threading.Event()
 
     def __call__(self, host):
-        self.asked.append(host)
+        self.lookups.append(host)
         if host == "silent":
             self.released.wait(10)
         if host not in self.names:
@@ -46,7 +48,7 @@ class NameServer:
         return self.names[host]
 
 
-def at(*addresses):
+def instances_at(*addresses):
     return [Instance(service="web", id=address.strip("["), address=address) for address in addresses]
 
 
@@ -60,7 +62,7 @@ def at(*addresses):
         ("web.example:80", ""),
     ],
 )
-def test_addresses_are_written_in_one_way(address, expected):
+def test_addresses_are_normalized(address, expected):
     assert numeric(address) == expected
 
 
@@ -68,11 +70,11 @@ async def test_unresolvable_name_does_not_delay_others(caplog):
     proxy, name_server = Proxy(), NameServer(known=["10.0.0.9"], silent=["10.0.0.8"])
     update = with_ip_addresses(proxy.update, name_server)
     update([])
-    update(at("10.0.0.1:80", "known:80", "silent:80", "unknown:80"))
-    assert proxy.told == [[], ["10.0.0.1:80"]]
-    await proxy.has("10.0.0.1:80", "10.0.0.9:80")
+    update(instances_at("10.0.0.1:80", "known:80", "silent:80", "unknown:80"))
+    assert proxy.updates == [[], ["10.0.0.1:80"]]
+    await proxy.wait_for("10.0.0.1:80", "10.0.0.9:80")
     name_server.released.set()
-    await proxy.has("10.0.0.1:80", "10.0.0.9:80", "10.0.0.8:80")
+    await proxy.wait_for("10.0.0.1:80", "10.0.0.9:80", "10.0.0.8:80")
     (line,) = [record.getMessage() for record in caplog.records if "unknown" in record.getMessage()]
     assert (
         line == "unknown cannot be resolved: Name or service not known; not routing to it until it resolves"
@@ -83,12 +85,13 @@ async def test_proxy_is_not_updated_before_names_are_resolved(monkeypatch):
     monkeypatch.setattr(host_names, "LOOKUP_TIMEOUT_S", 0.05)
     proxy, name_server = Proxy(), NameServer(known=["10.0.0.9"])
     update = with_ip_addresses(proxy.update, name_server)
-    update(at("10.0.0.1:80", "known:80"))  # a router that starts again: its proxy has both
-    assert proxy.told == []
-    await proxy.has("10.0.0.1:80", "10.0.0.9:80")
-    update(at("silent:80"))  # a replacement that nobody can reach yet
-    assert len(proxy.told) == 1
-    await proxy.has()
+    # As after a router's restart, when its proxy already has both.
+    update(instances_at("10.0.0.1:80", "known:80"))
+    assert proxy.updates == []
+    await proxy.wait_for("10.0.0.1:80", "10.0.0.9:80")
+    update(instances_at("silent:80"))  # the replacement's name is not resolved yet
+    assert len(proxy.updates) == 1
+    await proxy.wait_for()
     name_server.released.set()
 
 
@@ -99,15 +102,15 @@ async def test_first_reachable_address_is_used(monkeypatch):
     name_server = NameServer(several=["127.0.0.2", "127.0.0.3"], nobody=["127.0.0.2", "127.0.0.4"])
     proxy = Proxy()
     update = with_ip_addresses(proxy.update, name_server)
-    update(at(f"several:{port}", f"nobody:{port}"))
-    await proxy.has(f"127.0.0.3:{port}", f"127.0.0.2:{port}")
+    update(instances_at(f"several:{port}", f"nobody:{port}"))
+    await proxy.wait_for(f"127.0.0.3:{port}", f"127.0.0.2:{port}")
     for ips in name_server.names.values():
         ips.reverse()
-    count = len(name_server.asked)
-    await until(lambda: len(name_server.asked) >= count + 6)
-    assert len(proxy.told) == 1
+    count = len(name_server.lookups)
+    await until(lambda: len(name_server.lookups) >= count + 6)
+    assert len(proxy.updates) == 1
     name_server.names["nobody"] = ["127.0.0.4"]
-    await proxy.has(f"127.0.0.3:{port}", f"127.0.0.4:{port}")
+    await proxy.wait_for(f"127.0.0.3:{port}", f"127.0.0.4:{port}")
     update([])
     server.close()
 
@@ -119,5 +122,5 @@ def test_localhost_is_found_with_ipv4_first():
 async def test_a_name_without_addresses_blocks_nothing():
     proxy = Proxy()
     update = with_ip_addresses(proxy.update, NameServer(empty=[]))
-    update(at("10.0.0.1:80", "empty:80"))
-    await proxy.has("10.0.0.1:80")
+    update(instances_at("10.0.0.1:80", "empty:80"))
+    await proxy.wait_for("10.0.0.1:80")

@@ -11,7 +11,7 @@ ROUTES = [parse_route(host + path) for host in ("x.test", "*.test") for path in 
 
 
 def tables():
-    """Yields pairs of random tables."""
+    """Returns pairs of random route tables."""
     rng = random.Random(1)
 
     def table():
@@ -29,9 +29,9 @@ def test_a_request_goes_to_its_old_or_new_service_after_every_haproxy_command():
                 del entries[key]
             else:
                 entries[key] = value[0]
-            now = RouteTable(Claim(service, parse_route(key), 1) for key, service in entries.items())
+            current = RouteTable(Claim(service, parse_route(key), 1) for key, service in entries.items())
             for path in PATHS:
-                assert now.match("x.test", path) in (old.match("x.test", path), new.match("x.test", path))
+                assert current.match("x.test", path) in (old.match("x.test", path), new.match("x.test", path))
         assert entries == {f"{route}/": service for route, service in new.owners.items()}
 
 

@@ -13,12 +13,13 @@ from tests.support.depth import scaled
 TAGS = ("v1", "v2", "v3")
 
 
-def instance(name, tag, **more):
-    return Instance("web", name, "10.0.0.1:80", tags=(tag,), **more)
+def instance(name, tag, **fields):
+    return Instance("web", name, "10.0.0.1:80", tags=(tag,), **fields)
 
 
 def routed(instances, share):
-    return {one.id for one in weighted(instances, share) if one.is_ready and one.weight}
+    """Returns the IDs of the instances that receive traffic under this split."""
+    return {member.id for member in weighted(instances, share) if member.is_ready and member.weight}
 
 
 def test_no_sequence_of_shifts_silently_returns_traffic_to_a_version():
@@ -28,21 +29,25 @@ def test_no_sequence_of_shifts_silently_returns_traffic_to_a_version():
         for _ in range(8):
             instances = [
                 instance(
-                    f"i{at}",
+                    f"i{number}",
                     random.choice(TAGS),
                     state=random.choice([State.READY, State.READY, State.FAILED]),
                 )
-                for at in range(random.randrange(6))
+                for number in range(random.randrange(6))
             ]
             after = random.choice([None, *(Share(tag, p) for tag in (*TAGS, "V2") for p in (0, 10, 100))])
             warnings = shift_warnings(instances, before, after)
-            recovered = [replace(one, state=State.READY) for one in instances]
-            back = {
-                name for each in (instances, recovered) for name in routed(each, after) - routed(each, before)
+            recovered = [replace(member, state=State.READY) for member in instances]
+            returned = {
+                name
+                for group in (instances, recovered)
+                for name in routed(group, after) - routed(group, before)
             }
-            expected = {one.tags[0] for one in instances if one.id in back} - {after and after.tag}
+            expected = {member.tags[0] for member in instances if member.id in returned} - {
+                after and after.tag
+            }
             assert {line.split()[2] for line in warnings if "were excluded" in line} == expected, seed
-            is_unknown = after is not None and all(after.tag not in one.tags for one in instances)
+            is_unknown = after is not None and all(after.tag not in member.tags for member in instances)
             assert any("no instance has the tag" in line for line in warnings) == is_unknown, seed
             warned, before = warned + len(expected), after
     assert warned
@@ -58,7 +63,10 @@ def test_a_rollback_without_another_ready_version_is_reported():
 def test_a_version_with_no_share_serves_only_when_the_others_cannot():
     for seed in range(scaled(100)):
         random = Random(seed)
-        new = [instance(f"new{at}", "v2", zone=random.choice("ab")) for at in range(random.randrange(1, 4))]
+        new = [
+            instance(f"new{number}", "v2", zone=random.choice("ab"))
+            for number in range(random.randrange(1, 4))
+        ]
         instances = [*new, instance("old", "v1", zone="a"), instance("off", "v1", weight=0)]
         balancer = LoadBalancer(
             Candidate, EjectionPolicy(), random.choice(list(Algorithm)), random.choice(["", "a"])
@@ -67,11 +75,11 @@ def test_a_version_with_no_share_serves_only_when_the_others_cannot():
         tried = []
         while (picked := balancer.pick(0, tried)) is not None:
             tried.append(picked.instance.id)
-        assert sorted(tried[:-1]) == [one.id for one in new] and tried[-1] == "old"
-        for one in new * 10:  # error responses are no reason to override the split
-            balancer.record_failure(one.id, 0, is_connected=True)
-        for one in new:
+        assert sorted(tried[:-1]) == [member.id for member in new] and tried[-1] == "old"
+        for member in new * 10:  # error responses are no reason to override the split
+            balancer.record_failure(member.id, 0, is_connected=True)
+        for member in new:
             assert balancer.pick(0).instance.id.startswith("new"), seed
-            balancer.record_failure(one.id, 0, is_connected=False)
+            balancer.record_failure(member.id, 0, is_connected=False)
         assert {balancer.pick(0).instance.id for _ in range(5)} == {"old"}, seed
         assert balancer.pick(60).instance.id.startswith("new"), seed

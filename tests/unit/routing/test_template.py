@@ -1,4 +1,4 @@
-"""From the instances to a proxy's configuration: a file made from a template, and Caddy's list of upstreams."""
+"""Proxy configuration from instances: a file rendered from a template, and Caddy's list of upstreams."""
 
 import asyncio
 import contextlib
@@ -42,9 +42,9 @@ async def updating(output, *instances, text="{{ instances | length }}", reload="
 async def test_symbolic_link_and_file_mode_are_kept(tmp_path):
     file, link = tmp_path / "file", tmp_path / "link"
     file.write_text("old")
-    mine = os.getegid()
-    others = [1] if os.geteuid() == 0 else [group for group in os.getgroups() if group != mine]
-    group = next(iter(others), mine)
+    own_group = os.getegid()
+    others = [1] if os.geteuid() == 0 else [group for group in os.getgroups() if group != own_group]
+    group = next(iter(others), own_group)
     os.chown(file, -1, group)
     file.chmod(0o640)
     link.symlink_to("file")
@@ -55,7 +55,7 @@ async def test_symbolic_link_and_file_mode_are_kept(tmp_path):
 
 
 async def test_mounted_file_is_written_in_place(tmp_path, monkeypatch):
-    """rename(2): EBUSY for a mount point, as `docker run -v ./web.conf:/etc/nginx/conf.d/web.conf` makes one."""
+    """rename(2) fails with EBUSY for a mount point, such as a file mounted with `docker run -v`."""
 
     def refuse(*_):
         raise OSError(errno.EBUSY, "Device or resource busy")
@@ -67,7 +67,7 @@ async def test_mounted_file_is_written_in_place(tmp_path, monkeypatch):
     async with updating(output):
         await until(lambda: output.read_text() == "0")
     assert output.stat().st_ino == inode
-    assert sorted(each.name for each in tmp_path.iterdir()) == ["file", "template"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["file", "template"]
 
 
 async def test_only_a_missing_file_is_written_before_the_store_answers(tmp_path):
@@ -80,11 +80,11 @@ async def test_only_a_missing_file_is_written_before_the_store_answers(tmp_path)
 
 
 async def test_proxy_is_reloaded_at_the_start(tmp_path):
-    """It may not have been when the file was written: the command failed, or this process was killed before it."""
-    output, told = tmp_path / "file", tmp_path / "told"
+    """The file may be current although the proxy never loaded it, if the reload failed or this process was killed."""
+    output, reloaded = tmp_path / "file", tmp_path / "told"
     output.write_text("0")
-    async with updating(output, reload=f"touch {told}"):
-        await until(told.exists)
+    async with updating(output, reload=f"touch {reloaded}"):
+        await until(reloaded.exists)
 
 
 async def test_a_reload_may_leave_a_program_in_the_background(tmp_path):
@@ -143,13 +143,13 @@ async def test_a_run_after_one_that_failed_writes_the_last_set(tmp_path, monkeyp
     running.cancel()
 
 
-def one(address, weight=100, state=State.READY):
+def instance_at(address, weight=100, state=State.READY):
     return Instance(service="web", id=address.replace(":", "-"), address=address, weight=weight, state=state)
 
 
-A, B = one("10.0.0.1:80"), one("10.0.0.2:80")
+A, B = instance_at("10.0.0.1:80"), instance_at("10.0.0.2:80")
 DIAL_A, DIAL_B = {"dial": "10.0.0.1:80"}, {"dial": "10.0.0.2:80"}
-KNOWN_B = {"dial": "10.0.0.2:80", "max_requests": 7}
+CONFIGURED_B = {"dial": "10.0.0.2:80", "max_requests": 7}
 
 
 @pytest.mark.parametrize(
@@ -158,11 +158,15 @@ KNOWN_B = {"dial": "10.0.0.2:80", "max_requests": 7}
         ([], [], []),
         ([], [B, A], [DIAL_A, DIAL_B]),
         ([DIAL_B, DIAL_A], [A, B], [DIAL_B, DIAL_A]),
-        ([KNOWN_B, DIAL_A], [B], [KNOWN_B]),
-        ([KNOWN_B, KNOWN_B], [A, B], [KNOWN_B, DIAL_A]),
+        ([CONFIGURED_B, DIAL_A], [B], [CONFIGURED_B]),
+        ([CONFIGURED_B, CONFIGURED_B], [A, B], [CONFIGURED_B, DIAL_A]),
         (["nonsense", {"max_requests": 1}, None], [A], [DIAL_A]),
-        ([DIAL_A], [one("10.0.0.1:80", state=State.DRAINING), one("10.0.0.2:80", weight=0)], []),
-        ([], [A, one("10.0.0.1:80")], [DIAL_A]),
+        (
+            [DIAL_A],
+            [instance_at("10.0.0.1:80", state=State.DRAINING), instance_at("10.0.0.2:80", weight=0)],
+            [],
+        ),
+        ([], [A, instance_at("10.0.0.1:80")], [DIAL_A]),
     ],
 )
 def test_remaining_instances_keep_their_positions(current, instances, expected):
@@ -170,19 +174,19 @@ def test_remaining_instances_keep_their_positions(current, instances, expected):
     assert updated_upstreams(expected, instances) == expected
 
 
-async def test_lookups_begin_with_the_set_that_came_while_caddy_was_asked(monkeypatch):
+async def test_lookups_start_with_instances_that_arrived_during_the_request_to_caddy(monkeypatch):
     class Lookups(caddy_lookups.CaddyLookups):
         async def listen(self, source):
-            answered.append(self._instances)
+            at_listen.append(self._instances)
 
     async def answer(method, url):
         directory.services["web"] = [A]
         updater.update(directory, {"web"})
         return {"handler": "reverse_proxy", "dynamic_upstreams": {"source": "srv"}}
 
-    answered, directory = [], Directory(is_restricted=True)
+    at_listen, directory = [], Directory(is_restricted=True)
     monkeypatch.setattr(caddy_lookups, "CaddyLookups", Lookups)
     updater = CaddyUpdater("web", "http://127.0.0.1:1", "name")
     monkeypatch.setattr(updater, "_request", answer)
     await updater.converge(directory)
-    assert answered == [[A]]
+    assert at_listen == [[A]]

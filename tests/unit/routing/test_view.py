@@ -1,4 +1,4 @@
-"""The view, step by step, with literal times and revisions."""
+"""A router's view of the instances, tested step by step with explicit times and revisions."""
 
 import pytest
 
@@ -40,45 +40,49 @@ def expired(now):
     return lambda view: view.expire(now)
 
 
-def shown(view):
-    """Who is served, those that drain in brackets, and when something expires."""
-    names = [one.id if one.is_ready else f"({one.id})" for one in view.serving()]
+def describe(view):
+    """Describes the view: the served instances (draining ones in parentheses), and the time of the next expiry."""
+    names = [instance.id if instance.is_ready else f"({instance.id})" for instance in view.serving()]
     return " ".join([*names, *([f"until {view.next_deadline:g}"] if view.next_deadline else [])])
 
 
 BROKEN = Item(put("a").key, b"{")
-# What is listed at revision 5, and then steps, each with what is shown after it.
+# name: (instances listed at revision 5, (step, expected description after the step), ...)
 CASES = {
     "events after a list": (
         "ba",
         (applied(7, 1, put("c"), gone("a"), put("d", State.DRAINING), put("e", State.STARTING)), "b c (d)"),
     ),
-    "a batch that is repeated": ("a", (applied(5, 1, gone("a")), "a")),
-    "a later list": ("abc", (listed(2, 1, put("b"), put("d")), "b d")),
-    "a value that cannot be read": ("ab", (applied(6, 1, BROKEN), "b"), (applied(7, 2, put("a")), "a b")),
-    "all but one go, and then that": (
+    "a repeated batch is ignored": ("a", (applied(5, 1, gone("a")), "a")),
+    "a new list replaces the instances": ("abc", (listed(2, 1, put("b"), put("d")), "b d")),
+    "an invalid value removes the instance": (
+        "ab",
+        (applied(6, 1, BROKEN), "b"),
+        (applied(7, 2, put("a")), "a b"),
+    ),
+    "the last instance is removed after the others": (
         "abc",
         (applied(6, 1, gone("a"), gone("b")), "c"),
         (applied(7, 1, gone("c")), ""),
     ),
-    "all vanish together, and are kept": (
+    "instances that all vanish together are kept": (
         "ab",
         (applied(6, 1, gone("a"), gone("b")), "a b until 11"),
         (expired(10.9), "a b until 11"),
         (expired(11), ""),
     ),
-    "one of those returns, and goes": (
+    "a kept instance returns and is removed again": (
         "abc",
         (applied(6, 1, gone("a"), gone("b"), gone("c")), "a b c until 11"),
         (applied(7, 2, put("b")), "a b c until 11"),
         (applied(8, 3, gone("b")), "a c until 11"),
     ),
-    "a list after a lost watch lacks them": (
+    "instances that are missing from a list after a lost watch are kept": (
         "ab",
         (listed(90, 1), "a b until 11"),
         (listed(95, 2, put("c")), "a b c until 11"),
     ),
-    "they say that they are not ready": (
+    "instances that report being unready are not kept": (
         "ab",
         (applied(6, 1, put("a", State.DRAINING), put("b", State.FAILED)), "(a)"),
     ),
@@ -90,18 +94,18 @@ CASES = {
         (expired(2), "b until 2.5"),
         (expired(2.5), "a b"),
     ),
-    "the store refuses what it hinted at": (
+    "the store rejects a hinted change": (
         "a",
         (hinted(5, 1, put("b")), "a b until 2"),
         (refused("b"), "a"),
     ),
-    "a hint comes after its events": (
+    "a hint that arrives after its events is ignored": (
         "a",
         (applied(6, 1, put("b")), "a b"),
         (applied(7, 1.1, gone("b")), "a"),
         (hinted(5, 1.2, put("b")), "a"),
     ),
-    "an event from before a hint": (
+    "an event from before a hint does not end the hint": (
         "a",
         (hinted(7, 1, put("b")), "a b until 2"),
         (applied(7, 1.1, put("b", State.STARTING)), "a b until 2"),
@@ -112,18 +116,18 @@ CASES = {
         (listed(6, 1.1, put("a")), "a b until 2"),
         (listed(7, 1.2, put("a")), "a"),
     ),
-    "a hint of one that is drained": (
+    "a hinted instance is drained": (
         "a",
         (applied(6, 1, drain("b")), "a"),
         (hinted(6, 1.1, put("b")), "a (b) until 2.1"),
     ),
-    "who asked to be withdrawn is not kept": (
+    "instances that withdrew themselves are not kept": (
         "ab",
         (hinted(5, 1, gone("a")), "b until 2"),
         (hinted(5, 1, gone("b")), "until 2"),
         (applied(6, 1.1, gone("a"), gone("b")), ""),
     ),
-    "a hint that cannot be read": ("a", (hinted(5, 1, BROKEN), "a")),
+    "an invalid hint is ignored": ("a", (hinted(5, 1, BROKEN), "a")),
 }
 
 
@@ -133,11 +137,11 @@ def test_instances_after_each_step(names, steps):
     view.load(map(put, names), 5, 0)
     for step, expected in steps:
         step(view)
-        assert shown(view) == expected
+        assert describe(view) == expected
 
 
 def test_keep_empty_can_be_disabled():
     view = View(keep_s=0)
     view.load([put("a"), put("b")], 5, 0)
     view.apply([gone("a"), gone("b")], 6, 1)
-    assert shown(view) == ""
+    assert describe(view) == ""

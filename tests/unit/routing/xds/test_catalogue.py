@@ -16,14 +16,14 @@ from kvstore.shared.instance import Instance, State
 from tests.support.routing.directories import set_instances
 
 
-def one(address, weight=100, *, name="", **fields):
+def instance(address, weight=100, *, name="", **fields):
     name = name or address.strip("[").replace("]", "")
     return Instance(service="web", id=name, address=address, weight=weight, **fields)
 
 
 def priorities(snapshot):
     message = endpoint_pb2.ClusterLoadAssignment.FromString(snapshot[Kind.ENDPOINTS]["web"].body)
-    return {place.locality.zone: place.priority for place in message.endpoints}
+    return {locality.locality.zone: locality.priority for locality in message.endpoints}
 
 
 def is_http2(snapshot):
@@ -42,11 +42,13 @@ def test_change_affects_only_its_service():
     catalogue = Catalogue(["web", "api"], [EnvoyListener("web", "0.0.0.0", 80)])
 
     def resources():
-        return {(kind, name): found for kind in Kind for name, found in catalogue.snapshot()[kind].items()}
+        return {
+            (kind, name): resource for kind in Kind for name, resource in catalogue.snapshot()[kind].items()
+        }
 
     set_instances(catalogue, [])
     before = resources()
-    set_instances(catalogue, [one("10.0.0.1:80")])
+    set_instances(catalogue, [instance("10.0.0.1:80")])
     after = resources()
     assert b"10.0.0.1" in after[Kind.ENDPOINTS, "web"].body
     assert after == {**before, (Kind.ENDPOINTS, "web"): after[Kind.ENDPOINTS, "web"]}
@@ -56,7 +58,7 @@ def test_grpc_and_envoy_listeners():
     catalogue = Catalogue(["web"], [EnvoyListener("web", "::", 80)])
     set_instances(catalogue, [])
     listeners = catalogue.snapshot()[Kind.LISTENER]
-    assert {name: found.is_named_only for name, found in listeners.items()} == {
+    assert {name: resource.is_named_only for name, resource in listeners.items()} == {
         "web": True,
         "web@[::]:80": False,
     }
@@ -70,7 +72,9 @@ def test_grpc_and_envoy_listeners():
 )
 def test_http2_if_all_instances_support_it(protocols, expected):
     catalogue = Catalogue(["web"])
-    instances = [one(f"10.0.0.{at}:80", protocol=protocol) for at, protocol in enumerate(protocols)]
+    instances = [
+        instance(f"10.0.0.{number}:80", protocol=protocol) for number, protocol in enumerate(protocols)
+    ]
     set_instances(catalogue, instances)
     assert is_http2(catalogue.snapshot()) is expected
     set_instances(catalogue, [])  # without instances, the protocol stays as it was
@@ -78,7 +82,7 @@ def test_http2_if_all_instances_support_it(protocols, expected):
 
 
 def test_snapshot_of_each_zone():
-    instances = [one("10.0.0.1:80", zone="a"), one("10.0.0.2:80", zone="b")]
+    instances = [instance("10.0.0.1:80", zone="a"), instance("10.0.0.2:80", zone="b")]
     for prefers in (False, True):
         catalogue = Catalogue(["web"], prefers_zone=prefers)
         set_instances(catalogue, instances)
@@ -125,63 +129,64 @@ def test_envoy_defaults_that_are_changed():
         listener = listener_pb2.Listener.FromString(snapshot[Kind.LISTENER][f"web@[::]:{port}"].body)
         listener.filter_chains[0].filters[0].typed_config.Unpack(settings)
     assert proxy.HasField("idle_timeout")
-    # RFC 1945 has no Host header; Envoy refuses both unless it is told otherwise.
+    # HTTP/1.0 (RFC 1945) has no Host header. By default, Envoy rejects both HTTP/1.0 and a missing host.
     assert manager.http_protocol_options.accept_http_10
     assert manager.http_protocol_options.default_host_for_http_10 == "web"
 
 
-def drains(address, weight=100, **fields):
-    return one(address, weight, state=State.DRAINING, **fields)
+def draining(address, weight=100, **fields):
+    return instance(address, weight, state=State.DRAINING, **fields)
 
 
 A, B, C = "10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"
 
-# Localities as PRIORITY/ZONE/SUB_ZONE=WEIGHT, and their endpoints as ADDRESS*WEIGHT, with draining ones in brackets.
+# name: (instances, client's zone, expected localities). A locality is written PRIORITY/ZONE/SUB_ZONE=WEIGHT, followed
+# by its endpoints as ADDRESS*WEIGHT, with draining endpoints in parentheses.
 CASES = {
-    "two alike": ([one(B), one(A)], "", [f"0//=200 {A}*100 {B}*100"]),
-    "other weights are localities of their own": (
-        [one(A, 50), one(B), one(C, 50)],
+    "equal weights share a locality": ([instance(B), instance(A)], "", [f"0//=200 {A}*100 {B}*100"]),
+    "other weights get separate localities": (
+        [instance(A, 50), instance(B), instance(C, 50)],
         "",
         [f"0//=100 {B}*100", f"0//weight-50=100 {A}*50 {C}*50"],
     ),
-    "who drains, or weighs nothing, is there": (
-        [one(A), drains(B, 7), one(C, 0)],
+    "draining and zero-weight instances are listed as draining": (
+        [instance(A), draining(B, 7), instance(C, 0)],
         "",
         [f"0//=100 {A}*100 ({B}*1) ({C}*1)"],
     ),
-    "one address, twice: one endpoint with both weights": (
-        [one(A, 30, name="x"), one(A, 40, name="y")],
+    "instances with one address become one endpoint with the sum of the weights": (
+        [instance(A, 30, name="x"), instance(A, 40, name="y")],
         "",
         [f"0//weight-70=70 {A}*70"],
     ),
-    "IPv6": ([one("[2001:db8::1]:80")], "", ["0//=100 2001:db8::1:80*100"]),
-    "my zone first": (
-        [one(A, zone="a"), one(B, zone="b"), one(C)],
+    "IPv6": ([instance("[2001:db8::1]:80")], "", ["0//=100 2001:db8::1:80*100"]),
+    "the client's zone has priority": (
+        [instance(A, zone="a"), instance(B, zone="b"), instance(C)],
         "b",
         [f"0/b/=100 {B}*100", f"1//=100 {C}*100", f"1/a/=100 {A}*100"],
     ),
-    "in my zone only one that drains, though a locality weighs something": (
-        [one(A, zone="a"), drains(B, zone="b")],
+    "a zone with only a draining instance has no priority and weight 1": (
+        [instance(A, zone="a"), draining(B, zone="b")],
         "b",
         [f"0/a/=100 {A}*100", f"0/b/=1 ({B}*1)"],
     ),
 }
 
 
-@pytest.mark.parametrize(("instances", "near", "expected"), CASES.values(), ids=CASES.keys())
-def test_assignment(instances, near, expected):
-    body = assignment("web", endpoints(instances), near)
+@pytest.mark.parametrize(("instances", "zone", "expected"), CASES.values(), ids=CASES.keys())
+def test_assignment(instances, zone, expected):
+    body = assignment("web", endpoints(instances), zone)
     message = endpoint_pb2.ClusterLoadAssignment.FromString(body)
     assert message.cluster_name == "web"
-    assert [_told(locality) for locality in message.endpoints] == expected
+    assert [_describe(locality) for locality in message.endpoints] == expected
 
 
-def _told(locality):
+def _describe(locality):
     words = []
-    for each in locality.lb_endpoints:
-        where = each.endpoint.address.socket_address
-        text = f"{where.address}:{where.port_value}*{each.load_balancing_weight.value}"
-        assert each.health_status in (HEALTHY, DRAINING)
-        words.append(text if each.health_status == HEALTHY else f"({text})")
+    for endpoint in locality.lb_endpoints:
+        address = endpoint.endpoint.address.socket_address
+        text = f"{address.address}:{address.port_value}*{endpoint.load_balancing_weight.value}"
+        assert endpoint.health_status in (HEALTHY, DRAINING)
+        words.append(text if endpoint.health_status == HEALTHY else f"({text})")
     place = f"{locality.priority}/{locality.locality.zone}/{locality.locality.sub_zone}"
     return " ".join([f"{place}={locality.load_balancing_weight.value}", *words])

@@ -1,12 +1,14 @@
-"""Both variants of xDS. Each script lists requests, changes and the expected replies:
+"""The state-of-the-world and incremental variants of xDS. Each script lists requests, changes and expected replies.
 
-have c:web=1 e:web=1    sets the snapshot: kind:name=version; (l:web=1) is sent only to clients that ask for it
+have c:web=1 e:web=1    sets the snapshot, as KIND:NAME=VERSION; (l:web=1) is sent only if requested by name
 have nothing            there is no snapshot yet
 at 3.5                  sets the time in seconds
-> c web *               a request: kind and names. #1: it answers reply 1; !text: and rejects it;
-                        -name: unsubscribes; ~name=1: the version known from an earlier stream
+> c web *               a request, with its kind and names; #1 responds to reply 1, and !text rejects that reply;
+                        -name unsubscribes; ~name=1 is the version known from an earlier stream
 < 1 c web=1 -api        a reply: nonce, kind, resources, removed names
 refused c web: text     how a rejected reply is reported
+
+The kinds are c (cluster), e (endpoints), l (listener) and r (route).
 """
 
 import pytest
@@ -46,12 +48,12 @@ def play(stream, script):
 
 
 def parse_snapshot(text):
-    found = {kind: {} for kind in Kind}
+    snapshot = {kind: {} for kind in Kind}
     for word in text.split():
         letter, _, rest = word.strip("()").partition(":")
         name, _, version = rest.partition("=")
-        found[KINDS[letter]][name] = Resource(name, version, f"{name}={version}".encode(), word[0] == "(")
-    return found
+        snapshot[KINDS[letter]][name] = Resource(name, version, f"{name}={version}".encode(), word[0] == "(")
+    return snapshot
 
 
 def parse_request(variant, text):
@@ -72,13 +74,13 @@ def parse_request(variant, text):
 
 
 def reply_text(reply):
-    bodies = [getattr(one, "resource", one).value.decode() for one in reply.resources]
+    bodies = [getattr(resource, "resource", resource).value.decode() for resource in reply.resources]
     words = [*bodies, *(f"-{name}" for name in getattr(reply, "removed_resources", ()))]
     return " ".join(["<", reply.nonce, LETTERS[reply.type_url], *words])
 
 
 BOTH = {
-    "all requests of a start before anything is known: answered when it is, clusters before endpoints": """
+    "early requests are answered with the first snapshot, clusters before endpoints": """
         have nothing
         > l
         > e web
@@ -91,7 +93,7 @@ BOTH = {
         > r web
         < 4 r web=1
         """,
-    "a cluster that changes takes its endpoints with it": """
+    "a changed cluster causes its endpoints to be sent again": """
         have c:web=1 e:web=1 e:api=1
         > c
         < 1 c web=1
@@ -101,7 +103,7 @@ BOTH = {
         < 3 c web=2
         < 4 e web=1
         """,
-    "refused: not again the same, the next version after a pause, and other kinds at once": """
+    "after a rejection, the next version waits for a backoff but other kinds do not": """
         have l:web@x=1 e:web=1
         > l
         < 1 l web@x=1
@@ -135,7 +137,7 @@ BOTH = {
 }
 
 STATE_OF_THE_WORLD = {
-    "a gRPC client starts: by name only, with the nonce of another stream": """
+    "a gRPC client subscribes by name, with the nonce of an earlier stream": """
         have c:web=1 c:api=1 e:web=1 l:web@x=1 (l:web=1) r:web=1
         > l web #77
         < 1 l web=1
@@ -146,7 +148,7 @@ STATE_OF_THE_WORLD = {
         > e web
         < 4 e web=1
         """,
-    "clusters and listeners are answered even when there is none, endpoints and routes are not": """
+    "missing clusters and listeners get an empty reply, missing endpoints and routes get none": """
         have c:web=1
         > c nosuch
         < 1 c
@@ -155,7 +157,7 @@ STATE_OF_THE_WORLD = {
         > e nosuch
         > r nosuch
         """,
-    "clusters: one that goes is told by leaving it out, and of its endpoints nothing is told": """
+    "a removed cluster is omitted from the reply, and its endpoints get no reply": """
         have c:web=1 c:api=1 e:api=1
         > c
         < 1 c api=1 web=1
@@ -164,7 +166,7 @@ STATE_OF_THE_WORLD = {
         have c:web=1
         < 3 c web=1
         """,
-    "a name more: of endpoints what is new, of clusters all; no name any more: nothing": """
+    "adding a name sends all clusters but only the new endpoints; removing all names ends updates": """
         have c:web=1 c:api=1 e:web=1 e:api=1
         > c web
         < 1 c web=1
@@ -177,14 +179,14 @@ STATE_OF_THE_WORLD = {
         > c #3
         have c:web=2 c:api=1 e:web=1 e:api=1
         """,
-    "everything by its sign, and a name that only who names it gets": """
+    "a wildcard does not include resources that are sent only by name": """
         have l:web@x=1 (l:web=1) (l:api=1)
         > l * web
         < 1 l web=1 web@x=1
         > l * #1
         < 2 l web@x=1
         """,
-    "a name is left and taken up again while a reply is on its way": """
+    "a name is unsubscribed and subscribed again while a reply is in flight": """
         have e:web=1 e:api=1
         > e web api
         < 1 e api=1 web=1
@@ -196,7 +198,7 @@ STATE_OF_THE_WORLD = {
         > e web api #2
         > e web api #3
         """,
-    "refused after the next was sent: it counts": """
+    "a rejection of an earlier reply also starts the backoff": """
         have e:web=1 e:api=1
         > e web
         < 1 e web=1
@@ -211,7 +213,7 @@ STATE_OF_THE_WORLD = {
 }
 
 INCREMENTAL = {
-    "everything, of which there is nothing yet, and then only what has changed": """
+    "a wildcard gets an empty first reply, and then only changes": """
         have e:web=1
         > c
         < 1 c
@@ -222,7 +224,7 @@ INCREMENTAL = {
         have c:web=2
         < 4 c -api
         """,
-    "back after a restart of ours: what has not changed is not sent": """
+    "after a server restart, unchanged resources are not sent": """
         have c:web=1 c:api=2 e:web=1
         > c ~web=1 ~api=1 ~old=1
         < 1 c api=2 -old
@@ -230,7 +232,7 @@ INCREMENTAL = {
         have c:web=1 c:api=2 e:web=2
         < 2 e web=2
         """,
-    "by name: there or not, and then there": """
+    "a missing resource is reported as removed, and is sent when it appears": """
         have c:web=1
         > c web nosuch
         < 1 c web=1 -nosuch
@@ -240,7 +242,7 @@ INCREMENTAL = {
         have c:web=1
         < 3 c -nosuch
         """,
-    "unsubscribed: nothing more, and subscribed again: again": """
+    "unsubscribing stops updates, and subscribing again sends the resource": """
         have e:web=1 e:api=1
         > e web api
         < 1 e api=1 web=1
@@ -249,14 +251,14 @@ INCREMENTAL = {
         > e api
         < 2 e api=2
         """,
-    "a name beside everything, and without it again: whether it is in everything": """
+    "unsubscribing a name beside a wildcard reports whether the wildcard covers it": """
         have l:web@x=1 (l:web=1)
         > l * web web@x
         < 1 l web=1 web@x=1
         > l -web -web@x
         < 2 l web@x=1 -web
         """,
-    "everything only later, and no more": """
+    "a wildcard is added later and then removed": """
         have c:web=1 c:api=1
         > c web
         < 1 c web=1
@@ -266,7 +268,7 @@ INCREMENTAL = {
         < 3 c web=1
         have c:web=1 c:api=2
         """,
-    "refused, and something else asked for: that at once, the rest after the pause": """
+    "after a rejection, a new subscription is answered without waiting for the backoff": """
         have e:web=1 e:api=1
         > e web
         < 1 e web=1
@@ -294,7 +296,7 @@ def test_script(variant, script):
 
 
 @pytest.mark.parametrize("variant", [SotwSubscription, DeltaSubscription])
-def test_the_deadline_is_when_a_pause_ends_that_holds_something_back(variant):
+def test_the_deadline_is_the_end_of_a_backoff_that_delays_a_reply(variant):
     stream = Stream(variant)
     names = "web " if variant is SotwSubscription else ""
     play(stream, f"have e:web=1\n> e web\n> e {names}#1 !no")
